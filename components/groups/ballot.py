@@ -48,7 +48,7 @@ ROUND_RESULTS: dict[tuple[RoundVotes, bool], Outcome | Literal["next"]] = {
 
 
 class Ballot:
-    """A vote in progress. `protocol` is the version of its eventual decision."""
+    """A vote in progress. `protocol`, its id, is the version of its eventual decision. `phase` is its round."""
 
     def __init__(
         self, protocol: int, queued: QueuedProposal, rules: VoteRules, voters: Iterable[Member], now: float
@@ -64,7 +64,7 @@ class Ballot:
         self._voters = [member.key for member in voters if target is None or member.key != target.key]
         self._casts: dict[MemberKey, Cast] = {}
         self._rounds: list[tuple[Cast, ...]] = []
-        self._reason_capacity = MAX_TALLY_REASON_CHARS
+        self._reason_chars_left = MAX_TALLY_REASON_CHARS
 
     def cast(self, key: MemberKey, phase: int, vote: Vote | None, reason: str) -> None:
         """Record a vote for the current round. Only a member's first vote counts."""
@@ -73,13 +73,14 @@ class Ballot:
 
     def _record(self, key: MemberKey, vote: Vote | None, reason: str, origin: VoteOrigin) -> None:
         if key not in self._casts:
-            reason = reason[: min(MAX_REASON_CHARS, self._reason_capacity)]
-            self._reason_capacity -= len(reason)
-            self._casts[key] = Cast(key[0], key[2], vote or self.rules.default, reason, origin)
+            reason = reason[: min(MAX_REASON_CHARS, self._reason_chars_left)]
+            self._reason_chars_left -= len(reason)
+            node, _, client = key
+            self._casts[key] = Cast(node, client, vote or self.rules.default, reason, origin)
 
     def nodes_with_missing_votes(self) -> set[int]:
         """Return the nodes with members that have not voted in this round."""
-        return {key[0] for key in self._voters if key not in self._casts}
+        return {node for node, boot_id, client in self._voters if (node, boot_id, client) not in self._casts}
 
     def evaluate(self, now: float, gone: Collection[MemberKey]) -> Outcome | Literal["next"] | None:
         """Return the outcome, `next` if another round starts, or None while votes are missing."""
@@ -113,7 +114,7 @@ class Ballot:
         node, session, proposal = self.queued.node, self.queued.session, self.queued.proposal
         proposer = group.members.get(self.queued.key) or Member(*self.queued.key)
         applied = Settled(node, session, proposal.number)
-        aborted = Settled(node, session, proposal.number, (proposal.number,))
+        aborted = Settled(node, session, proposal.number, aborted=(proposal.number,))
         rounds = tuple(self._rounds)
         tally = Tally(
             self.protocol, proposal.op, proposer, session, proposal.number, proposal.body, proposal.target, self.rules,

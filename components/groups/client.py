@@ -114,8 +114,8 @@ class GroupEvents:
         self.state: Any = None
         self.frozen = False
         self._bus = bus
-        self._since: int | None = None
-        self._fast: tuple[int, int, int] | None = None
+        self._since: int | None = None  # The sequence number of the last event received; None before `begin`.
+        self._fast_cursor: tuple[int, int, int] | None = None  # The position in the fast messages, opaque here.
         self._events: deque[GroupEvent] = deque()
         self._missed = 0  # Missed events that have not been reported in a `GroupEvent` yet.
 
@@ -134,7 +134,7 @@ class GroupEvents:
                     since=self._since,
                     wait=POLL_SECONDS,
                     frozen=self.frozen,
-                    fast=self._fast,
+                    fast=self._fast_cursor,
                     timeout=2 * POLL_SECONDS,
                 )
             except TRANSIENT_ERRORS as error:
@@ -154,10 +154,10 @@ class GroupEvents:
             response = await self._bus.call("groups", "show", name=self.name)
         except NotFound:
             response = await self._bus.call("groups", "poll", group=self.name, wait=0.0)
-            self._since, self._fast = response["to"], response["fast"]
+            self._since, self._fast_cursor = response["to"], response["fast"]
         else:
-            self._since, self.view, self.state = response["sequence"], response["view"], response["state"]
-            self._fast = response["fast"]
+            self._since, self._fast_cursor = response["sequence"], response["fast"]
+            self.view, self.state = response["view"], response["state"]
             self._set_members(response["members"])
 
     def _queue_events(self, response: dict[str, Any]) -> None:
@@ -169,7 +169,8 @@ class GroupEvents:
             self._set_members(response["members"])
             self.view, self.state = response["view"], response["state"]
         members = self.members
-        self._since, self._fast, self.frozen = response["to"], response["fast"], response["frozen"]
+        self._since, self._fast_cursor = response["to"], response["fast"]
+        self.frozen = response["frozen"]
         for raw, who in events:
             if self._update_members(raw["kind"], who):
                 members = tuple(self._latest_members)
@@ -212,9 +213,11 @@ class Group(GroupEvents):
     async def __aenter__(self) -> Group:
         response = await self._bus.call("groups", "join", group=self.name, state=self._initial_state, voted=self._voted)
         self._me = _parse_member(response["member"])
-        newly_joined = response["sequence"] <= self._me.joined + 1  # Otherwise this connection was already a member.
+        # A new join is the last event, or is followed only by the initial state. Otherwise this connection was already
+        # a member.
+        newly_joined = response["sequence"] <= self._me.joined + 1
         self._since = self._me.joined - 1 if newly_joined else response["sequence"]
-        self._fast = response["fast"] if newly_joined else None
+        self._fast_cursor = response["fast"] if newly_joined else None
         self.view, self.state = response["view"], response["state"]
         self._set_members(response["members"])
         return self

@@ -2,6 +2,9 @@
 
 It appends a `Takeover`, which fences its predecessor's in-flight entries, and loads the log. It then drafts one
 decision per group at a time, commits it, applies it locally and announces it. Unanswered requests are retried.
+
+After a takeover, groups that use fast messages also wait for the *flush*, in which the coordinator collects from all
+nodes the fast messages that its predecessor sequenced (`fast_sequencer.py`).
 """
 
 from __future__ import annotations
@@ -26,21 +29,21 @@ from .messages import (
     TAKEOVER_SLOT,
     VOTED_TOPIC,
     Announce,
-    Beat,
     CallVote,
-    Caught,
     Decision,
     Entry,
     Fast,
     FastRefused,
     FastSend,
     Fetch,
+    FetchResponse,
     Frontier,
-    Lent,
+    Heartbeat,
     Member,
     MemberKey,
     Outdated,
     Propose,
+    RecoverFastResponse,
     Snapshot,
     Takeover,
     ViewId,
@@ -51,6 +54,7 @@ from .settings import Settings
 
 REGISTRY = Address("registry")
 State = Literal["off", "taking", "loading", "leading"]
+"""Not the coordinator; appending the `Takeover`; reading the log; in service."""
 
 
 class PendingAppend:
@@ -64,10 +68,10 @@ class PendingAppend:
 
 
 class Admission(NamedTuple):
-    """The result of a `Propose`. `outdated` is the session to exceed; `settled` means already decided."""
+    """What the sender of a `Propose` must be told, if anything."""
 
-    outdated: int = 0
-    settled: bool = False
+    newer_session: int = 0  # If not 0, the sender's session is outdated, and it must renumber above this one.
+    already_settled: bool = False  # All its proposals are decided, so it has missed the announcement.
 
 
 class GroupQueue:
@@ -90,10 +94,10 @@ class GroupQueue:
 
     def enqueue(self, node: int, message: Propose, frontier: Frontier | None, capacity: int, cause: str) -> Admission:
         """Queue proposals once each and in order, up to `capacity`. The sender retries the rest."""
-        settled = (frontier.session, frontier.number) if frontier else (0, 0)
+        settled_session, settled_number = settled = (frontier.session, frontier.number) if frontier else (0, 0)
         session, last = max(self.accepted.get(node, settled), settled)
         if message.session < session:
-            return Admission(outdated=session)
+            return Admission(newer_session=session)
         if message.session > session:
             self.drop_node(node)
             last = 0
@@ -104,8 +108,9 @@ class GroupQueue:
             elif proposal.op == "void" and proposal.number <= last:
                 self._withdraw(node, proposal.number)
         self.accepted[node] = (message.session, last)
-        done = bool(message.proposals) and message.proposals[-1].number <= settled[1] and message.session == settled[0]
-        return Admission(settled=done)
+        if not message.proposals or message.session != settled_session:
+            return Admission()
+        return Admission(already_settled=message.proposals[-1].number <= settled_number)
 
     def drop_node(self, node: int) -> None:
         """Drop the proposals of a node's earlier session."""
@@ -114,6 +119,7 @@ class GroupQueue:
             self.ballot.withdrawn = True
 
     def _withdraw(self, node: int, number: int) -> None:
+        """Make a queued proposal void, so that it is settled without effect, or end the vote on it."""
         for index, queued in enumerate(self.proposals):
             if queued.node == node and queued.proposal.number == number:
                 void = msgspec.structs.replace(queued.proposal, op="void", body=b"", rules=None)
@@ -160,14 +166,14 @@ class Coordinator:
             settings, replica, streams, Transport(self._send, self._send_heartbeat, self._announce_fast)
         )
         self.state: State = "off"
-        self.epoch = 0
-        self.term = 0
-        self._takeovers = 0
-        self.announcement_number = 0
-        self._view: ViewId = (0, 0)
-        self._nodes: dict[int, str] = {}
+        self.epoch = 0  # The registry's Raft term.
+        self.term = 0  # The log index of this coordinator's `Takeover`.
+        self._takeovers = 0  # How many takeovers this process has attempted.
+        self.announcement_number = 0  # Counts this term's announcements across all groups.
+        self._view: ViewId = (0, 0)  # The cluster's membership view.
+        self._nodes: dict[int, str] = {}  # The boot id of each node in that view.
         self._queues: dict[str, GroupQueue] = {}
-        self._appends: dict[str, PendingAppend] = {}
+        self._appends: dict[str, PendingAppend] = {}  # By log entry id.
         self._ballots: dict[str, Ballot] = {}
         self._ready_groups: deque[str] = deque()
         self._takeover_request: AppendSystem | ReadSystem | None = None
@@ -187,6 +193,7 @@ class Coordinator:
         self._take_over(now)
 
     def _take_over(self, now: float) -> None:
+        """Append a `Takeover` entry, whose log index becomes this coordinator's term."""
         self.state = "taking"
         self._takeovers += 1  # Each takeover needs its own entry id, even within one epoch.
         body = msgspec.msgpack.encode(Takeover(self._node, self.epoch, self._session, self._takeovers))
@@ -253,7 +260,7 @@ class Coordinator:
         if pending is None and (self._takeover_request is None or self._takeover_request.id != response.id):
             return
         if isinstance(response, SystemRefused):
-            if response.epoch not in (0, self.epoch):
+            if response.epoch not in (0, self.epoch):  # With an unknown or unchanged epoch, `tick` retries.
                 self.retire()
         elif isinstance(response, SystemRead):
             self._load_log(now, response)
@@ -265,18 +272,23 @@ class Coordinator:
             self._send_takeover_request(now, ReadSystem(f"groups/{self.epoch}/{self.term}/read", ENTRY_KIND))
 
     def _load_log(self, now: float, read: SystemRead) -> None:
+        """Restore the groups from the log and start leading, or take over again if this takeover turns out void."""
         if self.state != "loading":
             return
         recovered = recover_log(read.entries)
-        # This takeover is void: a later process on this node took over, or the wall clock went back.
-        if recovered.takeovers[-1:] != [self.term]:
+        latest_term = recovered.takeovers[-1] if recovered.takeovers else None
+        if latest_term != self.term:
+            # This takeover is void: a later process on this node took over, or the wall clock, from which sessions
+            # derive, went back. Try again with a session that outranks the valid takeover.
             if recovered.latest and recovered.latest.epoch == self.epoch:
                 self._session = max(self._session, recovered.latest.session + 1)
             self._take_over(now)
             return
         for _, entries in sorted(recovered.groups.items()):
             self._restore_group(entries)
-        self.state, self._takeover_request, self.announcement_number = "leading", None, 0
+        self.state = "leading"
+        self._takeover_request = None
+        self.announcement_number = 0
         self._sequencer.start_flush(now, self.term, self._nodes, self._node)
         for name in sorted(self._replica.groups):
             self._find_failed_members(name)
@@ -312,9 +324,9 @@ class Coordinator:
             return
         queue = self._queue_for(message.group)
         admission = queue.enqueue(node, message, group.frontiers.get(node), self._settings.max_queued_proposals, cause)
-        if admission.outdated:
-            self._send(node, Outdated(message.group, admission.outdated), cause)
-        elif admission.settled:
+        if admission.newer_session:
+            self._send(node, Outdated(message.group, admission.newer_session), cause)
+        elif admission.already_settled:
             self._send_heartbeat(node, cause)  # The node missed the announcement; a heartbeat reveals the gap.
         self._schedule(message.group)
         self._draft_ready_groups(now)
@@ -353,7 +365,7 @@ class Coordinator:
                 return drafted
             if queue.enable_fast and not group.fast:
                 # An empty decision records in the log that the group uses fast messages.
-                return Draft(Decision(group.name, group.version + 1, group.view), queue.proposals, "")
+                return Draft(Decision(group.name, group.version + 1, group.view), rest=queue.proposals, cause="")
             rules = required_vote_rules(group, queue.proposals[0]) if queue.proposals else None
             if rules is None:
                 return None
@@ -365,8 +377,10 @@ class Coordinator:
     # --- votes ---------------------------------------------------------------------------------------------------
 
     def _call_vote(self, now: float, ballot: Ballot, name: str, nodes: Iterable[int]) -> None:
+        """Ask `nodes` for their members' votes in the ballot's current round."""
         ballot.called_at = now
-        queued, remaining = ballot.queued, max(ballot.expires_at - now, 0.0)
+        queued = ballot.queued
+        remaining = max(ballot.expires_at - now, 0.0)
         proposer = self._replica.get(name).members.get(queued.key) or Member(*queued.key)
         proposal = queued.proposal
         call = CallVote(
@@ -403,9 +417,10 @@ class Coordinator:
         """Complete a draft and append it to the log, together with the group state that results from it."""
         decision = drafted.decision
         if group.fast and decision.changes_view:
+            # Record how many fast messages the ending view had, so that all members deliver the same ones in it.
             decision = msgspec.structs.replace(decision, fast_count=self._sequencer.close_view(group.name))
         elif queue.enable_fast:
-            decision = msgspec.structs.replace(decision, fast_count=0)
+            decision = msgspec.structs.replace(decision, fast_count=0)  # Any count marks the group as using them.
         queue.enable_fast = False
         # For any other node, the group's frontier already says which proposal comes next.
         active_nodes = {queued.node for queued in drafted.rest} | {settled.node for settled in decision.settled}
@@ -450,9 +465,9 @@ class Coordinator:
                 self._schedule(message.group)
             self._draft_ready_groups(now)
 
-    def handle_lent(self, now: float, node: int, message: Lent) -> None:
+    def handle_recovered_fast(self, now: float, node: int, message: RecoverFastResponse) -> None:
         """Store fast messages recovered from another node."""
-        if self.state == "leading" and self._sequencer.record_lent(node, message):
+        if self.state == "leading" and self._sequencer.record_recovered(node, message):
             self._resume_after_flush(now)
 
     def _resume_after_flush(self, now: float) -> None:
@@ -484,26 +499,27 @@ class Coordinator:
     # --- catch-up and heartbeats ---------------------------------------------------------------------------------
 
     def handle_fetch(self, now: float, node: int, message: Fetch, cause: str) -> None:
-        """Send a node what it is missing, and record which fast messages it has."""
+        """Send a node one batch of what it lacks. Its counts of fast messages double as its report for the flush."""
         if self.state != "leading" or node not in self._nodes:
             return
-        if message.term == self.term and self._sequencer.record_report(now, node, message.fast):
+        if message.term == self.term and self._sequencer.record_report(now, node, message.fast_counts):
             self._resume_after_flush(now)
-        decisions, snapshots, complete = self._replica.catch_up_batch(message.have)
-        fast, fast_complete = (
-            self._streams.catch_up_batch(self.term, message.fast) if self._sequencer.flushed else ([], True)
+        decisions, snapshots, has_all_decisions = self._replica.catch_up_batch(message.versions)
+        fast_messages: list[Fast] = []
+        has_all_fast_messages = True
+        if self._sequencer.flushed:  # Otherwise the end of the flush announces what the node lacks.
+            fast_messages, has_all_fast_messages = self._streams.catch_up_batch(self.term, message.fast_counts)
+        response = FetchResponse(
+            session=message.session,
+            request_term=message.term,
+            term=self.term,
+            number=self.announcement_number,
+            complete=has_all_decisions and has_all_fast_messages,
+            decisions=tuple(decisions),
+            snapshots=tuple(snapshots),
+            fast_messages=tuple(fast_messages),
         )
-        caught = Caught(
-            message.session,
-            message.term,
-            self.term,
-            self.announcement_number,
-            complete and fast_complete,
-            tuple(decisions),
-            tuple(snapshots),
-            tuple(fast),
-        )
-        self._send(node, caught, cause)
+        self._send(node, response, cause)
 
     def _send(self, node: int, message: Message, cause: str = "") -> None:
         """Send a message. The local node gets only those that do not merely repeat the state of its replica."""
@@ -511,7 +527,7 @@ class Coordinator:
             self._effects.append(Send(Address(SERVICE, node), message, cause))
 
     def _send_heartbeat(self, node: int, cause: str = "") -> None:
-        self._send(node, Beat(self.term, self.announcement_number), cause)
+        self._send(node, Heartbeat(self.term, self.announcement_number), cause)
 
     def _send_heartbeats(self, now: float) -> None:
         self._heartbeat_at = now + self._settings.heartbeat_interval

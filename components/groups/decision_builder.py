@@ -7,7 +7,7 @@ goes to `ballot.py` when it reaches the head of the queue.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from .messages import Decision, Event, Kind, Member, MemberKey, Proposal, Settled, ViewId, VoteRules
 from .replica import Group
@@ -36,14 +36,17 @@ def vote_rules_for(group: Group, proposal: Proposal) -> VoteRules | None:
     return proposal.rules or (VoteRules() if proposal.op in group.voted else None)
 
 
-def may_send(group: Group, queued: QueuedProposal) -> bool:
-    """Return whether a proposal comes from a member, or is an `outside` request to a non-empty group."""
+def is_authorized(group: Group, queued: QueuedProposal) -> bool:
+    """Return whether a proposal's client may send to the group, change its state or expel a member.
+
+    Any member may. So may a non-member that sets `outside`, if the group is not empty.
+    """
     return queued.key in group.members or (queued.proposal.outside and bool(group.members))
 
 
 def required_vote_rules(group: Group, queued: QueuedProposal) -> VoteRules | None:
     """Return the voting rules of a queued proposal, or None if it needs no vote."""
-    no_effect = queued.key in group.members if queued.proposal.op == "join" else not may_send(group, queued)
+    no_effect = queued.key in group.members if queued.proposal.op == "join" else not is_authorized(group, queued)
     return None if no_effect else vote_rules_for(group, queued.proposal)
 
 
@@ -59,7 +62,7 @@ class _SettledBuilder:
     """Collects the proposals that a decision settles, per node."""
 
     def __init__(self) -> None:
-        self._last: dict[int, tuple[int, int]] = {}
+        self._last: dict[int, tuple[int, int]] = {}  # Per node, the session and number of its last settled proposal.
         self._aborted: dict[int, list[int]] = {}
         self.cause = ""
 
@@ -87,7 +90,7 @@ class _MembershipChanges:
         self.left: list[Member] = []
         self.expelled: list[tuple[Member, QueuedProposal]] = []
         self.joined: list[QueuedProposal] = []
-        self._touched = set(failed)
+        self._touched = set(failed)  # The members that this decision already changes.
 
     def __len__(self) -> int:
         return self._departure_count + len(self.joined)
@@ -101,30 +104,34 @@ class _MembershipChanges:
         """How many of the members stay."""
         return len(self._group.members) - self._departure_count
 
-    def add(self, queued: QueuedProposal) -> bool | None:
-        """Add a change and return whether it takes effect, or None if this decision already changes that member."""
+    def add(self, queued: QueuedProposal) -> Literal["applied", "aborted", "deferred"]:
+        """Add a join, leave, failure or expulsion, and return what becomes of it.
+
+        An aborted change is settled without effect. A deferred one waits for the next decision, because this one
+        already changes that member.
+        """
         if queued.proposal.op == "void":
-            return False
+            return "aborted"
         target = queued.proposal.target
         key = target.key if target else queued.key
         if key in self._touched:
-            return None
+            return "deferred"
         self._touched.add(key)
         member = self._group.members.get(key)
         if queued.proposal.op == "join":
             size = self.survivors + len(self.joined)
             if member is None and size >= self._max_members:
-                return False
+                return "aborted"
             if member is None:
                 self.joined.append(queued)
-            return True
-        if member is None or (target is not None and not may_send(self._group, queued)):
-            return False
+            return "applied"
+        if member is None or (target is not None and not is_authorized(self._group, queued)):
+            return "aborted"
         if target is not None:
             self.expelled.append((member, queued))
         else:
             (self.left if queued.proposal.op == "leave" else self.failed).append(member)
-        return True
+        return "applied"
 
     def events(self) -> list[Event]:
         """Return one event per kind of change, with departures before joins."""
@@ -142,14 +149,14 @@ class _MembershipChanges:
         joined = sequence + len(events) + 1
         add("joined", tuple(Member(*queued.key, joined=joined, view=self._view) for queued in self.joined))
         if self.joined and not self.survivors and self.joined[0].proposal.body:
-            first = self.joined[0]
+            first = self.joined[0]  # The first member of an empty group sets its initial state.
             add("state", (Member(*first.key, joined=joined, view=self._view),), first.proposal.body)
         return events
 
 
 def change_events(group: Group, queued: QueuedProposal, view: ViewId, max_members: int) -> list[Event]:
     """Return the events of one membership change alone; none if there is nothing to change."""
-    changes = _MembershipChanges(group, (), view, max_members)
+    changes = _MembershipChanges(group, failed=(), view=view, max_members=max_members)
     changes.add(queued)
     return changes.events()
 
@@ -178,18 +185,19 @@ def draft_decision(
             and _is_membership_change(queued.proposal)
             and required_vote_rules(group, queued) is None
         )
-        applied = changes.add(queued) if eligible and len(changes) < settings.max_members else None
-        if applied is None:
+        result = changes.add(queued) if eligible and len(changes) < settings.max_members else "deferred"
+        if result == "deferred":
             deferred_nodes.add(queued.node)
             rest.append(queued)
         else:
-            settled.add(queued, applied)
+            settled.add(queued, applied=result == "applied")
     events = changes.events()
     group_view = group.view + 1 if events else group.view
     if not events:
         events, rest = _batch_messages(group, rest, settled, settings)
     if not events and not settled.build():
         return None
+    # The first member of an empty group chooses which operations need a vote.
     voted = changes.joined[0].proposal.voted if changes.joined and not changes.survivors else None
     decision = Decision(group.name, group.version + 1, group_view, tuple(events), settled.build(), voted=voted)
     return Draft(decision, rest, settled.cause)
@@ -212,22 +220,22 @@ def _batch_messages(
     events: list[Event] = []
     rest: list[QueuedProposal] = []
     deferred_nodes: set[int] = set()
-    capacity = settings.max_batch_bytes
+    bytes_left = settings.max_batch_bytes
     full = False
     for queued in queue:
         op, body = queued.proposal.op, queued.proposal.body
-        full = full or len(events) >= settings.window or (len(body) > capacity and bool(events))
+        full = full or len(events) >= settings.window or (len(body) > bytes_left and bool(events))
         # Later proposals must not overtake one that needs a vote.
         full = full or required_vote_rules(group, queued) is not None
         if full or queued.node in deferred_nodes or _is_membership_change(queued.proposal):
             deferred_nodes.add(queued.node)
             rest.append(queued)
             continue
-        allowed = may_send(group, queued)
+        allowed = is_authorized(group, queued)
         settled.add(queued, applied=allowed and op in ("message", "state"))
         if allowed:
             kind: Kind = "rejected" if op == "void" else "message" if op == "message" else "state"
             sequence, sender = group.sequence + len(events) + 1, group.members.get(queued.key) or Member(*queued.key)
             events.append(Event(kind, sequence, group.view, (sender,), body, queued.proposal.number))
-            capacity -= len(body)
+            bytes_left -= len(body)
     return events, rest

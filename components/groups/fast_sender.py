@@ -44,8 +44,8 @@ class FastSender:
         self._settings = settings
         self._effects = effects
         self._queues: dict[str, _Queue] = {}
-        self._busy_queues: dict[str, _Queue] = {}
-        self.primary = 0
+        self._busy_queues: dict[str, _Queue] = {}  # The queues that are not empty.
+        self.primary = 0  # The coordinator's node, or 0 if it is unknown.
 
     def add(self, now: float, group: str, client: str, body: bytes, request: int, cause: str) -> None:
         """Send a message, and reply to `request` once it is sequenced. Raises Overloaded."""
@@ -61,9 +61,10 @@ class FastSender:
         )
         if not after:
             queue.retry_at = now + self._settings.retry_interval
-        self._send(group, queue, after, queue.items[-1:])
+        self._send(group, queue, after, items=queue.items[-1:])
 
     def _send(self, group: str, queue: _Queue, after: int, items: list[_PendingMessage]) -> None:
+        """Send `items`, which must not be sequenced before message number `after` (0 if there is none)."""
         if self.primary and items:
             messages = tuple((item.number, item.client, item.body) for item in items)
             message = FastSend(group, self._boot_id, queue.session, after, messages)
@@ -73,20 +74,21 @@ class FastSender:
         """Resend one batch of unsequenced messages for one group, or for all."""
         for name, queue in sorted(self._busy_queues.items() if group is None else [(group, self._queues[group])]):
             queue.retry_at = now + self._settings.retry_interval
-            capacity, count = self._settings.max_batch_bytes, 0
+            bytes_left, count = self._settings.max_batch_bytes, 0
             for item in queue.items[: self._settings.window]:
-                capacity -= len(item.body)
-                if capacity < 0 and count:
+                bytes_left -= len(item.body)
+                if bytes_left < 0 and count:
                     break
                 count += 1
-            self._send(name, queue, 0, queue.items[:count])
+            self._send(name, queue, after=0, items=queue.items[:count])
 
     def handle_outdated(self, now: float, group: str, session: int) -> None:
         """Renumber the queue in a session above the one that the coordinator knows."""
         queue = self._queues.get(group)
         if queue is None or queue.session >= session:
             return
-        queue.session, queue.last_number = session + 1, len(queue.items)
+        queue.session = session + 1
+        queue.last_number = len(queue.items)
         for number, item in enumerate(queue.items, 1):
             item.number = number
         self.resend(now, group)

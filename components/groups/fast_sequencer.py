@@ -1,9 +1,10 @@
 """Orders fast messages at the coordinator without writing to the log. Pure: no I/O.
 
-Nodes may have delivered messages that a new coordinator lacks. It therefore flushes first: every node reports its
-streams (`Fetch`) and supplies missing messages (`Lend`). Until then, groups with fast messages neither sequence nor
-change views. The members of a node that does not report in time fail before sequencing resumes. A group's first fast
-message marks the group in the log, so that other groups never wait for a flush.
+Nodes may have delivered messages that a new coordinator lacks. It therefore starts with a *flush*, as virtual synchrony
+calls it: every node reports how many messages it has (`Fetch`), the coordinator collects those that it lacks
+(`RecoverFast`), and then it announces those that any node lacks. Until then, groups with fast messages neither sequence
+nor change views. The members of a node that does not report in time fail before sequencing resumes. A group's first
+fast message marks the group in the log, so that other groups never wait for a flush.
 """
 
 from __future__ import annotations
@@ -13,15 +14,37 @@ from typing import NamedTuple
 
 from ...bus.machine import Message
 from .fast_streams import Streams
-from .messages import Fast, FastMessage, FastRefused, FastReport, FastSend, Lend, Lent, Member, Outdated
+from .messages import (
+    UNNUMBERED,
+    Fast,
+    FastMessage,
+    FastRefused,
+    FastReport,
+    FastSend,
+    Member,
+    Outdated,
+    RecoverFast,
+    RecoverFastResponse,
+)
 from .replica import Group, Replica
 from .settings import Settings
+
+NO_CAUSE = ""
+"""The trace id of the flush's messages, which no client request caused."""
 
 
 class _DeferredSend(NamedTuple):
     node: int
     message: FastSend
     cause: str
+
+
+class _Recovery(NamedTuple):
+    """A request to `node` for the fast messages of one view of a group."""
+
+    group: str
+    view: int
+    node: int
 
 
 class Transport(NamedTuple):
@@ -44,11 +67,10 @@ class Sequencer:
         # The boot ids of the nodes that have not reported. None until the membership view is known.
         self._awaited: dict[int, str] | None = None
         self._reports: dict[int, FastReport] = {}
-        # When `Lend` was last sent, per group, view and node.
-        self._pending_lends: dict[tuple[str, int, int], float] = {}
+        self._pending_recoveries: dict[_Recovery, float] = {}  # When each unanswered `RecoverFast` was last sent.
         # Per group and node, the session and number of the last message that was sequenced or refused.
         self._last_accepted: dict[tuple[str, int], tuple[int, int]] = {}
-        self._deferred: dict[str, list[_DeferredSend]] = {}
+        self._deferred: dict[str, list[_DeferredSend]] = {}  # Per group, the messages that cannot be sequenced yet.
         self._closed: set[str] = set()  # The groups whose view is about to change.
         self._flush_deadline = 0.0  # When nodes that have not responded are abandoned.
         self.flushed = False  # Set once this node has every fast message that any node in the view has.
@@ -58,15 +80,18 @@ class Sequencer:
     def start_flush(self, now: float, term: int, nodes: dict[int, str], own_node: int) -> None:
         """Start a term and wait for the reports of all other nodes."""
         self.retire()
-        self._term, self._flush_deadline = term, now + self._settings.flush_timeout
+        self._term = term
+        self._flush_deadline = now + self._settings.flush_timeout
         self._reports[own_node] = self._streams.report()
         self.view_changed(nodes)
 
     def retire(self) -> None:
         """Stop sequencing."""
-        for collection in (self._reports, self._pending_lends, self._last_accepted, self._deferred, self._closed):
+        for collection in (self._reports, self._pending_recoveries, self._last_accepted, self._deferred, self._closed):
             collection.clear()
-        self._term, self._awaited, self.flushed = 0, None, False
+        self._term = 0
+        self._awaited = None
+        self.flushed = False
 
     def view_changed(self, nodes: dict[int, str]) -> bool:
         """Stop waiting for departed nodes. Return whether this completes the flush."""
@@ -78,7 +103,9 @@ class Sequencer:
             for node, boot_id in awaited.items()
             if nodes.get(node) == boot_id and node not in self._reports
         }
-        self._pending_lends = {key: sent_at for key, sent_at in self._pending_lends.items() if key[2] in nodes}
+        self._pending_recoveries = {
+            key: sent_at for key, sent_at in self._pending_recoveries.items() if key.node in nodes
+        }
         return self._maybe_finish_flush()
 
     def record_report(self, now: float, node: int, report: FastReport) -> bool:
@@ -91,20 +118,21 @@ class Sequencer:
         for name, views in sorted(report.items()):
             for view, count in views:
                 if count > self._streams.get(name, view).count:
-                    self._request_messages(now, (name, view, node))
+                    self._request_messages(now, _Recovery(name, view, node))
         return self._maybe_finish_flush()
 
-    def _request_messages(self, now: float, key: tuple[str, int, int]) -> None:
+    def _request_messages(self, now: float, key: _Recovery) -> None:
         name, view, node = key
-        self._pending_lends[key] = now
-        self._transport.send(node, Lend(self._term, name, view, self._streams.get(name, view).count), "")
+        self._pending_recoveries[key] = now
+        request = RecoverFast(self._term, name, view, after=self._streams.get(name, view).count)
+        self._transport.send(node, request, NO_CAUSE)
 
-    def record_lent(self, node: int, message: Lent) -> bool:
+    def record_recovered(self, node: int, message: RecoverFastResponse) -> bool:
         """Store messages recovered from a node. Return whether this completes the flush."""
-        key = (message.group, message.view, node)
-        if message.term != self._term or self._pending_lends.pop(key, None) is None:
+        key = _Recovery(message.group, message.view, node)
+        if message.term != self._term or self._pending_recoveries.pop(key, None) is None:
             return False
-        announcement = Fast(self._term, 0, message.group, message.view, message.first, message.messages)
+        announcement = Fast(self._term, UNNUMBERED, message.group, message.view, message.first, message.messages)
         self._streams.store(announcement, skip_gap=True)
         return self._maybe_finish_flush()
 
@@ -113,7 +141,7 @@ class Sequencer:
 
         This ends the streams of past views and announces every message that some node may lack.
         """
-        if self.flushed or self._pending_lends or self._awaited is None or self._awaited:
+        if self.flushed or self._pending_recoveries or self._awaited is None or self._awaited:
             return False
         self.flushed = True
         for name, views in self._streams.report().items():
@@ -121,35 +149,39 @@ class Sequencer:
                 if view < self._replica.get(name).view:
                     self._streams.end_stream(name, view)
                 stream = self._streams.get(name, view)
+                # The count of the node that has the fewest of this view's messages.
                 lowest = min(dict(report.get(name, ())).get(view, 0) for report in self._reports.values())
                 if lowest < count or stream.end is not None:
-                    self._transport.announce(self._streams.build_message(self._term, 0, name, stream, lowest), "")
+                    message = self._streams.build_message(self._term, name, stream, after=lowest)
+                    self._transport.announce(message, NO_CAUSE)
         return True
 
     def overdue_nodes(self, now: float) -> set[int]:
         """Return the nodes that missed the flush deadline."""
         if self.flushed or self._awaited is None or now < self._flush_deadline:
             return set()
-        return self._awaited.keys() | {node for _, _, node in self._pending_lends}
+        return self._awaited.keys() | {node for _, _, node in self._pending_recoveries}
 
     def abandon(self, nodes: set[int], names: Iterable[str]) -> bool:
         """Stop waiting for `nodes` and close the views of groups `names`. Return whether this completes the flush."""
         self._closed.update(names)
         self._awaited = {node: boot_id for node, boot_id in (self._awaited or {}).items() if node not in nodes}
-        self._pending_lends = {key: sent_at for key, sent_at in self._pending_lends.items() if key[2] not in nodes}
+        self._pending_recoveries = {
+            key: sent_at for key, sent_at in self._pending_recoveries.items() if key.node not in nodes
+        }
         return self._maybe_finish_flush()
 
     @property
     def deadline(self) -> float | None:
         """When `tick` or `overdue_nodes` must be called next."""
-        times = [sent_at + self._settings.retry_interval for sent_at in self._pending_lends.values()]
+        times = [sent_at + self._settings.retry_interval for sent_at in self._pending_recoveries.values()]
         if self._awaited is not None and not self.flushed:
             times.append(self._flush_deadline)
         return min(times, default=None)
 
     def tick(self, now: float) -> None:
-        """Retry unanswered `Lend` requests."""
-        for key, sent_at in sorted(self._pending_lends.items()):
+        """Retry unanswered `RecoverFast` requests."""
+        for key, sent_at in sorted(self._pending_recoveries.items()):
             if now >= sent_at + self._settings.retry_interval:
                 self._request_messages(now, key)
 
@@ -169,7 +201,7 @@ class Sequencer:
     def close_view(self, name: str) -> int:
         """Stop sequencing in a group's current view and return its message count."""
         self._closed.add(name)
-        return self._streams.cursor(self._replica.get(name))[1]
+        return self._streams.get(name, self._replica.get(name).view).count
 
     def resume(self, name: str) -> None:
         """Sequence a group's deferred messages."""
@@ -183,6 +215,7 @@ class Sequencer:
             self.resume(name)
 
     def _sequence(self, group: Group, node: int, message: FastSend, cause: str) -> None:
+        """Number and announce a node's messages in order, skipping duplicates and refusing those of non-members."""
         key = (group.name, node)
         session, last = max(self._last_accepted.get(key, (0, 0)), self._streams.last_sequenced(*key))
         if message.session < session:
@@ -205,5 +238,5 @@ class Sequencer:
         if not accepted:  # The sender missed the announcement. A heartbeat reveals the gap to it.
             self._transport.heartbeat(node, cause)
             return
-        first = self._streams.cursor(group)[1] + 1
-        self._transport.announce(Fast(self._term, 0, group.name, group.view, first, tuple(accepted)), cause)
+        first = self._streams.get(group.name, group.view).count + 1
+        self._transport.announce(Fast(self._term, UNNUMBERED, group.name, group.view, first, tuple(accepted)), cause)

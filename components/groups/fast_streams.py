@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterable
 from itertools import islice
 
-from .messages import Decision, Event, Fast, FastMessage, FastReport
+from .messages import UNNUMBERED, Decision, Event, Fast, FastMessage, FastReport
 from .replica import Group
 from .settings import Settings
 
@@ -51,7 +51,8 @@ class Stream:
     def skip_to(self, count: int) -> None:
         """Skip the unavailable messages up to `count`."""
         self.buffer.clear()
-        self.bytes, self.count = 0, count
+        self.bytes = 0
+        self.count = count
 
     @property
     def first(self) -> int:
@@ -72,7 +73,7 @@ class Stream:
         lost = max(0, self.first - 1 - number)
         start = max(number + 1, self.first)
         events = [
-            Event("message", start + offset, self.view, (message.sender,), message.body, message.number, True)
+            Event("message", start + offset, self.view, (message.sender,), message.body, message.number, fast=True)
             for offset, message in enumerate(self.messages_after(number)[:MAX_MESSAGES_PER_POLL])
         ]
         return lost, events, start + len(events) - 1
@@ -86,7 +87,8 @@ class Streams:
         self._session = session
         self._groups: dict[str, dict[int, Stream]] = {}
         self._last_evicted_view: dict[str, int] = {}  # Per group, the newest view whose stream was evicted.
-        self._last: dict[tuple[str, int], tuple[int, int]] = {}
+        # Per group and node, the session and number of the last message from that node.
+        self._last_sequenced: dict[tuple[str, int], tuple[int, int]] = {}
 
     # --- updates -------------------------------------------------------------------------------------------------
 
@@ -113,16 +115,17 @@ class Streams:
         first = stream.count + 1
         new_messages = list(announcement.messages[first - announcement.first :])
         stream.add(new_messages)
-        if announcement.end >= 0:
+        if announcement.end >= 0:  # It is -1 while the view has not ended.
             stream.end = announcement.end
         for message in new_messages:
-            self._last[announcement.group, message.sender.node] = (message.session, message.number)
+            self._last_sequenced[announcement.group, message.sender.node] = (message.session, message.number)
         self._trim(announcement.group)
         return first, new_messages
 
     def apply_decision(self, decision: Decision) -> None:
         """End the previous view's stream if this decision changes the membership."""
-        if decision.fast_count < 0 or not decision.changes_view:
+        uses_fast_messages = decision.fast_count >= 0
+        if not uses_fast_messages or not decision.changes_view:
             return
         views = self._groups.get(decision.group, {})
         if decision.fast_count or decision.view - 1 in views:
@@ -141,6 +144,7 @@ class Streams:
         self._groups.pop(name, None)
 
     def _trim(self, name: str) -> None:
+        """Evict a group's oldest streams and messages until its buffers are within their limits."""
         views = self._groups.get(name, {})
         for view in sorted(views)[: -self._settings.max_fast_views]:
             del views[view]
@@ -156,7 +160,7 @@ class Streams:
 
     def last_sequenced(self, name: str, node: int) -> tuple[int, int]:
         """Return session and number of the last message of a node that is known to be sequenced."""
-        return self._last.get((name, node), (0, 0))
+        return self._last_sequenced.get((name, node), (0, 0))
 
     def cursor(self, group: Group, joined: int | None = None) -> Cursor:
         """Return a poller's starting position: the present, or the view of its join event `joined`."""
@@ -170,7 +174,8 @@ class Streams:
 
         Stops before the first event of a view if the previous view's stream is incomplete.
         """
-        streams, (view, number, session) = self._groups.get(name, {}), cursor
+        streams = self._groups.get(name, {})
+        view, number, session = cursor
         merged: list[Event] = []
         may_have_missed = view <= self._last_evicted_view.get(name, -1) or (number and session != self._session)
         missed = 1 if may_have_missed else 0  # The exact number is unknown.
@@ -184,7 +189,9 @@ class Streams:
                     if not stream.complete or number < stream.count:
                         return merged, (view, number, self._session), missed
                     missed += max(0, stream.decided_count - stream.count)
-                view, number = min((v for v in streams if view < v < event.view), default=event.view), 0
+                # Move to the start of the next view that has fast messages, or else to the event's view.
+                view = min((v for v in streams if view < v < event.view), default=event.view)
+                number = 0
             merged.append(event)
         stream = streams.get(view)
         if stream is not None:
@@ -204,24 +211,24 @@ class Streams:
     def catch_up_batch(self, term: int, peer_report: FastReport) -> tuple[list[Fast], bool]:
         """Return up to one batch of what a node with `peer_report` lacks, and whether that is all."""
         batch: list[Fast] = []
-        capacity = self._settings.max_batch_bytes
+        bytes_left = self._settings.max_batch_bytes
         for name in sorted(self._groups):
             counts = dict(peer_report.get(name, ()))
             for _, stream in sorted(self._groups[name].items()):
-                if capacity < 0:
+                if bytes_left < 0:
                     return batch, False
                 peer_count = counts.get(stream.view, 0)
                 if peer_count < stream.count or stream.end is not None:
-                    batch.append(self.build_message(term, 0, name, stream, peer_count))
-                    capacity -= sum(MESSAGE_BYTES + len(message.body) for message in batch[-1].messages)
+                    batch.append(self.build_message(term, name, stream, after=peer_count))
+                    bytes_left -= sum(MESSAGE_BYTES + len(message.body) for message in batch[-1].messages)
         return batch, True
 
     @staticmethod
-    def build_message(term: int, number: int, name: str, stream: Stream, after: int) -> Fast:
+    def build_message(term: int, name: str, stream: Stream, after: int) -> Fast:
         """Return a message with the contents of a stream beyond `after`."""
         end = -1 if stream.end is None else stream.end
         first = min(max(after + 1, stream.first), stream.count + 1)
-        return Fast(term, number, name, stream.view, first, tuple(stream.messages_after(after)), end)
+        return Fast(term, UNNUMBERED, name, stream.view, first, tuple(stream.messages_after(after)), end)
 
     def check_invariants(self) -> None:
         """Raise AssertionError if a buffer exceeds its limit."""

@@ -29,10 +29,10 @@ class _Round:
     """One round of one vote."""
 
     def __init__(self, node: int, message: CallVote) -> None:
-        self.node = node
+        self.node = node  # The coordinator's node.
         self.message = message
         self.votes: dict[str, tuple[Vote | None, str]] = {}
-        self.call_count = 0
+        self.call_count = 0  # How often the coordinator has sent this round's `CallVote`.
 
     @property
     def id(self) -> tuple[int, int, int]:
@@ -69,10 +69,11 @@ class Voters:
         current.call_count += 1
         self._abstain_for_unregistered(name, current)
         self._send_votes(current, current.votes)
-        for key in sorted(key for key in self._waiting if key[0] == name):
+        for key in sorted((group, client) for group, client in self._waiting if group == name):
             self._offer_proposal(key)
 
     def _abstain_for_unregistered(self, name: str, current: _Round) -> None:
+        """Cast the default vote for the local members that have no vote function."""
         for node, boot_id, client in self._replica.get(name).members:
             key = (name, client)
             if (node, boot_id) != (self._node, self._boot_id) or key in self._registered:
@@ -114,6 +115,7 @@ class Voters:
         self._offer_proposal(key)
 
     def _offer_proposal(self, key: tuple[str, str]) -> None:
+        """Answer a member's `await_vote` with the current round, unless it has voted or is the one to be expelled."""
         name, client = key
         current = self._rounds.get(name)
         if current is None or client in current.votes:
@@ -141,19 +143,20 @@ class Voters:
     def cast(self, request: CastVote) -> dict[str, Any]:
         """Record a client's vote. The first one counts."""
         current = self._rounds.get(request.group)
-        if current is None or current.id[1:] != (request.protocol, request.phase):
+        if current is None or (current.message.protocol, current.message.phase) != (request.protocol, request.phase):
             text = f"round {request.phase} of vote {request.protocol} in group {request.group} has ended"
             raise errors.Refused(text, "the vote was not counted; wait for the next round")
-        vote = current.votes.setdefault(request.client, (request.vote, request.reason[:MAX_REASON_CHARS]))
-        self._send_votes(current, {request.client: vote})
-        return {"group": request.group, "vote": vote[0]}
+        vote, reason = current.votes.setdefault(request.client, (request.vote, request.reason[:MAX_REASON_CHARS]))
+        self._send_votes(current, {request.client: (vote, reason)})
+        return {"group": request.group, "vote": vote}
 
     def client_gone(self, client: str) -> None:
         """Forget a disconnected client."""
-        self._registered = {key for key in self._registered if key[1] != client}
-        self._abstaining = {key for key in self._abstaining if key[1] != client}
-        for key in [key for key in self._waiting if key[1] == client]:
-            del self._waiting[key]
+        self._registered = {(group, voter) for group, voter in self._registered if voter != client}
+        self._abstaining = {(group, voter) for group, voter in self._abstaining if voter != client}
+        self._waiting = {
+            (group, voter): waiters for (group, voter), waiters in self._waiting.items() if voter != client
+        }
 
     # --- status --------------------------------------------------------------------------------------------------
 

@@ -18,19 +18,19 @@ from .local_voters import Voters
 from .messages import (
     SERVICE,
     Announce,
-    Beat,
     CallVote,
-    Caught,
     ClientGone,
     Decision,
     Fast,
     FastRefused,
     FastSend,
     Fetch,
-    Lend,
-    Lent,
+    FetchResponse,
+    Heartbeat,
     Outdated,
     Propose,
+    RecoverFast,
+    RecoverFastResponse,
     Snapshot,
     Votes,
 )
@@ -57,17 +57,17 @@ class GroupsMachine:
         self._settings = settings or Settings()
         self._effects: list[Effect] = []
         self._now = 0.0
-        self._contact_at: float | None = None
-        self._epoch = 0
+        self._contact_at: float | None = None  # When the coordinator was last heard from; None before the first step.
+        self._epoch = 0  # The registry's Raft term.
         self._quorate = True
         self.frozen = False
         self.synced = False
-        self._term = 0
+        self._term = 0  # The term of the newest known coordinator.
         # This term's announcements are applied up to this number. None until the first catch-up in the term.
         self._applied_number: int | None = None
         self._announced_number = 0  # The highest announcement number seen in this term.
         self._coordinator_node = 0
-        self._fetch_at: float | None = None
+        self._fetch_at: float | None = None  # When to repeat the unanswered `Fetch`, if there is one.
         self.replica = Replica(self._settings)
         self.streams = Streams(self._settings, session)
         self.pollers = Pollers(self._settings, self.replica, self.streams, self._effects)
@@ -105,7 +105,7 @@ class GroupsMachine:
         parts = (self.coordinator, self.proposer, self.pollers, self.voters, self.fast_sender)
         times = [self._fetch_at, *(part.deadline for part in parts)]
         if self._contact_at is None:
-            return 0.0
+            return 0.0  # The first step is due at once, and starts the freeze timer.
         if not self.frozen:
             times.append(self._contact_at + self._settings.freeze_timeout)
         return min((time for time in times if time is not None), default=None)
@@ -149,13 +149,13 @@ class GroupsMachine:
                 self.coordinator.view_changed(now, message)
         elif isinstance(message, SystemAppended | SystemRefused | SystemRead):
             self.coordinator.handle_registry_response(now, message, cause)
-        elif isinstance(message, Propose | Fetch | Votes | FastSend | Lent):
+        elif isinstance(message, Propose | Fetch | Votes | FastSend | RecoverFastResponse):
             self._dispatch_to_coordinator(now, node, message, cause)
         else:
             self._dispatch_from_coordinator(now, node, message)
 
     def _dispatch_to_coordinator(
-        self, now: float, node: int, message: Propose | Fetch | Votes | FastSend | Lent, cause: str
+        self, now: float, node: int, message: Propose | Fetch | Votes | FastSend | RecoverFastResponse, cause: str
     ) -> None:
         if isinstance(message, Propose):
             self.coordinator.handle_propose(now, node, message, cause)
@@ -163,8 +163,8 @@ class GroupsMachine:
             self.coordinator.handle_fetch(now, node, message, cause)
         elif isinstance(message, FastSend):
             self.coordinator.handle_fast_send(now, node, message, cause)
-        elif isinstance(message, Lent):
-            self.coordinator.handle_lent(now, node, message)
+        elif isinstance(message, RecoverFastResponse):
+            self.coordinator.handle_recovered_fast(now, node, message)
         else:
             self.coordinator.handle_votes(now, node, message)
 
@@ -174,22 +174,22 @@ class GroupsMachine:
             self.fast_sender.handle_outdated(now, message.group, message.session)
         elif isinstance(message, FastRefused):
             self.fast_sender.handle_refused(message.group, message.session, message.number)
-        elif isinstance(message, Beat):
+        elif isinstance(message, Heartbeat):
             if self._accept_term(now, node, message.term):
                 self._note_announcement(now, message.number)
         elif isinstance(message, CallVote):
             if self._accept_term(now, node, message.term):
                 self.voters.handle_call(node, message)
                 self.proposer.extend_for_vote(now, message.group, message.remaining)
-        elif isinstance(message, Lend):
+        elif isinstance(message, RecoverFast):
             if self._accept_term(now, node, message.term):
-                self._on_lend(node, message)
+                self._on_recover_fast(node, message)
         elif isinstance(message, Fast):
             self._on_fast(now, node, message)
         elif isinstance(message, Announce):
             self._on_announce(now, node, message)
-        elif isinstance(message, Caught):
-            self._on_caught(now, node, message)
+        elif isinstance(message, FetchResponse):
+            self._on_fetch_response(now, node, message)
 
     def _on_primary_changed(self, now: float, leading: Leading) -> None:
         """Follow a change of the registry primary, which is 0 if it is unknown."""
@@ -218,7 +218,9 @@ class GroupsMachine:
         if term > self._term:
             if self.coordinator.state == "leading":
                 self.coordinator.retire()
-            self._term, self._coordinator_node, self._applied_number, self._announced_number = term, node, None, 0
+            self._term, self._coordinator_node = term, node
+            self._applied_number = None
+            self._announced_number = 0
             self.voters.abandon_rounds()
             self.proposer.resend(now)
             self.fast_sender.resend(now)
@@ -256,13 +258,16 @@ class GroupsMachine:
         self.pollers.wake(message.group)
         return True
 
-    def _on_lend(self, node: int, message: Lend) -> None:
+    def _on_recover_fast(self, node: int, message: RecoverFast) -> None:
+        """Send a new coordinator the fast messages that it lacks."""
         stream = self.streams.get(message.group, message.view)
-        lent = tuple(stream.messages_after(message.after))
-        response = Lent(message.term, message.group, message.view, stream.count - len(lent) + 1, lent)
+        messages = tuple(stream.messages_after(message.after))
+        first = stream.count - len(messages) + 1
+        response = RecoverFastResponse(message.term, message.group, message.view, first, messages)
         self._effects.append(Send(Address(SERVICE, node), response))
 
-    def _on_caught(self, now: float, node: int, message: Caught) -> None:
+    def _on_fetch_response(self, now: float, node: int, message: FetchResponse) -> None:
+        """Apply one batch of catch-up, and fetch again if this node still lags."""
         for decision in message.decisions:
             self._apply_decision(decision)
         if not self._accept_term(now, node, message.term) or message.session != self._session:
@@ -271,7 +276,7 @@ class GroupsMachine:
             local_version = self.replica.get(snapshot.state.name).version
             if snapshot.state.version > local_version or snapshot.replaces_version == local_version:
                 self._apply_snapshot(snapshot)
-        for announcement in message.fast:
+        for announcement in message.fast_messages:
             self._apply_fast(announcement, skip_gap=True)
         if message.request_term != self._term:
             # The coordinator needs this node's fast-message report in its own term. That `Fetch` is already in flight.
@@ -291,12 +296,13 @@ class GroupsMachine:
             self._fetch(now)
 
     def _fetch(self, now: float) -> None:
+        """Ask the coordinator for everything that this node lacks."""
         self._fetch_at = now + self._settings.retry_interval
         fetch = Fetch(self._session, self.replica.versions(), self._term, self.streams.report())
         self._effects.append(Send(Address(SERVICE, self._coordinator_node), fetch))
 
     def _apply_decision(self, decision: Decision) -> str:
-        """Apply a committed decision if it is the next one of its group."""
+        """Apply a committed decision if it is the next one of its group. Return the result of `Replica.apply`."""
         outcome = self.replica.apply(decision)
         if outcome == "applied":
             self.streams.apply_decision(decision)
@@ -318,7 +324,7 @@ class GroupsMachine:
             self.pollers.rewind(name)
         for decision in snapshot.recent:
             self.streams.apply_decision(decision)
-        self._after_group_changed(self.replica.get(name), None)
+        self._after_group_changed(self.replica.get(name), decision=None)
 
     def _sync_with_local_coordinator(self, now: float) -> None:
         """Mark the replica as up to date while the coordinator runs here, because it applies decisions directly."""

@@ -3,6 +3,11 @@
 A *proposal* is one client operation, numbered by its node. A *decision* settles a batch of proposals and takes effect
 once it is durable in the registry log. A group's `version` counts decisions and its `sequence` counts events. A
 coordinator's *term* is the log index of its takeover entry. Bodies are opaque bytes, which the service encodes.
+
+A *session* is one run of a node's groups process, and is higher at each start; proposals are numbered within it. A
+`view` of type int numbers one group's member lists, whereas a `ViewId` identifies the cluster's membership view from
+liveness. A vote's `protocol` is its id, and a `phase` is one of its rounds. `tag` and `field(name=...)` give the names
+on the wire, which must not change.
 """
 
 from __future__ import annotations
@@ -17,9 +22,10 @@ SERVICE = "groups"
 ENTRY_KIND = "group"  # The kind of the registry log entries. Each group's name is its slot.
 VOTED_TOPIC = "groups.voted"  # Published on the coordinator's node when a vote ends.
 TAKEOVER_SLOT = "/coordinator"  # This is not a valid group name.
+UNNUMBERED = 0  # The announcement number of a `Fast`, or the number of a `Proposal`, that has not been given one.
 
 ViewId = tuple[int, int]
-MemberKey = tuple[int, str, str]
+MemberKey = tuple[int, str, str]  # Node number, boot id and client name.
 FastReport = dict[str, tuple[tuple[int, int], ...]]  # Per group, pairs of a view and its number of known fast messages.
 Op = Literal["join", "leave", "failed", "expel", "message", "state", "propose", "void"]
 Kind = Literal["joined", "left", "failed", "expelled", "message", "state", "decided", "rejected", "frozen", "thawed"]
@@ -252,7 +258,7 @@ class Outdated(Message, frozen=True):
 class Announce(Message, frozen=True):
     """Coordinator to all nodes: a committed decision, as announcement `number` of this term.
 
-    Sent once. A node detects a loss from the next announcement or `Beat`, and sends `Fetch`.
+    Sent once. A node detects a loss from the next announcement or `Heartbeat`, and sends `Fetch`.
     """
 
     term: int
@@ -260,7 +266,7 @@ class Announce(Message, frozen=True):
     decision: Decision
 
 
-class Beat(Message, frozen=True):
+class Heartbeat(Message, frozen=True, tag="Beat"):
     """The coordinator's heartbeat, with its latest announcement `number`. Nodes treat it as contact with the quorum.
 
     It is also the response to proposals that are already settled.
@@ -271,16 +277,16 @@ class Beat(Message, frozen=True):
 
 
 class Fetch(Message, frozen=True):
-    """Node to coordinator: request everything after the `(version, term)` that it has of each group.
+    """Node to coordinator: request everything after `versions`, the `(version, term)` that it has of each group.
 
-    Sent in each new term and after a gap, and retried until a complete `Caught` arrives for this `session`. `fast`
-    counts the node's fast messages per group and view. The node accepts no more from terms before `term`.
+    Sent in each new term and after a gap, and retried until a complete `FetchResponse` arrives for this `session`.
+    `fast_counts` counts the node's fast messages per group and view. The node accepts no more from terms before `term`.
     """
 
     session: int
-    have: dict[str, tuple[int, int]]
+    versions: dict[str, tuple[int, int]] = msgspec.field(name="have")
     term: int = 0
-    fast: FastReport = {}
+    fast_counts: FastReport = msgspec.field(default_factory=dict, name="fast")
 
 
 class FastMessage(msgspec.Struct, frozen=True, array_like=True):
@@ -316,7 +322,8 @@ class FastRefused(Message, frozen=True):
 class Fast(Message, frozen=True):
     """Coordinator to all nodes: a view's fast messages, numbered from `first`.
 
-    `number` is an announcement number, or 0 inside a `Caught`. `end` is the view's final count, or -1 if unknown.
+    `number` is an announcement number, or `UNNUMBERED` inside a `FetchResponse`. `end` is the view's final count, or -1
+    if unknown.
     """
 
     term: int
@@ -328,7 +335,7 @@ class Fast(Message, frozen=True):
     end: int = -1
 
 
-class Lend(Message, frozen=True):
+class RecoverFast(Message, frozen=True, tag="Lend"):
     """New coordinator to a node that is ahead: send the fast messages beyond `after`. Retried until answered."""
 
     term: int
@@ -337,8 +344,8 @@ class Lend(Message, frozen=True):
     after: int
 
 
-class Lent(Message, frozen=True):
-    """The response to `Lend`: the node's buffered messages, numbered from `first`."""
+class RecoverFastResponse(Message, frozen=True, tag="Lent"):
+    """The response to `RecoverFast`: the node's buffered messages, numbered from `first`."""
 
     term: int
     group: str
@@ -347,7 +354,7 @@ class Lent(Message, frozen=True):
     messages: tuple[FastMessage, ...]
 
 
-class Caught(Message, frozen=True):
+class FetchResponse(Message, frozen=True, tag="Caught"):
     """The idempotent response to `Fetch`. If `complete`, the node is caught up to announcement `number`.
 
     Otherwise it fetches again. Only a `Fetch` whose `request_term` is current counts as a fast-message report.
@@ -360,7 +367,7 @@ class Caught(Message, frozen=True):
     complete: bool
     decisions: tuple[Decision, ...] = ()
     snapshots: tuple[Snapshot, ...] = ()
-    fast: tuple[Fast, ...] = ()
+    fast_messages: tuple[Fast, ...] = msgspec.field(default=(), name="fast")
 
 
 class CallVote(Message, frozen=True):
@@ -395,8 +402,8 @@ class Votes(Message, frozen=True):
 
 
 GroupsMessage = (
-    Propose | Outdated | Announce | Beat | Fetch | Caught | CallVote | Votes
-    | FastSend | FastRefused | Fast | Lend | Lent
+    Propose | Outdated | Announce | Heartbeat | Fetch | FetchResponse | CallVote | Votes
+    | FastSend | FastRefused | Fast | RecoverFast | RecoverFastResponse
 )  # fmt: skip
 
 # --- local events ---------------------------------------------------------------------------------------------

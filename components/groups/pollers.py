@@ -38,7 +38,7 @@ class Pollers:
         self._streams = streams
         self._effects = effects
         self._waiting: dict[str, list[_Waiter]] = {}
-        self._count = 0
+        self._count = 0  # The number of open polls in all groups.
         self._next_expiry: float | None = None  # No poll expires before this.
         self._frozen = False
 
@@ -64,7 +64,7 @@ class Pollers:
 
     def wake(self, group: str) -> None:
         """Answer the polls of a group that has new events."""
-        self._complete_ready(group, None)
+        self._complete_ready(group, now=None)
 
     def rewind(self, group: str) -> None:
         """Rewind a group's polls after a registry restore, and report missed events."""
@@ -77,7 +77,7 @@ class Pollers:
         """Notify all polls that quorum was lost or regained."""
         self._frozen = frozen
         for group in sorted(self._waiting):
-            self._complete_ready(group, None)
+            self._complete_ready(group, now=None)
 
     def tick(self, now: float) -> None:
         """Answer expired polls."""

@@ -8,7 +8,7 @@ only after the local replica has applied the decision. An abandoned proposal may
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -16,9 +16,11 @@ from ... import errors
 from ...bus.machine import Address, Effect, Reply, Send
 from .decision_builder import vote_rules_for
 from .fast_streams import Streams
-from .messages import SERVICE, Decision, Frontier, Op, Proposal, Propose, Tally
+from .messages import SERVICE, UNNUMBERED, Decision, Frontier, Op, Proposal, Propose, Tally
 from .replica import Group, Replica
 from .settings import Settings
+
+MAX_REJECTIONS_SHOWN = 3  # An error's text names this many rejecting members. Its details have all votes.
 
 
 class PendingProposal:
@@ -27,7 +29,7 @@ class PendingProposal:
     def __init__(self, proposal: Proposal, request: int | None, expires_at: float, cause: str) -> None:
         self.number = proposal.number
         self.original = proposal
-        self.request = request
+        self.request = request  # The client request to answer; None if there is none, or it was answered.
         # When to withdraw the proposal, or, once it is withdrawn, when to report a timeout.
         self.expires_at = expires_at
         self.withdrawal_reason = ""  # Empty unless the proposal was withdrawn.
@@ -60,8 +62,8 @@ class ProposalQueue:
 
     def __init__(self, session: int) -> None:
         self.session = session
-        self.last_number = 0
-        self.last_sent = 0
+        self.last_number = 0  # The number of the last proposal that was queued.
+        self.last_sent = 0  # The number of the last proposal that was sent.
         self.items: list[PendingProposal] = []
         self.retry_at = 0.0
 
@@ -89,7 +91,7 @@ class Proposer:
         self._queues: dict[str, ProposalQueue] = {}
         self._busy_queues: dict[str, ProposalQueue] = {}  # The queues that have unsettled proposals.
         self._next_due_at = 0.0  # No timer expires before this. It saves scanning a thousand busy groups at every step.
-        self.primary = 0
+        self.primary = 0  # The coordinator's node, or 0 if it is unknown.
         self._extended_until: dict[str, float] = {}  # Per group, how long timeouts are postponed because of a vote.
 
     # --- new proposals -------------------------------------------------------------------------------------------
@@ -121,21 +123,21 @@ class Proposer:
         else:
             self._extended_until.pop(group, None)
 
-    def pending_membership(self, group: str, client: str) -> bool | None:
-        """Return whether a client will be a member once its proposals are settled; None if none affects that."""
+    def pending_membership(self, group: str, client: str) -> Literal["joining", "leaving"] | None:
+        """Return what a client's last unsettled membership change does, or None if it has none."""
         queue = self._queues.get(group)
         for item in reversed(queue.items if queue else []):
             if item.client == client and item.op in ("join", "leave", "failed"):
-                return item.op == "join"
+                return "joining" if item.op == "join" else "leaving"
         return None
 
     def client_gone(self, now: float, client: str) -> None:
         """Propose the failure of a disconnected client in every group that it has joined or is joining."""
         key = (self._node, self.boot_id, client)
         for name in sorted(self._replica.groups.keys() | self._busy_queues.keys()):
-            will_be_member = self.pending_membership(name, client)
-            if will_be_member or (will_be_member is None and key in self._replica.get(name).members):
-                self.add(now, name, Proposal(0, "failed", client), None, "")
+            pending = self.pending_membership(name, client)
+            if pending == "joining" or (pending is None and key in self._replica.get(name).members):
+                self.add(now, name, Proposal(UNNUMBERED, "failed", client), request=None, cause="")
 
     # --- sending -------------------------------------------------------------------------------------------------
 
@@ -158,10 +160,10 @@ class Proposer:
     def _send_new(self, group: str, queue: ProposalQueue) -> None:
         """Send the proposals that were not sent yet and fit into the window."""
         batch: list[PendingProposal] = []
-        capacity = self._settings.max_batch_bytes
+        bytes_left = self._settings.max_batch_bytes
         for item in queue.items[: self._settings.window]:
-            capacity -= len(item.original.body)
-            if capacity < 0 and item is not queue.items[0]:
+            bytes_left -= len(item.original.body)
+            if bytes_left < 0 and item is not queue.items[0]:
                 break
             if item.number > queue.last_sent:
                 batch.append(item)
@@ -264,6 +266,7 @@ class Proposer:
                 "fast": self._streams.cursor(group, member.joined),
             }
         sequence = group.sequence
+        # Report the sequence number of the proposal's own event. Membership events carry no proposal number.
         for event in decision.events if decision else ():
             if event.number == number > 0 and event.who[0].node == self._node:
                 sequence = event.sequence
@@ -332,7 +335,9 @@ def rejection_error(group: str, tally: Tally) -> errors.Rejected:
     against = [
         f"{cast.client}@{cast.node}" + (f" ({cast.reason or cast.origin})") for cast in last if cast.vote == "reject"
     ]
-    summary = ", ".join(against[:3]) + (f" and {len(against) - 3} more" if len(against) > 3 else "")
+    summary = ", ".join(against[:MAX_REJECTIONS_SHOWN])
+    if len(against) > MAX_REJECTIONS_SHOWN:
+        summary += f" and {len(against) - MAX_REJECTIONS_SHOWN} more"
     text = f"group {group} rejected the proposal in round {len(tally.rounds)} of {tally.rules.phases}: {summary}"
     return errors.Rejected(text, f"`covey group transcript {group}` shows every vote", votes=format_votes(tally))
 

@@ -49,11 +49,11 @@ class Group:
         self.members: dict[MemberKey, Member] = {member.key: member for member in state.members}
         self.state = state.state
         self.frontiers: dict[int, Frontier] = dict(state.frontiers)
-        self.voted: tuple[Op, ...] = state.voted
+        self.voted: tuple[Op, ...] = state.voted  # The operations that need a vote.
         self.fast = state.fast  # Whether the group uses fast messages.
         self.recent: deque[Decision] = deque()
         self.tallies: deque[Tally] = deque(maxlen=settings.max_tallies)
-        self._bytes = 0
+        self._bytes = 0  # The estimated size of `recent`.
 
     def apply(self, decision: Decision) -> None:
         """Apply a decision. The caller has checked that it is next."""
@@ -116,7 +116,7 @@ class Group:
         return index < 0 or self.recent[index].previous_term == term
 
     def events_since(self, since: int) -> tuple[int, list[Event]]:
-        """Return the events after `since`, and how many of them are no longer held and thus missed."""
+        """Return how many events after `since` are no longer held, and the events that are."""
         events: list[Event] = []
         for decision in reversed(self.recent):
             newer = [event for event in decision.events if event.sequence > since]
@@ -174,34 +174,35 @@ class Replica:
         """
         decisions: list[Decision] = []
         snapshots: list[Snapshot] = []
-        capacity = self._settings.max_batch_bytes
+        bytes_left = self._settings.max_batch_bytes
         for name in sorted(self.groups.keys() | peer_versions.keys()):
-            group, (peer_version, term) = self.get(name), peer_versions.get(name, (0, 0))
+            group = self.get(name)
+            peer_version, term = peer_versions.get(name, (0, 0))
             rolled_back = not group.is_in_history(peer_version, term)
             if peer_version == group.version and not rolled_back:
                 continue
-            if capacity <= 0:
+            if bytes_left <= 0:
                 return decisions, snapshots, False
             newer = None if rolled_back else group.decisions_since(peer_version)
             if newer is None:
                 recent = self._recent_batch(group)
                 snapshots.append(Snapshot(group.snapshot(), recent, peer_version if rolled_back else 0))
-                capacity -= MEMBER_BYTES * (1 + len(group.members)) + sum(map(estimate_size, recent))
+                bytes_left -= MEMBER_BYTES * (1 + len(group.members)) + sum(map(estimate_size, recent))
                 continue
             for decision in newer:
-                if capacity <= 0:
+                if bytes_left <= 0:
                     return decisions, snapshots, False
                 decisions.append(decision)
-                capacity -= estimate_size(decision)
+                bytes_left -= estimate_size(decision)
         return decisions, snapshots, True
 
     def _recent_batch(self, group: Group) -> tuple[Decision, ...]:
         """Return as many of a group's newest decisions as fit into one batch, oldest first."""
-        capacity = self._settings.max_batch_bytes
+        bytes_left = self._settings.max_batch_bytes
 
         def fits(decision: Decision) -> bool:
-            nonlocal capacity
-            capacity -= estimate_size(decision)
-            return capacity >= 0
+            nonlocal bytes_left
+            bytes_left -= estimate_size(decision)
+            return bytes_left >= 0
 
         return tuple(reversed(list(takewhile(fits, reversed(group.recent)))))

@@ -9,7 +9,7 @@ from ...bus.machine import Asked, Effect, Reply
 from .fast_sender import FastSender
 from .fast_streams import Streams
 from .local_voters import Voters
-from .messages import Member, Proposal, Tally, VoteRules, display_name
+from .messages import UNNUMBERED, Member, Proposal, Tally, VoteRules, display_name
 from .pollers import Pollers
 from .proposer import Proposer, format_votes
 from .replica import Group, Replica
@@ -102,7 +102,7 @@ class RequestHandler:
                 return
         elif not isinstance(request, LeaveGroup) and request.outside:
             self._existing_group(name)  # A non-member can address only a group that has members.
-        elif not (is_member if pending is None else pending):
+        elif pending == "leaving" or (pending is None and not is_member):
             raise errors.NotMember(f"{client} is not a member of group {name}", "join it first")
         if isinstance(request, Broadcast) and request.fast:
             self._fast_sender.add(now, name, client, request.body, request_id, cause)
@@ -222,16 +222,18 @@ def build_proposal(request: WriteRequest, group: Group) -> Proposal:
     """Return the unnumbered proposal for a request. Raises NotFound or Ambiguous for a bad expulsion target."""
     client, body = request.client, _request_body(request)
     if isinstance(request, JoinGroup):
-        return Proposal(0, "join", client, body, voted=request.voted)
+        return Proposal(UNNUMBERED, "join", client, body, voted=request.voted)
     if isinstance(request, LeaveGroup):
-        return Proposal(0, "leave", client)
+        return Proposal(UNNUMBERED, "leave", client)
     if isinstance(request, Broadcast):
-        return Proposal(0, "message", client, body, outside=request.outside)
+        return Proposal(UNNUMBERED, "message", client, body, outside=request.outside)
     if isinstance(request, SetState):
-        return Proposal(0, "state", client, body, outside=request.outside)
+        return Proposal(UNNUMBERED, "state", client, body, outside=request.outside)
     if isinstance(request, ProposeVote):
-        return Proposal(0, "propose", client, body, request.rules, outside=request.outside)
-    return Proposal(0, "expel", client, body, target=_find_member(group, request.target), outside=request.outside)
+        return Proposal(UNNUMBERED, "propose", client, body, request.rules, outside=request.outside)
+    return Proposal(
+        UNNUMBERED, "expel", client, body, target=_find_member(group, request.target), outside=request.outside
+    )
 
 
 def _find_member(group: Group, text: str) -> Member:

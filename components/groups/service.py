@@ -59,7 +59,7 @@ class GroupsEngine:
     def __init__(self, context: ComponentContext, settings: Settings | None = None) -> None:
         self._bus = context.bus
         self.node = context.local.node
-        self._machine = GroupsMachine(self.node, context.local.boot_id, time.time_ns(), settings)
+        self._machine = GroupsMachine(self.node, context.local.boot_id, session=time.time_ns(), settings=settings)
         self._driver = Driver(self._machine, self._perform)
         self._background = Background()
         self._outbox = Outbox(context.bus, MAX_QUEUED_MESSAGES)
@@ -132,6 +132,7 @@ class GroupsEngine:
     async def _watch_clients(self) -> None:
         async with self._bus.subscribe(CLIENT_TOPIC) as events:
             async for event in events:
+                # A retained event (`welcome`) repeats an old state. `party` is the released name for the client.
                 if event.body["state"] == "gone" and not event.welcome:
                     self._driver.feed(ClientGone(event.body["party"]))
                 if event.missed:
@@ -388,7 +389,7 @@ def _decode_value(body: bytes) -> Any:
 
 
 async def main(context: ComponentContext) -> None:
-    """Boot steps 9 and 12 to 14, then run until cancelled."""
+    """Start up, recording steps 9 and 12 to 14 of `covey node boot-log`, then run until cancelled."""
     await context.need("dcm.local")
     await context.refresh()
     await context.step(9, "loaded the local configuration")

@@ -83,7 +83,7 @@ def _vote_margin(
     staying = [n for n in observers if n not in cut]
     voters = [n for n in staying if n not in unsure]
     if not voters:
-        return -1.0
+        return -1.0  # No observer is left to vote, so the removal has no support at all.
     # Abstentions must not let very few observers remove a node, unless the leader cannot reach it either.
     min_votes = 1 if missed_roll_call else min(dispute_threshold(len(observers)), len(staying))
     needed = max(removal_threshold(len(voters)), min_votes)

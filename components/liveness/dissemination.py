@@ -14,6 +14,7 @@ from .settings import Settings
 from .views import ViewChain
 
 FAN_OUT = 128
+"""Children per node in the relay tree."""
 
 MAX_MEMBERS_PER_ANNOUNCEMENT = 4000
 """Maximum members per announcement, about 200 kB. A single view is never split."""
@@ -46,6 +47,7 @@ class CatchUp:
     def __init__(self, chain: ViewChain, settings: Settings) -> None:
         self.chain = chain
         self.settings = settings
+        # Per node, the view that it held when it was last sent a catch-up, and the time of that.
         self._last_sent: dict[int, tuple[ViewId, float]] = {}
 
     def build_announcement(self, number: int, peer_view: ViewId, now: float) -> ViewsAnnounced | None:

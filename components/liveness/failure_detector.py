@@ -27,6 +27,12 @@ TRANSITIONS: dict[tuple[PeerState, str], PeerState] = {
 LOSS_WINDOW_MASK = 0x3FF
 """One bit for each of the last ten probes, set if it was not acknowledged in time. Bit 0 is the newest."""
 
+LATE_PROBE_INTERVALS = 1.2
+"""Intervals without contact after which a peer's own probe is overdue: one, plus a margin for jitter."""
+
+MOSTLY_SILENT_FRACTION = 0.75
+"""If more than this fraction of its peers is silent, a node assumes that the fault may be its own."""
+
 Target = tuple[int, str]
 """What a probe tests: a node on one network."""
 
@@ -48,15 +54,23 @@ class Peer:
         self.pending_sequence = 0  # The probe that is not yet acknowledged, or 0.
         self.temporary = False  # Set if the peer is observed only for a re-probe.
 
+    @property
+    def lost_last_probe(self) -> bool:
+        """Whether the newest probe with a known outcome went unanswered."""
+        return bool(self.loss_history & 1)
+
     def transition(self, event: str, now: float) -> None:
         """Apply a transition from `TRANSITIONS`. An invalid one raises KeyError."""
         new_state = TRANSITIONS[self.state, event]
         if new_state != self.state:
-            self.state, self.state_since, self.fast_probes_sent = new_state, now, 0
+            self.state = new_state
+            self.state_since = now
+            self.fast_probes_sent = 0
 
     def record_probe(self, sequence: int) -> bool:
         """Record a probe and return whether the previous one went unanswered."""
-        missed, self.pending_sequence = self.pending_sequence != 0, sequence
+        missed = self.pending_sequence != 0
+        self.pending_sequence = sequence
         if missed:
             self.loss_history = (self.loss_history << 1 | 1) & LOSS_WINDOW_MASK
         return missed
@@ -148,14 +162,16 @@ class FailureDetector:
         """Record an acknowledgement. The delays are the time that it and its probe spent in socket buffers."""
         peer = self.record_contact(number, network, boot_id, now, local_delay)
         if peer is not None and sent_at is not None:
-            peer.last_ack_at, peer.rtt = now, max(now - local_delay - remote_delay - sent_at, 0.0)
+            peer.last_ack_at = now
+            peer.rtt = max(now - local_delay - remote_delay - sent_at, 0.0)
             if sequence == peer.pending_sequence:
-                peer.pending_sequence, peer.loss_history = 0, peer.loss_history << 1 & LOSS_WINDOW_MASK
+                peer.pending_sequence = 0
+                peer.loss_history = (peer.loss_history << 1) & LOSS_WINDOW_MASK  # Shift in a success.
 
     def record_probe(self, peer: Peer, sequence: int, now: float) -> None:
         """Record a probe. Start fast probing after too many losses, unless the peer's own probes still arrive."""
         missed = peer.record_probe(sequence)
-        silent = now > peer.last_contact_at + 1.2 * self.settings.interval
+        silent = now > peer.last_contact_at + LATE_PROBE_INTERVALS * self.settings.interval
         if (
             missed
             and silent
@@ -175,7 +191,9 @@ class FailureDetector:
     def reset_after_pause(self, now: float) -> None:
         """Reset all peers to `alive` after a local pause."""
         for peer in self._peers.values():
-            peer.last_contact_at, peer.loss_history, peer.pending_sequence = now, 0, 0
+            peer.last_contact_at = now
+            peer.loss_history = 0
+            peer.pending_sequence = 0
             peer.transition("contact", now)
 
     def tick(self, now: float) -> list[Peer]:
@@ -226,7 +244,8 @@ class FailureDetector:
         """Whether over 75% of the peers are silent on every network: a local fault, unlike an even partition."""
         total = Counter(peer.network for peer in self._peers.values())
         silent = Counter(peer.network for peer in self._peers.values() if peer.state != "alive")
-        return len(self._peers) > 2 and all(4 * silent[network] > 3 * count for network, count in total.items())
+        mostly_silent = all(silent[network] > MOSTLY_SILENT_FRACTION * count for network, count in total.items())
+        return mostly_silent and len(self._peers) > 2  # One or two silent peers say nothing about this node.
 
     def is_suspected(self, number: int) -> bool:
         """Return whether a node is suspected on every network where it is observed."""
@@ -238,6 +257,6 @@ class FailureDetector:
         """The nodes that answered their last probe on every network where they are observed."""
         peers = self._peers.values()
         unhealthy = {
-            peer.number for peer in peers if peer.state != "alive" or peer.last_ack_at is None or peer.loss_history & 1
+            peer.number for peer in peers if peer.state != "alive" or peer.last_ack_at is None or peer.lost_last_probe
         }
         return frozenset({peer.number for peer in peers} - unhealthy)

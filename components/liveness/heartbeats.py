@@ -9,6 +9,7 @@ from __future__ import annotations
 from .settings import Settings
 
 MAX_TRACKED_HEARTBEATS = 64
+"""Heartbeats whose send time is kept. The acknowledgement of an older one does not count as leader contact."""
 
 
 class Heartbeats:

@@ -20,6 +20,7 @@ from .dissemination import FAN_OUT, CatchUp, relay_children
 from .failure_detector import FailureDetector
 from .heartbeats import Heartbeats
 from .messages import (
+    NO_VIEW,
     Alert,
     Configured,
     Heartbeat,
@@ -28,10 +29,10 @@ from .messages import (
     JoinDelayed,
     JoinRefused,
     Leave,
-    Look,
     Member,
     RejoinDelay,
     Removed,
+    Reprobe,
     View,
     ViewDelta,
     ViewId,
@@ -49,18 +50,27 @@ DELAY_SLOT_PREFIX = "wait/"
 REGISTRY = 0
 """The destination in `Leader.outbox` that stands for this node's registry."""
 
+JOIN_EXPIRY_RETRIES = 4
+"""Retry intervals without a `Join` after which a pending join is dropped."""
+
+FULL_LISTS_RETAINED = 4
+"""How many of the views that the log retains are stored as full member lists instead of deltas."""
+
 
 class Joiner:
-    """A pending join. If the node number is in use, the old boot id is probed until `clone_check_until`."""
+    """A pending join. If the node number is in use, the old boot id is probed until `clone_check_until`.
+
+    If the old boot id answers, the joiner is a *clone*: a second host with a copy of that node's identity.
+    """
 
     def __init__(self, boot_id: str, name: str, now: float) -> None:
         self.boot_id = boot_id
         self.name = name
         self.requested_at = now
-        self.view: ViewId = (0, 0)
+        self.view: ViewId = NO_VIEW  # The newest view that the joiner holds.
         self.clone_check_until: float | None = None
         self.probe_at = now
-        self.first_probe_sequence: int | None = None
+        self.first_probe_sequence: int | None = None  # Acknowledgements of earlier heartbeats prove nothing.
 
 
 class Leader:
@@ -82,19 +92,20 @@ class Leader:
         self.state: Literal["loading", "leading"] = "loading"
         self.outbox: list[tuple[int, Message]] = []  # Pairs of a node number (or REGISTRY) and a message.
         self.joiners: dict[int, Joiner] = {}
-        self.configured_boot_ids: set[str] = set()
+        self.configured_boot_ids: set[str] = set()  # The members to mark as online in the next view.
         self.leaving_boot_ids: set[str] = set()
-        self.proposal: View | None = None
-        self.ready_since: float | None = None
+        self.proposal: View | None = None  # The view that is being appended to the log.
+        self.changes_pending_since: float | None = None  # When the current batch of changes began.
         self.last_change_at: float | None = None  # When the last view was committed, or this leader first ticked.
-        self.propose_at = 0.0
-        self.retry_at: float | None = None
+        self.propose_at = 0.0  # When to propose that batch.
+        self.retry_at: float | None = None  # When to resend the outstanding log request.
         self.read_back_number = 0  # The number of the view that is being read back, or 0.
         self.log_verified = False  # Set after a read-back, when no earlier proposal can be in flight any more.
-        self.cut: set[int] = set()
+        self.nodes_to_remove: set[int] = set()  # The cut: the members that the next view declares failed.
         self.isolated = False  # Set while the leader hears no other node; it then removes none.
         self.ticked_at = 0.0
         self._wall_offset: float | None = None  # Wall time minus monotonic time.
+        # What was read from the log, until `restore_backoff` uses it.
         self._loaded: tuple[list[ViewDelta], list[RejoinDelay]] = ([], [])
 
     # --- incoming messages --------------------------------------------------------------------------------------
@@ -171,7 +182,7 @@ class Leader:
             # This append is not retried. If it is lost, the next leader merely admits the node sooner.
             body, slot = msgspec.msgpack.encode(delay), f"{DELAY_SLOT_PREFIX}{number}"
             self.outbox.append(
-                (REGISTRY, AppendSystem(f"wait/{self.epoch}/{boot_id}", self.epoch, ENTRY_KIND, slot, body, 1))
+                (REGISTRY, AppendSystem(f"wait/{self.epoch}/{boot_id}", self.epoch, ENTRY_KIND, slot, body, keep=1))
             )
         view = self.chain.departed.get(boot_id, self.chain.id)
         self.outbox.append((number, Removed(boot_id, view)))
@@ -203,33 +214,39 @@ class Leader:
                 self.roll_call.start((m.number for m in self.chain.members if m.number != self.number), now)
         self._check_joiners(now, heartbeats, boot_id)
         removals = self.suspicions.select_removals(now, detector, self.roll_call.silent)
-        self.cut = set() if self.isolated else {number for number in removals if self.chain.boot_id(number)}
+        self.nodes_to_remove = set() if self.isolated else {number for number in removals if self.chain.boot_id(number)}
         self._update_reprobes(detector, now)
         self.roll_call.start(self.suspicions.overdue_nodes, now)
         self._send_roll_call_probes(now, heartbeats, boot_id)
-        has_changes = self.cut or self.leaving_boot_ids or self.configured_boot_ids or self._admissible_joiners(now)
+        has_changes = (
+            self.nodes_to_remove or self.leaving_boot_ids or self.configured_boot_ids or self._admissible_joiners(now)
+        )
         if has_changes and not (joining and self.roll_call.awaited):
             self._maybe_propose(now, detector, wall_time)
         else:
-            self.ready_since = None
+            self.changes_pending_since = None
 
     def _maybe_propose(self, now: float, detector: FailureDetector, wall_time: float) -> None:
         """Propose the pending changes as the next view, unless more are likely to follow shortly."""
         assert self.last_change_at is not None
-        if self.ready_since is None:
-            # A join or leave skips the batch window if no other node is coming online, or nothing changed recently.
+        if self.changes_pending_since is None:
+            # This is the first change of a batch. Wait one batch window for more, except for a join or leave while no
+            # other node is coming online or nothing has changed recently.
             all_online = all(m.state == "online" for m in self._next_members(now))
             quiet = now >= self.last_change_at + self.settings.max_batch_delay
-            immediate = not self.cut and (all_online or quiet)
-            self.ready_since, self.propose_at = now, now if immediate else now + self.settings.batch_window
+            immediate = not self.nodes_to_remove and (all_online or quiet)
+            self.changes_pending_since = now
+            self.propose_at = now if immediate else now + self.settings.batch_window
         if now < self.propose_at:
             return
-        latest = self.ready_since + self.settings.max_batch_delay
-        if (self.cut or self.roll_call.silent) and now < latest and self._has_recent_suspects(now, detector):
-            self.propose_at = min(latest, now + self.settings.batch_window)
+        # Nodes that fail together are detected at different times. Extend the wait so that one view removes them all.
+        batch_deadline = self.changes_pending_since + self.settings.max_batch_delay
+        has_failures = bool(self.nodes_to_remove or self.roll_call.silent)
+        if has_failures and now < batch_deadline and self._has_recent_suspects(now, detector):
+            self.propose_at = min(batch_deadline, now + self.settings.batch_window)
             return
         self.proposal = next_view(self.chain.last, self.epoch, self._next_members(now), wall_time)
-        self.ready_since = None
+        self.changes_pending_since = None
         self._send_log_request(now)
 
     def _send_roll_call_probes(self, now: float, heartbeats: Heartbeats, boot_id: str) -> None:
@@ -244,23 +261,25 @@ class Leader:
             detector.start_reprobe(number, self.chain.boot_id(number), self.suspicions.networks_of(number), now)
             for observer in self.suspicions.observers_of(number):
                 if observer != self.number:
-                    self.outbox.append((observer, Look(self.chain.id, number)))
+                    self.outbox.append((observer, Reprobe(self.chain.id, number)))
         for number in self.suspicions.reprobes_ended:
             detector.end_reprobe(number)
 
     def _has_recent_suspects(self, now: float, detector: FailureDetector) -> bool:
         """Return whether another node has just come under suspicion and may belong in the same view change."""
         cutoff = now - self.settings.max_batch_delay
-        if any(at > cutoff for n, at in self.suspicions.suspected_since.items() if n not in self.cut):
+        if any(at > cutoff for n, at in self.suspicions.suspected_since.items() if n not in self.nodes_to_remove):
             return True
         silent_since = {
-            peer.number: peer.state_since for peer in detector if peer.state != "alive" and peer.number not in self.cut
+            peer.number: peer.state_since
+            for peer in detector
+            if peer.state != "alive" and peer.number not in self.nodes_to_remove
         }
         return any(at > cutoff for at in silent_since.values())
 
     def _next_members(self, now: float) -> tuple[Member, ...]:
         """Return the member list with all pending changes applied."""
-        planned = {m.number: m for m in self.chain.members if m.number not in self.cut}
+        planned = {m.number: m for m in self.chain.members if m.number not in self.nodes_to_remove}
         for number, member in list(planned.items()):
             if member.boot_id in self.leaving_boot_ids:
                 del planned[number]
@@ -278,7 +297,7 @@ class Leader:
 
     def _check_joiners(self, now: float, heartbeats: Heartbeats, boot_id: str) -> None:
         """Drop the joiners that stopped retrying, and advance the clone checks of the others."""
-        cutoff = now - 4 * self.settings.retry_interval
+        cutoff = now - JOIN_EXPIRY_RETRIES * self.settings.retry_interval
         for number, joiner in list(self.joiners.items()):
             if joiner.requested_at < cutoff and number != self.number:
                 del self.joiners[number]
@@ -301,12 +320,14 @@ class Leader:
             self.outbox.append((REGISTRY, ReadSystem(self._read_id, ENTRY_KIND)))
         else:
             # Every so often a view is stored as a full list, so that the retained entries always include one.
-            whole = self.proposal.id[1] % max(1, self.settings.retained_views // 4) == 1
-            failed = tuple(sorted(self.cut))
+            _, view_number = self.proposal.id
+            whole = view_number % max(1, self.settings.retained_views // FULL_LISTS_RETAINED) == 1
+            failed = tuple(sorted(self.nodes_to_remove))
             body = msgspec.msgpack.encode(encode_delta(self.proposal, None if whole else self.chain.last, failed))
-            self.outbox.append(
-                (REGISTRY, AppendSystem(self._entry_id, self.epoch, ENTRY_KIND, "", body, self.settings.retained_views))
+            append = AppendSystem(
+                self._entry_id, self.epoch, ENTRY_KIND, slot="", body=body, keep=self.settings.retained_views
             )
+            self.outbox.append((REGISTRY, append))
 
     @property
     def _read_id(self) -> str:
@@ -322,7 +343,8 @@ class Leader:
         loading = self.state == "loading"
         if response.id != self._read_id or response.epoch != self.epoch or not (loading or self.read_back_number):
             return None
-        self.state, self.retry_at = "leading", None
+        self.state = "leading"
+        self.retry_at = None
         self.log_verified = not loading
         self.read_back_number = 0
         self.proposal = None
@@ -334,10 +356,14 @@ class Leader:
 
     def restore_backoff(self, now: float, wall_time: float) -> None:
         """Restore the back-off state of earlier leaders once the views are loaded."""
-        (deltas, delays), self._loaded = self._loaded, ([], [])
+        deltas, delays = self._loaded
+        self._loaded = ([], [])
         failed = {delta.id: delta.failed for delta in deltas if delta.failed}
         for view in self.chain.views:
-            for member in self.chain.joined_and_left(view)[1] if view.id in failed else ():
+            if view.id not in failed:
+                continue
+            _, left = self.chain.joined_and_left(view)
+            for member in left:
                 if member.number in failed[view.id]:
                     self.backoff.record_failure(member.number, member.boot_id)
         for delay in delays:
@@ -351,7 +377,8 @@ class Leader:
             self.read_back_number = self.proposal.id[1]
             self._send_log_request(now)
             return None
-        view, self.proposal, self.retry_at = self.proposal, None, None
+        view, self.proposal = self.proposal, None
+        self.retry_at = None
         return view
 
     def announce_view(self, view: View, now: float) -> None:
@@ -365,9 +392,9 @@ class Leader:
         self.suspicions.clear()
         self.roll_call = RollCall(self.settings)
         for member in left:
-            if member.number in self.cut:
+            if member.number in self.nodes_to_remove:
                 self.backoff.record_failure(member.number, member.boot_id)
-        self.cut = set()
+        self.nodes_to_remove = set()
         joiner_views = {m.number: self.joiners.pop(m.number).view for m in joined if m.number in self.joiners}
         numbers = [m.number for m in view.members]
         announcement = ViewsAnnounced((encode_delta(view, self._previous_view(view)),), relay=len(numbers) > FAN_OUT)
@@ -396,7 +423,7 @@ class Leader:
             for t in (joiner.clone_check_until, joiner.probe_at)
         ]
         times += [at for n in self.joiners if (at := self.backoff.rejoin_at(n)) > self.ticked_at]
-        if self.ready_since is not None:
+        if self.changes_pending_since is not None:
             times.append(self.propose_at)
         times += [at for at in (self.suspicions.deadline, self.roll_call.deadline) if at is not None]
         return min(times, default=None)

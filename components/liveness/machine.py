@@ -42,11 +42,11 @@ from .messages import (
     JoinRefused,
     Leave,
     LeaveRequest,
-    Look,
     Member,
     ObservationsRequest,
     PeerDown,
     Removed,
+    Reprobe,
     Servers,
     StatusRequest,
     Suspect,
@@ -72,6 +72,10 @@ PHASES: dict[tuple[Phase, str], Phase] = {
     ("member", "removed"): "removed",
     ("member", "leave"): "left",
 }
+
+
+CONTACT_RENEWAL_INTERVALS = 2.5
+"""Intervals before quorum expires at which a member starts sending the leader extra heartbeats over the bus."""
 
 
 class LeaderId(NamedTuple):
@@ -104,42 +108,43 @@ class LivenessMachine:
         self.catch_up = CatchUp(self.chain, self.settings)
         self.last_contact = LastContact(self.settings)
         self.networks: Networks = {}
-        self.leader = LeaderId(0, 0)
-        self.leader_role: Leader | None = None
-        self.quorate = False
-        self.late_steps = 0
+        self.leader = LeaderId(epoch=0, node=0)
+        self.leader_role: Leader | None = None  # Set from when this node leads an epoch until a newer one begins.
+        self.quorate = False  # This node is a member and has recent contact with the leader.
+        self.late_steps = 0  # How often this process was found to have been paused.
         self.failed_checks: tuple[str, ...] = ()
         self.view_applied_at = now
         self._now = now
-        self._cause = ""
+        self._cause = ""  # The trace id of the input being handled.
         self._effects: list[Effect] = []
         self._deadline = now
-        self._steady = False
-        """This member is not the leader and has no pending request or suspicion, so until the deadline a heartbeat
-        only updates a timestamp. A node in a large cluster receives 40 heartbeats per second."""
-        self._request_at = now  # When to send the pending join, leave or `Configured` next.
+        # An optimization, because a node in a large cluster receives 40 heartbeats per second. While this member is not
+        # the leader and has no pending request or suspicion, a heartbeat cannot make any other work due.
+        self._heartbeats_skip_tick = False
+        self._membership_request_at = now  # When to send the pending join, leave or `Configured` next.
         self._healthy_at: float | None = None  # When the health checks last passed.
         self._wall_offset: float | None = None  # Wall time minus monotonic time.
         self._reported_suspects: tuple[Suspect, ...] = ()
-        self._adapters: dict[int, tuple[str, ...]] = {}
-        self._unsure_until = self._alert_at = now
+        self._adapters: dict[int, tuple[str, ...]] = {}  # Each node's interface addresses.
+        self._unsure_until = now  # Alerts are marked as unsure until then, because this node was paused.
+        self._alert_at = now  # When to repeat the last alert.
         self._queue_delay = 0.0  # How long the current input waited in a socket buffer.
-        self._has_other_servers = False
-        self._contact_at = now  # When any other node was last heard from.
-        self._resign_at = now
+        self._has_other_servers = False  # Whether another registry server exists, which could become the leader.
+        self._any_contact_at = now  # When any other node was last heard from.
+        self._resign_at = now  # When an isolated leader next asks another server to take over.
         self._isolated_since: float | None = None
-        self._rings_checked = False
-        self.rejoin_at = now
+        self._subjects_verified = False  # Invariant 3 is expensive, so it is checked once per topology.
+        self.rejoin_at = now  # The end of the rejoin delay that the leader reported.
         self._published_members: tuple[Member, ...] = ()
-        self._configured = False
-        self._member_state = "offline"
+        self._configured = False  # The local DCM has reported that this node is configured.
+        self._member_state = "offline"  # This node's state in the last view.
         self._handlers: dict[type, Callable[[Any, int], None]] = {
             Heartbeat: self._on_heartbeat,
             HeartbeatAck: self._on_ack,
             ViewsAnnounced: self._on_views_announced,
             JoinRefused: self._on_join_refused,
             JoinDelayed: self._on_join_delayed,
-            Look: self._on_look,
+            Reprobe: self._on_reprobe,
             Removed: self._on_removed,
             Leading: self._on_leading,
             SystemAppended: self._on_log_appended,
@@ -162,14 +167,21 @@ class LivenessMachine:
             self.late_steps += 1
             self.detector.reset_after_pause(now)
             self._unsure_until = now + self.settings.unsure_period
-        self._now, self._cause, self._effects = now, getattr(input, "cause", ""), []
+        self._now = now
+        self._cause = getattr(input, "cause", "")
+        self._effects = []
         if isinstance(input, Received):
-            handler, self._queue_delay = self._handlers.get(type(input.message)), input.waited
+            handler = self._handlers.get(type(input.message))
+            self._queue_delay = input.waited
             if input.source.service == "liveness" and input.source.node not in (0, self.number):
-                self._contact_at = now
+                self._any_contact_at = now
             if handler is not None:  # Other components' messages are delivered too, and ignored.
                 handler(input.message, input.source.node or self.number)
-            if self._steady and now < self._deadline and isinstance(input.message, Heartbeat | HeartbeatAck):
+            if (
+                self._heartbeats_skip_tick
+                and now < self._deadline
+                and isinstance(input.message, Heartbeat | HeartbeatAck)
+            ):
                 return self._effects
         elif isinstance(input, Asked):
             self._handle_request(input)
@@ -182,8 +194,8 @@ class LivenessMachine:
         """Raise AssertionError when an invariant of this class does not hold."""
         self.chain.check_invariants()
         assert self.phase != "member" or self._in_view, f"2. a member, but not in the view {self.chain.id}"
-        if self.phase == "member" and not self._rings_checked:
-            self._rings_checked = True
+        if self.phase == "member" and not self._subjects_verified:
+            self._subjects_verified = True
             observed = sorted((peer.number, peer.network) for peer in self.detector if not peer.temporary)
             assigned = sorted((number, network) for number, network, _ in self._assigned_subjects())
             assert observed == assigned, f"3. observed {observed}, to be observed {assigned}"
@@ -201,10 +213,12 @@ class LivenessMachine:
 
     @property
     def _is_primary(self) -> bool:
+        """Whether this node is the registry primary. Unlike `leading`, it may still be loading the views."""
         return self.leader_role is not None and self.leader == (self.leader_role.epoch, self.number)
 
     @property
     def _unhealthy(self) -> bool:
+        """Whether the local health checks have failed for too long. The node then goes silent, to be removed."""
         return self._healthy_at is not None and self._now > self._healthy_at + self.settings.health_timeout
 
     @property
@@ -217,6 +231,7 @@ class LivenessMachine:
         return 0.0 if self._wall_offset is None else self._now + self._wall_offset
 
     def _tick(self) -> None:
+        """Run all work that is due, and compute the next deadline."""
         fast_probed = self.detector.tick(self._now)
         new_round = self.heartbeats.start_round_if_due(self._now)
         if (self.phase == "member" or self.leading) and not self._unhealthy:
@@ -233,6 +248,7 @@ class LivenessMachine:
         self._update_deadline()
 
     def _send_due_heartbeats(self, fast_probed: Sequence[Peer], *, new_round: bool) -> None:
+        """Send the fast probes that are due and, at the start of a round, the regular ones."""
         if new_round:
             # A peer under fast probing follows its own schedule.
             self._send_probes([peer for peer in self.detector if peer.state != "probed" or peer in fast_probed])
@@ -252,7 +268,7 @@ class LivenessMachine:
 
         Its registry may still commit over the direct links, so it could remove every healthy node.
         """
-        no_contact = self._now >= self._contact_at + self.settings.fast_probe_timeout
+        no_contact = self._now >= self._any_contact_at + self.settings.fast_probe_timeout
         silent = no_contact and all(peer.state != "alive" for peer in self.detector)
         if not (silent and len(self.detector) and self._in_view and self._has_other_servers):
             self._isolated_since = None
@@ -270,13 +286,13 @@ class LivenessMachine:
         times = [self.heartbeats.next_round_at, self.detector.deadline, self.requests.deadline]
         has_request = self._membership_request() is not None
         if has_request and self.leader.node:
-            times.append(self._request_at)
+            times.append(self._membership_request_at)
         if self.quorate and not self.leading:
             times.append(self.heartbeats.leader_contact_expires_at)
         if self._is_primary and self.leader_role is not None:
             times.append(self.leader_role.deadline)
         self._deadline = min(time for time in times if time is not None)
-        self._steady = (
+        self._heartbeats_skip_tick = (
             self.quorate
             and self.leader_role is None
             and self.detector.all_alive
@@ -299,11 +315,13 @@ class LivenessMachine:
     def _contact_expiring(self) -> bool:
         """Whether quorum is about to expire, as it does when the leader's probes arrive but this node's do not."""
         remaining = self.heartbeats.leader_contact_expires_at - self._now
-        return self.quorate and self.leader.node not in (0, self.number) and remaining < 2.5 * self.settings.interval
+        is_expiring = remaining < CONTACT_RENEWAL_INTERVALS * self.settings.interval
+        return self.quorate and self.leader.node not in (0, self.number) and is_expiring
 
     def _send_probes(self, peers: Sequence[Peer]) -> None:
         if peers:
-            sequence, leader_epoch = self.heartbeats.allocate_sequence(self._now), self._epoch_led()
+            sequence = self.heartbeats.allocate_sequence(self._now)
+            leader_epoch = self._epoch_led()
             for peer in peers:
                 self.detector.record_probe(peer, sequence, self._now)
                 self._send(peer.number, Heartbeat(self.boot_id, self.chain.id, sequence, leader_epoch, peer.network))
@@ -314,6 +332,7 @@ class LivenessMachine:
         self._send(number, Heartbeat(self.boot_id, self.chain.id, sequence, self._epoch_led()))
 
     def _epoch_led(self) -> int:
+        """Return the epoch that this node leads, or 0 if it is not the leader."""
         return self.leader.epoch if self.leading else 0
 
     def _maybe_send_alert(self, *, new_round: bool) -> None:
@@ -341,8 +360,8 @@ class LivenessMachine:
 
     def _maybe_send_membership_request(self) -> None:
         request = self._membership_request()
-        if request is not None and self.leader.node and self._now >= self._request_at:
-            self._request_at = self._now + self.settings.retry_interval
+        if request is not None and self.leader.node and self._now >= self._membership_request_at:
+            self._membership_request_at = self._now + self.settings.retry_interval
             self._send(self.leader.node, request)
 
     def _update_quorum(self) -> None:
@@ -371,12 +390,13 @@ class LivenessMachine:
     # --- heartbeats -------------------------------------------------------------------------------------------------
 
     def _on_heartbeat(self, heartbeat: Heartbeat, number: int) -> None:
+        """Acknowledge a heartbeat, and tell its sender if it was removed or lacks views."""
         from_member = self.chain.boot_id(number) == heartbeat.boot_id
         self.detector.record_contact(number, heartbeat.network, heartbeat.boot_id, self._now, self._queue_delay)
         self._record_sender(heartbeat, number)
         if self.phase in ("outside", "member") and not self._unhealthy:
             # Only members are told about leader contact, or a removed node would consider itself quorate.
-            epoch, age = self._leader_contact if from_member else (0, 0.0)
+            contact_epoch, contact_age = self._leader_contact if from_member else (0, 0.0)
             leader_epoch = self._epoch_led() if from_member else 0
             ack = HeartbeatAck(
                 self.boot_id,
@@ -384,8 +404,8 @@ class LivenessMachine:
                 heartbeat.sequence,
                 leader_epoch,
                 heartbeat.network,
-                epoch,
-                age,
+                contact_epoch,
+                contact_age,
                 self._queue_delay,
             )
             self._send(number, ack)
@@ -401,6 +421,7 @@ class LivenessMachine:
                 self._send(number, announcement)
 
     def _on_ack(self, ack: HeartbeatAck, number: int) -> None:
+        """Record that a peer is alive, and renew this node's quorum with the peer's leader contact."""
         sent_at = self.heartbeats.sent_at(ack.sequence)
         self.detector.record_ack(
             number,
@@ -412,11 +433,12 @@ class LivenessMachine:
             local_delay=self._queue_delay,
             remote_delay=ack.queue_delay,
         )
-        if not ack.network and sent_at is not None:
+        came_over_bus = not ack.network  # Only datagrams name a network.
+        if came_over_bus and sent_at is not None:
             self.detector.record_bus_ack(number, ack.boot_id, self._now)
         self._record_sender(ack, number)
-        if ack.epoch and ack.epoch >= self.leader.epoch:
-            self.heartbeats.record_leader_contact(ack.sequence, ack.age)
+        if ack.contact_epoch and ack.contact_epoch >= self.leader.epoch:  # Contact with a deposed leader is worthless.
+            self.heartbeats.record_leader_contact(ack.sequence, ack.contact_age)
         if self.leading and self.leader_role is not None:
             self.leader_role.handle_ack(ack, number)
 
@@ -436,7 +458,7 @@ class LivenessMachine:
         ):
             self._set_leader(message.leader_epoch, number)
 
-    def _on_look(self, reprobe: Look, number: int) -> None:
+    def _on_reprobe(self, reprobe: Reprobe, number: int) -> None:
         """Re-probe a disputed member at the leader's request."""
         if self.phase == "member" and reprobe.view == self.chain.id and number == self.leader.node:
             self.detector.start_fast_probing(reprobe.number, self._now)
@@ -444,11 +466,12 @@ class LivenessMachine:
     # --- views ------------------------------------------------------------------------------------------------------
 
     def _on_views_announced(self, announced: ViewsAnnounced, number: int) -> None:
+        """Apply announced views and relay them, or ask for the earlier ones if there is a gap."""
         previous_id = self.chain.id
         if self.phase not in ("outside", "member"):
             return
         if not self._apply_deltas(announced.views, announced.whole):
-            self._request_at = self._now
+            self._membership_request_at = self._now
             if self.phase == "member":
                 self._send_bus_heartbeat(number)  # The heartbeat carries this node's view id, which triggers catch-up.
         elif announced.relay and self.chain.id > previous_id:
@@ -457,7 +480,10 @@ class LivenessMachine:
                 self._send(child, announced)
 
     def _apply_deltas(self, deltas: Sequence[ViewDelta], whole: bool) -> bool:
-        """Apply committed views in order. Return False if this node still lacks views and must catch up."""
+        """Apply committed views in order. Return False if this node still lacks views and must catch up.
+
+        With `whole`, the batch contains a full member list, at which the chain may restart to skip a gap.
+        """
         view: View | None = None
         for delta in deltas:
             # The base of a delta may be an earlier view of this batch that is not in the local chain.
@@ -475,15 +501,20 @@ class LivenessMachine:
         return self.phase != "outside" and (not deltas or self.chain.id >= deltas[-1].id)
 
     def _apply_view(self, view: View) -> None:
-        if view.id[0] > self.leader.epoch:
-            self._set_leader(view.id[0], 0)
+        """Append the next view, and act on what it means for this node: it has joined, stays, or is out."""
+        epoch, _ = view.id
+        if epoch > self.leader.epoch:
+            self._set_leader(epoch, node=0)
         self.chain.append(view)
         self._member_state = next((m.state for m in view.members if m.boot_id == self.boot_id), "offline")
-        self.view_applied_at, self._reported_suspects = self._now, ()
+        self.view_applied_at = self._now
+        self._reported_suspects = ()  # An alert is valid for one view only.
         self._update_topology()
         if self._in_view and self.phase == "outside":
             self._transition("in view")
-            self.quorate, self.heartbeats.leader_contact_at, self.heartbeats.next_round_at = True, self._now, self._now
+            self.quorate = True
+            self.heartbeats.leader_contact_at = self._now  # The leader has just admitted this node.
+            self.heartbeats.next_round_at = self._now
             self._notify({"view": list(view.id), "boot_id": self.boot_id}, "joined")
         if self._in_view and self.phase == "member":
             self._publish_view()
@@ -499,7 +530,7 @@ class LivenessMachine:
             self.leader_role.suspicions.set_networks(self.networks)
         # Sorting sends all probes for one node together, so that it can read them in one batch.
         self.detector.set_observed(sorted(self._assigned_subjects()), self._now)
-        self._rings_checked = False
+        self._subjects_verified = False
         self.last_contact.retain_members(self.networks)
         self.catch_up.retain_nodes(tuple(m.number for m in self.chain.members))
 
@@ -513,6 +544,7 @@ class LivenessMachine:
             if self.number in addresses:
                 assigned += [(n, network, self.chain.boot_id(n)) for n in subjects(nodes)[self.number]]
             elif self.leader_role is not None and len(nodes) <= FULL_MESH:
+                # A leader that is not on this network's list, for example before it joins, has no place in the rings.
                 assigned += [(n, network, self.chain.boot_id(n)) for n in nodes]
         return assigned
 
@@ -553,7 +585,7 @@ class LivenessMachine:
         if (self.phase, event) not in PHASES:
             raise ImpossibleTransition(f"liveness of node {self.number}: unexpected '{event}' in state {self.phase}")
         self.phase = PHASES[self.phase, event]
-        self._request_at = self._now
+        self._membership_request_at = self._now
 
     def _notify(self, body: dict[str, Any], what: str = "") -> None:
         self._effects.append(Notify(what or self.phase, body, self._cause))
@@ -561,19 +593,25 @@ class LivenessMachine:
     # --- leadership ---------------------------------------------------------------------------------------------------
 
     def _on_leading(self, leading: Leading, number: int) -> None:
+        """Follow the primary that the local registry reports."""
         if number != self.number:
             return
-        usable = leading.phase in ("reads", "writes")
+        usable = leading.phase in ("reads", "writes")  # A primary serves its log only after its first commit.
         if not leading.primary or (leading.primary == self.number and not usable):
-            self.leader = LeaderId(self.leader.epoch, 0)
+            self.leader = LeaderId(self.leader.epoch, node=0)
         elif leading.epoch >= self.leader.epoch:
             self._set_leader(leading.epoch, leading.primary)
 
     def _set_leader(self, epoch: int, node: int) -> None:
+        """Follow `node` (0 if unknown) as the leader of `epoch`, and take or drop the leader role accordingly."""
         if (epoch, node) == self.leader:
             return
-        self.leader, self._steady = LeaderId(epoch, node), False
-        self._request_at, self._reported_suspects, self._isolated_since = self._now, (), None
+        self.leader = LeaderId(epoch, node)
+        self._isolated_since = None
+        # The new leader knows nothing of this node's pending request and suspects, so send both again in this step.
+        self._membership_request_at = self._now
+        self._reported_suspects = ()
+        self._heartbeats_skip_tick = False
         if self.leader_role is not None and self.leader_role.epoch < epoch:
             # The old epoch has ended, so its proposal is either in the log already or will never be.
             self.leader_role = None
@@ -591,7 +629,8 @@ class LivenessMachine:
         role = self.leader_role
         if role is None or (deltas := role.handle_log_read(read)) is None:
             return
-        previous_id, self._request_at = self.chain.id, self._now
+        previous_id = self.chain.id
+        self._membership_request_at = self._now  # A leader that was loading has ignored this node's own request.
         self._apply_deltas(deltas, whole=True)
         role.restore_backoff(self._now, self._wall_time)
         self._update_topology()
@@ -607,7 +646,7 @@ class LivenessMachine:
 
     def _on_log_refused(self, refused: SystemRefused, number: int) -> None:
         if refused.epoch > self.leader.epoch:
-            self._set_leader(refused.epoch, 0)
+            self._set_leader(refused.epoch, node=0)
 
     # --- client requests and local events -------------------------------------------------------------------------
 
@@ -629,7 +668,7 @@ class LivenessMachine:
                 self._reply(call, {"view": list(self.chain.id)})
             else:
                 self.requests.add(call, self._now)
-                self._request_at = self._now
+                self._membership_request_at = self._now
         else:
             raise ImpossibleTransition(f"unknown liveness request {request!r}")
 

@@ -5,7 +5,8 @@ counter. Ids compare as tuples and always increase, although `n` can drop after 
 at every join and distinguishes successive runs of a node.
 
 Messages do not name their sender; the bus authenticates it (`Received.source`). Any message may be lost: it is either a
-heartbeat or retried until it takes effect.
+heartbeat or retried until it takes effect. `tag` and `field(name=...)` give the names on the wire, which must not
+change.
 """
 
 from __future__ import annotations
@@ -124,8 +125,9 @@ class Heartbeat(Message, frozen=True):
 class HeartbeatAck(Message, frozen=True):
     """Acknowledges a `Heartbeat` over the same path, echoing its `sequence`.
 
-    The sender last had contact with the leader of `epoch` `age` seconds ago; epoch 0 means no contact. Only members
-    receive this, so a removed node never considers itself quorate. `queue_delay` is the time in seconds that the
+    `leader_epoch` is the epoch that the sender itself leads, or 0. The two `contact_` fields relay its contact with the
+    leader, whoever that is: that leader's epoch (0 for no contact), and how many seconds ago it was. Only members are
+    told these three, so a removed node never considers itself quorate. `queue_delay` is the time in seconds that the
     heartbeat was queued at the sender, which is excluded from the round-trip time.
     """
 
@@ -134,8 +136,8 @@ class HeartbeatAck(Message, frozen=True):
     sequence: int = msgspec.field(name="beat")
     leader_epoch: int = msgspec.field(default=0, name="leads")
     network: str = ""
-    epoch: int = 0
-    age: float = 0.0
+    contact_epoch: int = msgspec.field(default=0, name="epoch")
+    contact_age: float = msgspec.field(default=0.0, name="age")
     queue_delay: float = msgspec.field(default=0.0, name="held")
 
 
@@ -165,7 +167,7 @@ class Alert(Message, frozen=True):
     unsure: bool = False
 
 
-class Look(Message, frozen=True):
+class Reprobe(Message, frozen=True, tag="Look"):
     """Leader to the observers of a disputed member: re-probe it now and report. Not retried."""
 
     view: ViewId
@@ -236,7 +238,7 @@ LivenessMessage = (
     | HeartbeatAck
     | ProbeKey
     | Alert
-    | Look
+    | Reprobe
     | Join
     | JoinRefused
     | JoinDelayed

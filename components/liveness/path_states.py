@@ -37,6 +37,7 @@ class LastContact:
     """When each peer was last heard from, per network."""
 
     def __init__(self, settings: Settings) -> None:
+        # The detector's silence timeout, plus half an interval for jitter.
         self._max_age = (settings.silent_intervals + 0.5) * settings.interval
         self._contact_at: dict[Target, float] = {}
 

@@ -18,7 +18,7 @@ class RollCall:
         self.awaited: set[int] = set()
         self.silent: frozenset[int] = frozenset()
         self._expires_at = self._probe_at = 0.0
-        self._cooldown_until: dict[int, float] = {}
+        self._cooldown_until: dict[int, float] = {}  # Per node, when it may be included in a roll call again.
 
     def start(self, numbers: Iterable[int], now: float) -> None:
         """Start a roll call unless one is running, skipping recently probed nodes."""

@@ -46,7 +46,7 @@ from .messages import (
 )
 from .path_states import PathObservation, merge_reports
 from .settings import Settings
-from .topology import DEFAULT, Networks
+from .topology import DEFAULT_NETWORK, Networks
 from .udp_probes import ProbeTransport
 
 log = logging.getLogger(__name__)
@@ -92,10 +92,10 @@ class LivenessService:
         self._probes = ProbeTransport(
             local.node, self._on_probe, self._send_probe_key, self._on_port_closed, self._settings.interval
         )
-        self._linked_nodes: set[int] = set()
-        self._vouched: frozenset[int] = frozenset()
-        self._vouch_at = 0.0
-        self._last_sequence = 0
+        self._linked_nodes: set[int] = set()  # The nodes to which the local broker has a link.
+        self._vouched: frozenset[int] = frozenset()  # The nodes last reported to the broker as healthy.
+        self._vouch_at = 0.0  # When to repeat that report.
+        self._last_sequence = 0  # The sequence number of the last probe sent.
         self._networks: Networks = {}
         self._refresh_needed = asyncio.Event()
         self.joined = asyncio.Event()
@@ -165,23 +165,27 @@ class LivenessService:
 
         `network` is a probed prefix, or the name of a defined network to select the paths from its addresses.
         """
-        networks, subnets = dict(self._machine.networks), self._context.local.ways
-        defined = {subnet.network for subnet in subnets.values()} | {DEFAULT}
-        if network and network not in defined:
-            if network not in networks:
-                known = ", ".join(sorted({*networks, *defined}))
+        # A network has two kinds of names. Probes use its prefix, such as 10.1.0.0/16. An operator may also define a
+        # name for a set of subnets; `ways` (a released field name) maps each subnet's prefix to that definition.
+        probed = dict(self._machine.networks)
+        subnets = self._context.local.ways
+        defined_names = {subnet.network for subnet in subnets.values()} | {DEFAULT_NETWORK}
+        if network and network not in defined_names:
+            if network not in probed:
+                known = ", ".join(sorted({*probed, *defined_names}))
                 raise NotFound(f"unknown network '{network}'", f"networks: {known}")
-            networks = {network: networks[network]}
+            probed = {network: probed[network]}
         members = [member.number for member in self._machine.chain.members]
         semaphore = asyncio.Semaphore(MAX_CONCURRENT_PATH_REPORTS)
         reports = await asyncio.gather(*(self._fetch_path_report(number, semaphore) for number in members))
         rows = merge_reports(
-            {number: report for number, report in zip(members, reports, strict=True) if report is not None}, networks
+            {number: report for number, report in zip(members, reports, strict=True) if report is not None}, probed
         )
-        if network not in defined:
+        if network not in defined_names:
             return rows
-        table, fallback = Prefixes(subnets), SubnetRoute(DEFAULT)
-        return [row for row in rows if (table.find(row["from"]) or fallback).network == network]
+        subnet_table = Prefixes(subnets)
+        default_subnet = SubnetRoute(DEFAULT_NETWORK)  # It stands for the addresses outside all defined subnets.
+        return [row for row in rows if (subnet_table.find(row["from"]) or default_subnet).network == network]
 
     async def _fetch_path_report(self, number: int, semaphore: asyncio.Semaphore) -> list[PathObservation] | None:
         """Return a node's path observations, or None if it does not respond."""
@@ -223,6 +227,7 @@ class LivenessService:
             if isinstance(effect.message, Heartbeat) and effect.message.sequence != self._last_sequence:
                 self._last_sequence = effect.message.sequence  # This is the first probe of a new round.
                 self._vouch_for_healthy_nodes()
+                # While a peer is silent, a delayed read of its answer could get it suspected.
                 self._probes.set_read_mode(immediate=not self._machine.detector.all_alive)
         elif isinstance(effect, Send | Publish):
             self._outbox.put(effect)
@@ -296,8 +301,9 @@ class LivenessService:
             self._driver.feed(PeerDown(number))
 
     def _load_adapters(self) -> None:
+        """Pass on the nodes' addresses and the list of registry servers from the local configuration."""
         local = self._context.local
-        subnets = Prefixes(local.ways)
+        subnets = Prefixes(local.ways)  # `ways` holds the defined subnets; `never` lists the services barred from one.
         self._probes.traffic.set_routes(local.ways)
 
         restricted = any("liveness" in subnet.never for subnet in local.ways.values())
@@ -383,7 +389,7 @@ class LivenessService:
                     self._linked_nodes.add(node)
                 else:
                     self._linked_nodes.discard(node)
-                    if not event.welcome:
+                    if not event.welcome:  # A retained event repeats an old state and is no new failure.
                         self._driver.feed(PeerDown(node))
 
     async def _poll_unknown_primary(self) -> None:
@@ -442,7 +448,7 @@ def _write_check_file(path: Path) -> None:
 
 
 async def main(context: ComponentContext) -> None:
-    """Boot steps 8, 10 and 11, then run until cancelled."""
+    """Start up, recording steps 8, 10 and 11 of `covey node boot-log`, then run until cancelled."""
     await context.need("dcm.local")
     await context.refresh()
     await context.step(8, "loaded the local configuration")

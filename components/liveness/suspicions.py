@@ -47,17 +47,17 @@ class Suspicions:
         self.reprobes_started: list[int] = []
         self.reprobes_ended: set[int] = set()
         self.overdue_nodes: set[int] = set()
-        self._rings: dict[str, dict[int, tuple[int, ...]]] = {}
-        self._silent: frozenset[int] = frozenset()
+        self._rings: dict[str, dict[int, tuple[int, ...]]] = {}  # Per network, each node's observers.
+        self._silent: frozenset[int] = frozenset()  # The nodes that missed the leader's roll call.
         # The rings, plus the leader as an observer of the silent nodes.
         self._observers: dict[str, dict[int, tuple[int, ...]]] = {}
-        self._reporters: dict[Target, set[int]] = {}
-        self._suspected_network_count: dict[int, int] = {}
+        self._reporters: dict[Target, set[int]] = {}  # The observers that suspect each node on each network.
+        self._suspected_network_count: dict[int, int] = {}  # Per node, on how many networks it is suspected.
         self._suspected_everywhere: set[int] = set()
         self._unsure: set[int] = set()  # The observers whose latest alert is marked as unsure.
-        self._cut: set[int] = set()
+        self._cut: set[int] = set()  # The nodes to remove, as of the last evaluation.
         self._own_suspects: tuple[Target, ...] = ()
-        self._changed = False
+        self._changed = False  # Whether alerts or observers have changed since the last evaluation.
         self._evaluated_at = 0.0
 
     def set_networks(self, networks: Networks) -> None:
@@ -150,7 +150,9 @@ class Suspicions:
     def clear(self) -> None:
         """Discard all alerts after a view change."""
         self._clear_counts()
-        self.suspected_since, self._cut, self._own_suspects = {}, set(), ()
+        self.suspected_since = {}
+        self._cut = set()
+        self._own_suspects = ()
         self.disputes = Disputes(self.settings)
         self._changed = True
 
@@ -163,7 +165,9 @@ class Suspicions:
 
     def select_removals(self, now: float, detector: FailureDetector, silent: frozenset[int] = frozenset()) -> set[int]:
         """Return the nodes to remove. The leader itself suspects the `silent` nodes, which missed its roll call."""
-        self.reprobes_started, self.reprobes_ended, self.overdue_nodes = [], set(), set()
+        self.reprobes_started = []
+        self.reprobes_ended = set()
+        self.overdue_nodes = set()
         if silent != self._silent:
             self._silent = silent
             self._recount()
@@ -189,7 +193,8 @@ class Suspicions:
 
     def _evaluate(self, now: float, detector: FailureDetector) -> None:
         """Recompute the cut from the current alerts, and advance the disputes about the remaining suspects."""
-        self._changed, self._evaluated_at = False, now
+        self._changed = False
+        self._evaluated_at = now
         self._expire_alerts(now)
         self.suspected_since = {n: self.suspected_since.get(n, now) for n in sorted(self._suspected_everywhere)}
         targets = [(number, network) for number in self.suspected_since for network in self.networks_of(number)]
@@ -205,6 +210,7 @@ class Suspicions:
         self.overdue_nodes = self._find_overdue_nodes(now)
 
     def _find_overdue_nodes(self, now: float) -> set[int]:
+        """Return the nodes for a roll call: long undecided suspects and their observers, unless they sent an alert."""
         undecided = [
             n
             for n, at in self.suspected_since.items()
@@ -215,9 +221,10 @@ class Suspicions:
     def _expire_alerts(self, now: float) -> None:
         """Drop the alerts that their observers have stopped repeating."""
         member_count = max(map(len, self._observers.values()), default=0)
+        # Tolerate as many lost alerts as lost heartbeats, plus half an interval of jitter.
         cutoff = now - (self.settings.silent_intervals + 0.5) * self.settings.alert_interval(member_count)
         while self.alerts and self.alerts[observer := next(iter(self.alerts))].at < cutoff:
-            self._replace_alert(observer, frozenset(), False, now)
+            self._replace_alert(observer, frozenset(), unsure=False, at=now)
 
     @property
     def deadline(self) -> float | None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache, partial
 
@@ -21,7 +22,8 @@ RINGS = 10
 FULL_MESH = RINGS + 1
 """Up to this size, every node observes every other."""
 
-DEFAULT = "default"
+DEFAULT_NETWORK = "default"
+"""The network of the interfaces whose prefix is not shared by all members."""
 
 Networks = dict[str, dict[int, str]]
 """Each network's nodes, each with its address there."""
@@ -48,7 +50,9 @@ def networks_of(members: Iterable[int], adapters: Mapping[int, Sequence[str]]) -
     networks: Networks = {}
     for number, node_interfaces in interfaces.items():
         for address, prefix in node_interfaces:
-            networks.setdefault(prefix if prefix in shared_prefixes else DEFAULT, {}).setdefault(number, address)
+            networks.setdefault(prefix if prefix in shared_prefixes else DEFAULT_NETWORK, {}).setdefault(
+                number, address
+            )
     return dict(sorted(networks.items()))
 
 
@@ -88,7 +92,7 @@ def subjects(nodes: tuple[int, ...]) -> dict[int, tuple[int, ...]]:
 
 def removal_threshold(observer_count: int) -> int:
     """Return how many observers must suspect a node for it to be down: 90%."""
-    return -(-9 * observer_count // 10)
+    return math.ceil(9 * observer_count / 10)
 
 
 def dispute_threshold(observer_count: int) -> int:

@@ -55,7 +55,10 @@ BIND_RETRY_SECONDS = 2.0
 _HEADER = struct.Struct("!4sII")  # Magic number, sender and receiver.
 _MAGIC = b"cvp\x01"
 _MAC_BYTES = 16
-_IP_RECVERR, _IPV6_RECVERR, _SO_TIMESTAMPNS = 11, 25, 35
+_KEY_BYTES = 32
+_IP_RECVERR, _IPV6_RECVERR, _SO_TIMESTAMPNS = 11, 25, 35  # Linux socket options that the socket module lacks.
+_TIMESTAMP_ANCILLARY_BYTES = 64
+_ERROR_ANCILLARY_BYTES = 512
 _TIMESPEC = struct.Struct("@qq")  # Seconds and nanoseconds on the wall clock.
 
 Probe = Heartbeat | HeartbeatAck
@@ -83,7 +86,7 @@ class ProbeTransport:
         self._on_key = on_key
         self._on_refused = on_refused
         self._loop = asyncio.get_running_loop()
-        self._secret = secrets.token_bytes(32)
+        self._secret = secrets.token_bytes(_KEY_BYTES)
         self._own_keys: dict[int, bytes] = {}
         self._peer_keys: dict[int, bytes] = {}
         self._key_sent_at: dict[int, float] = {}
@@ -125,7 +128,7 @@ class ProbeTransport:
 
     def store_peer_key(self, number: int, key: bytes) -> None:
         """Store the probe key of a node that the bus has authenticated."""
-        if len(key) == 32 and key != self._peer_keys.get(number):
+        if len(key) == _KEY_BYTES and key != self._peer_keys.get(number):
             self._peer_keys[number] = key
             # A new key means a new process, whose probes count from 1 again. Its acknowledgements echo this node's
             # sequence numbers, which continue.
@@ -177,19 +180,29 @@ class ProbeTransport:
             self._drain_errors(sock)
 
     def set_read_mode(self, *, immediate: bool) -> None:
-        """Read datagrams immediately or in batches. Call this with each round of probes."""
-        if immediate and self._batch_timer is not None:
-            self._batch_timer.cancel()
-            self._batch_timer = None
+        """Read datagrams as they arrive, or in timed batches to save CPU time. Call this with each round of probes."""
+        if immediate:
+            self._stop_batch_reads()
+        else:
+            self._restart_batch_reads()
+
+    def _stop_batch_reads(self) -> None:
+        """Let the event loop watch the sockets again, unless it does already."""
+        if self._batch_timer is None:
+            return
+        self._batch_timer.cancel()
+        self._batch_timer = None
+        for sock in self._open_sockets():
+            self._add_reader(sock)
+
+    def _restart_batch_reads(self) -> None:
+        """Read the sockets on a timer that starts now, which aligns the reads with the rounds of probes."""
+        if self._batch_timer is None:
             for sock in self._open_sockets():
-                self._add_reader(sock)
-        elif not immediate:
-            if self._batch_timer is not None:
-                self._batch_timer.cancel()
-            else:
-                for sock in self._open_sockets():
-                    self._loop.remove_reader(sock)
-            self._batch_timer = self._loop.call_later(0, self._read_batch)
+                self._loop.remove_reader(sock)
+        else:
+            self._batch_timer.cancel()
+        self._batch_timer = self._loop.call_later(0, self._read_batch)
 
     def _read_batch(self) -> None:
         self._batch_timer = self._loop.call_later(self._batch_delay, self._read_batch)
@@ -199,6 +212,7 @@ class ProbeTransport:
             self.set_read_mode(immediate=True)
 
     def _add_reader(self, sock: socket.socket) -> None:
+        """Let the event loop watch a socket, unless datagrams are being read in batches."""
         if self._batch_timer is None:
             self._loop.add_reader(sock, self._on_readable, sock)
 
@@ -215,10 +229,11 @@ class ProbeTransport:
     # --- keys -----------------------------------------------------------------------------------------------------
 
     def _key_for(self, number: int) -> bytes:
+        """Return the key for this node's probes to a peer, derived from this process's secret."""
         key = self._own_keys.get(number)
         if key is None:
             node_id = number.to_bytes(8, "big")
-            key = self._own_keys[number] = hashlib.blake2b(node_id, key=self._secret, digest_size=32).digest()
+            key = self._own_keys[number] = hashlib.blake2b(node_id, key=self._secret, digest_size=_KEY_BYTES).digest()
         return key
 
     # --- sockets --------------------------------------------------------------------------------------------------
@@ -262,7 +277,7 @@ class ProbeTransport:
         """Handle the datagrams queued on a socket. Return False if there may be more."""
         for _ in range(MAX_DATAGRAMS_PER_READ):
             try:
-                data, ancillary, _, _ = sock.recvmsg(MAX_DATAGRAM_BYTES + 1, 64)
+                data, ancillary, _, _ = sock.recvmsg(MAX_DATAGRAM_BYTES + 1, _TIMESTAMP_ANCILLARY_BYTES)
             except BlockingIOError:
                 return True
             except OSError:
@@ -279,7 +294,7 @@ class ProbeTransport:
         self._add_reader(sock)
         for _ in range(MAX_DATAGRAMS_PER_READ):
             try:
-                _, _, _, endpoint = sock.recvmsg(MAX_DATAGRAM_BYTES, 512, socket.MSG_ERRQUEUE)
+                _, _, _, endpoint = sock.recvmsg(MAX_DATAGRAM_BYTES, _ERROR_ANCILLARY_BYTES, socket.MSG_ERRQUEUE)
             except OSError:
                 return
             number = self._nodes_by_endpoint.get((str(endpoint[0]), int(endpoint[1]))) if endpoint else None
@@ -288,6 +303,7 @@ class ProbeTransport:
                 self._loop.call_soon(self._on_refused, number)
 
     def _handle_datagram(self, data: bytes, ancillary: Sequence[tuple[int, int, bytes]] = ()) -> None:
+        """Deliver a datagram if it is well-formed, authentic and not a replay. Otherwise count why it was dropped."""
         body_offset = _HEADER.size + _MAC_BYTES
         if not body_offset < len(data) <= MAX_DATAGRAM_BYTES:
             self.counters["malformed"] += 1

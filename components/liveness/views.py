@@ -13,6 +13,9 @@ import msgspec
 
 from .messages import NO_VIEW, Member, View, ViewDelta, ViewId
 
+DEPARTURES_PER_VIEW = 8
+"""Departed boot ids that are remembered for each retained view."""
+
 
 def hash_view(view: View) -> str:
     """Return the hash of all fields of a view except `hash`."""
@@ -24,7 +27,7 @@ def hash_view(view: View) -> str:
 def next_view(previous: View | None, epoch: int, members: Iterable[Member], at: float = 0.0) -> View:
     """Create the view that follows `previous`, or the first view if that is None."""
     previous_id, number, previous_hash = (previous.id, previous.id[1], previous.hash) if previous else (NO_VIEW, 0, "")
-    view = View((epoch, number + 1), previous_id, previous_hash, tuple(sorted(members)), round(at, 3), "")
+    view = View((epoch, number + 1), previous_id, previous_hash, tuple(sorted(members)), at=round(at, 3), hash="")
     return msgspec.structs.replace(view, hash=hash_view(view))
 
 
@@ -64,8 +67,8 @@ class ViewChain:
     def __init__(self, max_views: int) -> None:
         self.max_views = max_views
         self.views: list[View] = []
-        self.departed: dict[str, ViewId] = {}
-        self._checked: View | None = None
+        self.departed: dict[str, ViewId] = {}  # Per boot id, the view that removed it.
+        self._checked: View | None = None  # The last view that `check_invariants` examined.
         self._boot_ids: dict[int, str] = {}
 
     @property
@@ -97,13 +100,14 @@ class ViewChain:
     def append(self, view: View) -> None:
         """Add the next view, which must satisfy `can_append`."""
         assert self.can_append(view), f"view {view.id} does not follow {self.id}"
-        for member in diff_members(self.members, view.members)[1]:
+        _, left = diff_members(self.members, view.members)
+        for member in left:
             self.departed[member.boot_id] = view.id
         self.views.append(view)
         self._boot_ids = {m.number: m.boot_id for m in view.members}
         if len(self.views) > self.max_views:
             del self.views[0]
-        while len(self.departed) > 8 * self.max_views:
+        while len(self.departed) > DEPARTURES_PER_VIEW * self.max_views:
             del self.departed[next(iter(self.departed))]
 
     def restart(self, view: View) -> None:
@@ -111,7 +115,8 @@ class ViewChain:
 
         Departures are kept, except for the members of `view`, which a restore may have brought back.
         """
-        for member in diff_members(self.members, view.members)[1]:
+        _, left = diff_members(self.members, view.members)
+        for member in left:
             self.departed[member.boot_id] = view.id
         for member in view.members:
             self.departed.pop(member.boot_id, None)
@@ -125,8 +130,9 @@ class ViewChain:
     def deltas_since(self, view_id: ViewId) -> tuple[tuple[ViewDelta, ...], bool]:
         """Return the deltas that follow view `view_id`, and whether the first is a full member list."""
         views = self.views_since(view_id)
-        whole = bool(views) and views[0].previous != view_id
-        previous = self.views[-len(views) - 1] if views and not whole and len(views) < len(self.views) else None
+        # The first delta needs view `view_id` as its base. If the chain lacks that, it becomes a full list.
+        has_base = 0 < len(views) < len(self.views) and views[0].previous == view_id
+        previous = self.views[-len(views) - 1] if has_base else None
         deltas = []
         for view in views:
             deltas.append(encode_delta(view, previous))

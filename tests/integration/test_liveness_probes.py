@@ -55,7 +55,7 @@ async def test_only_datagrams_under_the_probers_key_are_accepted() -> None:
         second.probes.store_peer_key(1, first.keys[2])
         first.probes.send(2, ping)  # This is no replay, because the first copy was not accepted.
         assert await second.received.get() == (1, ping)
-        pong = HeartbeatAck("b2", (1, 1), 7, network=NET, epoch=1, age=0.5)
+        pong = HeartbeatAck("b2", (1, 1), 7, network=NET, contact_epoch=1, contact_age=0.5)
         second.probes.send(1, pong)
         assert await first.received.get() == (2, pong)
 

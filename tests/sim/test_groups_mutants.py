@@ -175,13 +175,13 @@ def never_repeat_an_append(patch: pytest.MonkeyPatch) -> None:
 
 
 def accept_catch_up_of_an_old_session(patch: pytest.MonkeyPatch) -> None:
-    """Accept a `Caught` that was meant for the previous process."""
-    original = GroupsMachine._on_caught
+    """Accept a `FetchResponse` that was meant for the previous process."""
+    original = GroupsMachine._on_fetch_response
 
     def mutant(self: Any, now: float, node: int, message: Any) -> None:
         original(self, now, node, msgspec.structs.replace(message, session=self._session))
 
-    patch.setattr(GroupsMachine, "_on_caught", mutant)
+    patch.setattr(GroupsMachine, "_on_fetch_response", mutant)
 
 
 def renumber_for_an_old_session(patch: pytest.MonkeyPatch) -> None:
@@ -449,7 +449,7 @@ def removed_script() -> None:
 
 
 def stale_catch_up_script() -> None:
-    """A complete `Caught` for the previous process arrives late."""
+    """A complete `FetchResponse` for the previous process arrives late."""
     cluster = simulation.formed_cluster(25, 3)
     cluster.world.set_link(1, 3, Link(low=0.4, high=0.5))
     cluster.world.cut(1, 3, one_way=True)

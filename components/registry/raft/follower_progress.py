@@ -28,13 +28,13 @@ class Progress(msgspec.Struct):
     probing: bool = True  # The match point is unknown, so only one append is in flight.
     inflight: int = 0  # The number of unacknowledged appends.
     idle_heartbeats: int = 0  # Heartbeats since an append was last acknowledged.
-    tracked_since: float = float("-inf")
+    tracked_since: float = float("-inf")  # When the leader began to track it; reset when the link closes.
     last_response_at: float = float("-inf")
     is_spare: bool = False  # A quorum does not need this follower, so it gets entries in batches.
     last_sent_at: float = float("-inf")
     disk_full_reason: str = ""
     round: int = 0  # The newest heartbeat round that it answered.
-    run_id: int = 0
+    run_id: int = 0  # The follower's current `Raft.run_id`, or 0 until it responds.
     run_first_seen_round: int = 0  # Responses to rounds up to this one may come from an earlier run.
     damaged: bool = False
     rebuild_min_index: int = 0  # A snapshot that rebuilds the damaged replica must include this entry.
@@ -55,8 +55,13 @@ class Progress(msgspec.Struct):
         """Record a damage report, or return False if it is a duplicate or outdated."""
         if run_id == self.run_id or (self.run_id and round <= self.run_first_seen_round):
             return False
-        self.run_id, self.run_first_seen_round, self.damaged = run_id, current_round, True
-        self.match_index, self.rebuild_min_index, self.snapshot, self.inflight, self.probing = 0, 0, None, 0, True
+        self.run_id, self.run_first_seen_round = run_id, current_round
+        self.damaged = True
+        self.match_index = 0
+        self.rebuild_min_index = 0
+        self.snapshot = None
+        self.inflight = 0
+        self.probing = True
         return True
 
     def on_append_accepted(self, match_index: int) -> None:
@@ -65,7 +70,8 @@ class Progress(msgspec.Struct):
         if self.probing and self.inflight and match_index < self.next_index - 1:
             return  # This answers an append that was sent before the probe.
         self.next_index = max(self.next_index, self.match_index + 1)
-        self.probing, self.idle_heartbeats = False, 0
+        self.probing = False
+        self.idle_heartbeats = 0
         self.inflight = max(self.inflight - 1, 0)
 
     def on_append_rejected(self, index: int) -> None:
@@ -76,4 +82,6 @@ class Progress(msgspec.Struct):
     def probe_after(self, index: int) -> None:
         """Resume probing after `index`."""
         self.next_index = max(index, self.match_index) + 1
-        self.probing, self.inflight, self.idle_heartbeats = True, 0, 0
+        self.probing = True
+        self.inflight = 0
+        self.idle_heartbeats = 0

@@ -18,8 +18,8 @@ from .unsynced_writes import UnsyncedWrites
 class LeaderStatus(NamedTuple):
     """What the leader reports about itself in each append. The default means that no leader is known."""
 
-    phase: Phase = "stale"
-    writable: bool = False
+    phase: Phase = "stale"  # Which requests it serves: see `PHASE_BY_STATE`.
+    writable: bool = False  # Whether it accepts user writes now.
 
 
 class RandomSource(Protocol):

@@ -64,7 +64,8 @@ class Leadership:
         self._next_heartbeat_at = now
         self._next_spare_send_at = inf  # When spare followers get the entries that were delayed.
         # The commit index that `AppendEntries` carries lags, so that followers apply entries in batches.
-        self._announced_commit, self._commit_announced_at = raft.log.commit_index, -inf
+        self._announced_commit = raft.log.commit_index
+        self._commit_announced_at = -inf
         self._uncommitted_since = inf  # Since when entries have been pending without any commit.
         self.on_configuration_changed(now)
 
@@ -77,7 +78,7 @@ class Leadership:
         return min(deadline, self.transfer.deadline) if self.transfer else deadline
 
     def log_time(self, now: float) -> int:
-        """Return the current log time."""
+        """Return the log time: the milliseconds for which this cluster has had a leader, over all terms."""
         return self._log_time_at_election + max(int((now - self._elected_at) * 1000), 0)
 
     def tick(self, now: float) -> None:
@@ -116,7 +117,7 @@ class Leadership:
     def _choose_spare_followers(self) -> None:
         """Mark as spare all voters except the most up-to-date ones that a quorum needs."""
         # The leader counts toward the quorum, unless its disk is full. Then no follower is spare.
-        needed = len(self._other_voters) if self._raft.disk_full_reason else self._quorum_size - self._is_voter
+        needed = len(self._other_voters) if self._raft.disk_full_reason else self._quorum_size - int(self._is_voter)
         voters = [self.followers[server] for server in self._other_voters]
         ranked = sorted(
             voters,
@@ -161,6 +162,7 @@ class Leadership:
         new_configuration = membership.apply_change(log.configuration, change.change, change.server)
         if new_configuration is None:
             return None
+        # "undefine" removes a server. "stop" takes it offline, although it still counts toward the quorum size.
         if change.change in ("undefine", "stop") and not change.forced:
             staying = set(new_configuration.voters) - {*new_configuration.stopped, change.server}
             available = self.healthy_servers(now) & staying
@@ -286,6 +288,7 @@ class Leadership:
         if not heartbeat and progress.next_index > log.last_index:
             return
         if progress.is_spare and not heartbeat:
+            # Wait for the next batch, unless a commit has stalled for `hedge_seconds` and may need this follower.
             settings = self._raft.settings
             send_at = min(
                 progress.last_sent_at + settings.spare_batch_seconds, self._uncommitted_since + settings.hedge_seconds
@@ -310,6 +313,7 @@ class Leadership:
             self._send_append(server, progress.next_index - 1, ())
 
     def _send_append(self, server: int, prev_log_index: int, batch: tuple[bytes, ...]) -> None:
+        """Send the entries in `batch`, which follow `prev_log_index`. An empty batch is a heartbeat."""
         raft = self._raft
         position = raft.log.position_at(prev_log_index)
         assert position is not None
@@ -320,16 +324,17 @@ class Leadership:
         raft.send(
             server,
             peer_messages.AppendEntries(
-                raft.generation,
-                self.term,
-                self.round,
-                prev_log_index,
-                position.digest,
-                commit_index,
-                batch,
-                *raft.leader_status,
-                acknowledged_index,
-                raft.upgraded_servers,
+                generation=raft.generation,
+                term=self.term,
+                round=self.round,
+                prev_log_index=prev_log_index,
+                prev_log_digest=position.digest,
+                leader_commit=commit_index,
+                entries=batch,
+                phase=raft.leader_status.phase,
+                writable=raft.leader_status.writable,
+                acknowledged_index=acknowledged_index,
+                upgraded_servers=raft.upgraded_servers,
             ),
         )
 
@@ -389,7 +394,7 @@ class Leadership:
         return progress
 
     def _record_format(self, server: int, format: int) -> None:
-        """Add a server to those known to support leases, or remove it."""
+        """Add a server to `upgraded_servers` if it reads the log format that has client leases, or else remove it."""
         if (server in self._raft.upgraded_servers) != (format >= LEASE_FORMAT):
             self._raft.upgraded_servers = tuple(sorted({*self._raft.upgraded_servers} ^ {server}))
 
@@ -463,12 +468,15 @@ class Leadership:
         if progress.format < self.format:
             return
         if not progress.run_id or (progress.damaged and raft.state not in ESTABLISHED):
-            return  # A damage record needs a commit in this term. An intact replica can get a snapshot at any time.
+            # A snapshot is addressed to a run id, and a `ReplicaDamaged` entry must wait for this term's first commit.
+            return
         if progress.snapshot is None:
             if progress.damaged and not progress.rebuild_min_index:
                 if server not in raft.log.configuration.voters:
                     progress.rebuild_min_index = raft.log.commit_index
                 else:
+                    # The voter may have acknowledged any entry so far. Committing one more without it ensures that
+                    # the snapshot gives them all back.
                     progress.rebuild_min_index = raft.log.last_index + 1
                     raft.propose(now, entries.ReplicaDamaged(server, progress.run_id))
             if progress.damaged and progress.rebuild_min_index > raft.log.commit_index:

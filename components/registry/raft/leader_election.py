@@ -20,7 +20,7 @@ class Election:
         self.deadline = 0.0
         self.leader_seen_at = -inf
         self._votes: set[int] = set()
-        self._own_vote_write_number = 0
+        self._own_vote_write_number = 0  # The disk write that makes this candidate's vote for itself durable.
 
     def random_timeout(self) -> float:
         """Draw a random election timeout."""
@@ -82,7 +82,9 @@ class Election:
         """Become a candidate in the next term. The vote requests are sent once this server's own vote is durable."""
         raft = self._raft
         raft.transition(Trigger.CAMPAIGN)
-        raft.current_term, raft.voted_for, self._votes = raft.current_term + 1, raft.node, set()
+        raft.current_term += 1
+        raft.voted_for = raft.node
+        self._votes = set()  # This server's own vote is counted in `on_persisted`.
         last = raft.log.last_position
         request = peer_messages.RequestVote(raft.generation, raft.current_term, last.term, last.index, is_transfer)
         raft.hard_state_dirty = True

@@ -2,6 +2,9 @@
 
 Servers are added or removed one at a time, so consecutive majorities overlap (Raft thesis 4.1). A new server starts as
 a non-voting learner and is promoted once it has nearly caught up.
+
+The changes are "define" (add a server), "undefine" (remove it), "stop" and "start". `Configuration.stopped` lists the
+servers that an operator has taken offline. They remain voters or learners, so stopping one never changes a quorum.
 """
 
 from __future__ import annotations

@@ -21,7 +21,10 @@ class Position(msgspec.Struct, frozen=True, gc=False):
     digest: bytes
 
 
-EMPTY_LOG_POSITION = Position(0, 0, records.INITIAL_DIGEST)
+EMPTY_LOG_POSITION = Position(index=0, term=0, digest=records.INITIAL_DIGEST)
+
+CHECKED_ENTRIES = 8
+"""How many of the newest entries `check_invariants` examines. Older ones were checked while they were recent."""
 
 
 class _StoredEntry(msgspec.Struct, frozen=True, gc=False):
@@ -40,6 +43,7 @@ class Log:
         self.commit_index = base.index
         self.last_index = base.index
         self._entries: list[_StoredEntry] = []
+        # Each membership with the index of the entry that set it, oldest first.
         self._configurations: list[tuple[int, Configuration]] = [(base.index, configuration)]
 
     @property
@@ -92,7 +96,7 @@ class Log:
         return tuple(stored.data for stored in self._entries[first:end])
 
     def append(self, data: bytes, record: records.Record) -> None:
-        """Append an entry. `record` is the decoded form of `records_from`."""
+        """Append an entry. `record` is the decoded form of `data`."""
         self._entries.append(_StoredEntry(record.term, record.digest, data))
         self.last_index += 1
         if record.kind == entries.CONFIGURATION_KIND:
@@ -130,7 +134,7 @@ class Log:
         assert all(index <= self.last_index for index, _ in self._configurations), (
             "INV-3: a truncated membership entry is still in effect"
         )
-        terms = [stored.term for stored in self._entries[-8:]]  # Older entries were checked while they were recent.
-        if len(self._entries) <= 8:
+        terms = [stored.term for stored in self._entries[-CHECKED_ENTRIES:]]
+        if len(self._entries) <= CHECKED_ENTRIES:
             terms.insert(0, self.base.term)
         assert terms == sorted(terms), "INV-3: an entry has an older term than its predecessor"

@@ -3,12 +3,16 @@
 `Election` runs elections and `Leadership` is the leader side. Messages and disk writes are appended to `effects`.
 
 The design differs from the thesis in three ways. The consistency check compares the previous entry's chained digest
-instead of its term. A follower that rejects an append returns its commit index, so the leader never searches. A damaged
-replica is excluded until it is rebuilt from a snapshot that includes a `ReplicaDamaged` entry.
+instead of its term. A follower that rejects an append suggests where to resume (the end of its log if that is too
+short, or else its commit index), so the leader never searches backwards. A damaged replica is excluded until it is
+rebuilt from a snapshot; for a voter, that snapshot must include a `ReplicaDamaged` entry.
+
+The package's docstring defines generation, digest and damaged.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -25,33 +29,37 @@ from .snapshots import IncomingSnapshot
 from .states import LEADER_STATES, NON_LEADER_STATES, TRANSITIONS, State, Trigger
 from .unsynced_writes import UnsyncedWrites
 
+RUN_ID_BITS = 53
+"""Random bits in a run id: as many as a JSON number holds exactly."""
+
 
 class Raft:
     """One server's Raft state. Servers are identified by their node numbers, and 0 means none."""
 
     def __init__(self, node: int, recovered: Recovered, settings: Settings, random: RandomSource) -> None:
         self.node = node
-        self.generation = recovered.store.generation
+        self.generation = recovered.store.generation  # It increases with each restore or forced recovery.
         self.log = log = recovered.log
         self.current_term = recovered.current_term
         self.voted_for = recovered.voted_for
         self.settings = settings
         self.random = random
         self.state = State.FOLLOWER
-        self.run_id = random.getrandbits(53)
+        self.run_id = random.getrandbits(RUN_ID_BITS)  # It changes at each start, and when the replica is damaged.
         self.leader = 0
         self.leader_status = LeaderStatus()
-        self.upgraded_servers: tuple[int, ...] = (node,)  # The servers known to support leases.
+        self.upgraded_servers: tuple[int, ...] = (node,)  # The servers known to support client leases.
         self.leadership: Leadership | None = None
         self.state_machine: StateMachine | None = None
         self.effects: list[Effect] = []
-        self.cause = ""
-        self.disk_full_reason = ""
+        self.cause = ""  # The trace id of the input being handled. The resulting effects carry it.
+        self.disk_full_reason = ""  # The error of the last write, if it failed for lack of space.
         self.damage_reason = ""  # Set only for damage that is detected at run time.
         self.unsynced = UnsyncedWrites(log.last_index)
         self.disk_retry_at: float | None = None  # While set, the disk is full and nothing is written.
         self.hard_state_dirty = False  # The term or vote has changed and has not been written.
         self._unsynced_snapshot: bytes | None = None  # A snapshot that was installed and is not durable yet.
+        # The last commit index written to disk. It lets a restarted server apply entries before it hears from a leader.
         self._written_commit_hint = log.commit_index
         self.election = Election(self)
         self._incoming_snapshot: IncomingSnapshot | None = None
@@ -94,6 +102,7 @@ class Raft:
 
     def start(self, now: float) -> None:
         """Start the election timer. A single server elects itself immediately."""
+        # The first timeout is short, so that a cluster starts quickly. The pre-vote protects an existing leader.
         delay = (
             0.0
             if self.is_only_voter
@@ -104,6 +113,7 @@ class Raft:
 
     def tick(self, now: float) -> None:
         """Run the expired timers."""
+        # A single server does not retry failed writes: see `roll_back_unsynced`.
         if self.disk_retry_at is not None and now >= self.disk_retry_at and not self.is_only_server:
             self._retry_unsynced_writes()
         if self.leadership:
@@ -161,6 +171,7 @@ class Raft:
                 self.leadership.update_blocking_full_disks(now)
         if self._unsynced_snapshot is not None and not len(self.unsynced):
             self._unsynced_snapshot = None
+        # A rebuild is complete once its snapshot is durable.
         if (
             self.state is State.DAMAGED
             and self.unsynced.durable_index >= self.log.base.index > 0
@@ -177,7 +188,8 @@ class Raft:
 
         A leader transfers leadership on the second failure, by which time it knows which other disks are full.
         """
-        failed_before, self.disk_full_reason = self.disk_full_reason != "", reason
+        failed_before = self.disk_full_reason != ""
+        self.disk_full_reason = reason
         self.unsynced.discard_all()
         self.hard_state_dirty = True
         self.disk_retry_at = now + self.settings.disk_retry_seconds
@@ -188,7 +200,7 @@ class Raft:
                 0.0 if self.is_only_voter else self.election.random_timeout()
             )
         elif failed_before and self.leadership:
-            self.leadership.transfer_leadership(now, 0)
+            self.leadership.transfer_leadership(now, target=0)  # Any voter will do.
 
     def _retry_unsynced_writes(self) -> None:
         """Write everything again that a full disk discarded."""
@@ -200,11 +212,13 @@ class Raft:
         elif self.state is State.DAMAGED:
             return  # A damaged replica has nothing worth writing.
         else:
+            # The discarded writes may have included a truncation, so the disk may hold entries after `start` that the
+            # log no longer has. A truncation record makes recovery ignore them.
             start = max(self.unsynced.durable_index, self.log.base.index)
             position = self.log.position_at(start)
             assert position is not None
             encoded_records.append(records.encode_truncation(position.index, position.term, position.digest))
-        encoded_records.extend(self.log.records_from(start + 1, 1 << 62))
+        encoded_records.extend(self.log.records_from(start + 1, max_bytes=sys.maxsize))
         self.persist(encoded_records)
 
     def roll_back_unsynced(self, now: float, reason: str) -> None:
@@ -212,7 +226,8 @@ class Raft:
 
         Durable entries stay even if uncommitted, because an earlier run may have acknowledged them.
         """
-        self.disk_retry_at, self.disk_full_reason = None, reason
+        self.disk_retry_at = None
+        self.disk_full_reason = reason
         self.unsynced.discard_all()
         self.log.truncate_after(max(self.log.commit_index, self.unsynced.durable_index))
         if self.leadership:
@@ -292,14 +307,14 @@ class Raft:
         self.forget_leader()
         self.unsynced = self.unsynced.after_log_reset()  # Writes in flight must not count as this replica's rebuild.
         self.effects.append(Notify("damaged", reason))
-        self.run_id = self.random.getrandbits(53)
-        self.current_term, self.voted_for, self.generation = 0, 0, 0
-        self._incoming_snapshot, self._unsynced_snapshot, self.hard_state_dirty, self._written_commit_hint = (
-            None,
-            None,
-            False,
-            0,
-        )
+        self.run_id = self.random.getrandbits(RUN_ID_BITS)
+        # Start over like an empty server, which follows any leader and takes its generation from the snapshot.
+        self.generation = 0
+        self.current_term, self.voted_for = 0, 0
+        self.hard_state_dirty = False
+        self._incoming_snapshot = None
+        self._unsynced_snapshot = None
+        self._written_commit_hint = 0
 
     def _follow_leader(self, now: float, source: int, term: int) -> None:
         """Accept `source` as the leader of `term`, and restart the election timer."""
@@ -309,10 +324,12 @@ class Raft:
             raise self.invalid_transition(f"node {source} leads in term {term} too")
         if self.state in NON_LEADER_STATES and self.state is not State.FOLLOWER:
             self.transition(Trigger.BECOME_FOLLOWER)
-        self.leader, self.election.leader_seen_at = source, now
+        self.leader = source
+        self.election.leader_seen_at = now
         self.election.reset_timer(now)
 
     def _handle_append_entries(self, now: float, source: int, message: peer_messages.AppendEntries) -> None:
+        """Follow the sender and append its entries. A damaged replica asks to be rebuilt instead."""
         if message.term < self.current_term:
             self._reject_outdated_sender(source)
             return
@@ -338,7 +355,10 @@ class Raft:
 
         Respond once they are durable.
         """
-        log, index, digest, received = self.log, message.prev_log_index, message.prev_log_digest, message.entries
+        log = self.log
+        received = message.entries
+        # These advance over the received entries, and identify the last one that matches the leader's log.
+        index, digest = message.prev_log_index, message.prev_log_digest
         if index < log.base.index:  # Entries in the snapshot are committed, so they match the leader's.
             received = received[log.base.index - index :]
             index, digest = log.base.index, log.base.digest
@@ -350,12 +370,13 @@ class Raft:
             self._handle_log_mismatch(now, source, message)
             return
         if self.disk_retry_at is not None:
-            received = ()
+            received = ()  # The disk is full, so treat the message as a heartbeat. The leader resends the entries.
         to_persist: list[bytes] = []
         for encoded in received:
-            record = records.decode(encoded, 0, digest)
+            # Decoding verifies that the record's digest chains to that of the previous entry.
+            record = records.decode(encoded, position=0, previous_digest=digest)
             if record.index != index + 1:
-                raise records.BadRecord(0, f"expected entry {index + 1}, found {record.index}")
+                raise records.BadRecord(record.position, f"expected entry {index + 1}, found {record.index}")
             index, digest = record.index, record.digest
             existing = log.position_at(index)
             if existing is not None:
@@ -382,7 +403,8 @@ class Raft:
             self.mark_damaged(
                 now, f"it lacks entry {message.prev_log_index}, which it had acknowledged to node {source}"
             )
-            # Record this on disk, because the next leader could not detect it.
+            # The files still look intact, and the next leader could not detect the loss. This notification makes the
+            # server write the marker file `distrusted`, so that the replica counts as damaged after a restart too.
             self.effects.append(Notify("distrusted", self.damage_reason))
         else:
             self._reject_append(source, message.round, message.prev_log_index)
@@ -411,6 +433,7 @@ class Raft:
         )
 
     def _send_success(self, source: int, round: int, match_index: int) -> None:
+        """Respond at once, acknowledging only the entries up to `match_index` that are already durable."""
         self.send(
             source, self._success_response(round, min(match_index, self.unsynced.durable_index), self.disk_full_reason)
         )
@@ -418,10 +441,10 @@ class Raft:
     def _reject_outdated_sender(self, source: int) -> None:
         """Tell an outdated sender the current term and generation.
 
-        An `AppendEntriesResponse` could be mistaken for a response in that server's next term, or hide a damaged
-        replica.
+        A refused pre-vote carries both and has no other effect. An `AppendEntriesResponse` could be mistaken for a
+        response in that server's next term, or hide a damaged replica.
         """
-        self.send(source, peer_messages.PreVoteResponse(self.generation, self.current_term, False))
+        self.send(source, peer_messages.PreVoteResponse(self.generation, self.current_term, vote_granted=False))
 
     def _reject_append(self, source: int, round: int, prev_log_index: int = 0) -> None:
         """Reject an append. Suggest resuming at the end of this log if it is too short, or else at its commit index."""
@@ -451,7 +474,7 @@ class Raft:
             return
         self._follow_leader(now, source, message.term)
         if message.run_id != self.run_id:
-            return
+            return  # The snapshot was meant for this server before it restarted or was damaged, and may be too old.
         if self.state is not State.DAMAGED and message.last_included_index <= self.log.commit_index:
             self._send_success(source, message.round, message.last_included_index)
             return
@@ -481,9 +504,7 @@ class Raft:
                 assert self._unsynced_snapshot is not None
                 self.persist([hard_state, self._unsynced_snapshot], [response])
                 return
-            incoming = IncomingSnapshot(
-                source, message.last_included_index, message.size
-            )  # It is corrupt: start again.
+            incoming = IncomingSnapshot(*identity)  # The snapshot is corrupt, so ask for it again from offset 0.
         progress = peer_messages.InstallSnapshotResponse(
             message.generation,
             message.term,

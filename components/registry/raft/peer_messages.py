@@ -1,8 +1,8 @@
 """Raft messages between registry servers.
 
-Any message may be lost or duplicated. One from an older generation is rejected. `run_id` is a random number drawn at
-each server start, which distinguishes responses sent before and after a crash. `tag` and `field(name=...)` give the
-names on the wire, which must not change.
+Any message may be lost or duplicated. `generation` increases with each restore or forced recovery, and a message from
+an older one is rejected. `run_id` is a random number drawn at each server start, which distinguishes responses sent
+before and after a crash. `tag` and `field(name=...)` give the names on the wire, which must not change.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class AppendEntries(Message, frozen=True, tag="Append"):
     `prev_log_digest` takes the place of the paper's prevLogTerm. The response echoes the heartbeat `round`, which
     confirms leadership for reads. `phase` and `writable` describe the leader. `acknowledged_index` is the highest
     committed index that the recipient acknowledged; a replica that lacks it is damaged. `upgraded_servers` are known to
-    support leases, and are listed so that the next leader knows them even if they are down by then.
+    support client leases, and are listed so that the next leader knows them even if they are down by then.
     """
 
     generation: int = field(name="gen")
@@ -113,7 +113,11 @@ class RebuildRequest(Message, frozen=True, tag="Refill"):
 
 
 class InstallSnapshot(Message, frozen=True, tag="Part"):
-    """The chunk at `offset` of a snapshot of `size` bytes, for the recipient's run `run_id` (thesis 5.1)."""
+    """The chunk at `offset` of a snapshot of `size` bytes, for the recipient's run `run_id` (thesis 5.1).
+
+    The paper's lastIncludedTerm is in the snapshot's own header. `size` replaces its `done` flag: the last chunk is the
+    one that reaches it.
+    """
 
     generation: int = field(name="gen")
     term: int = field(name="epoch")

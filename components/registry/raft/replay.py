@@ -27,8 +27,8 @@ class Recovered(msgspec.Struct):
     voted_for: int = 0
     log_bytes: int = 0  # The size of the entries after the snapshot.
     snapshot_bytes: int = 0
-    damaged: tuple[Damage, ...] = ()
-    repaired: tuple[Damage, ...] = ()
+    damaged: tuple[Damage, ...] = ()  # The faults that make the replica unusable.
+    repaired: tuple[Damage, ...] = ()  # The faults that loading has repaired.
 
     @property
     def last_digest(self) -> bytes:
@@ -103,6 +103,6 @@ def _with_initial_servers(log: Log, store: Store) -> Log:
     """Return a copy of the log whose membership is the initial server list, which the first entry writes as a key."""
     rebuilt = Log(log.base, membership.read_from_store(store))
     for index in range(log.base.index + 1, log.last_index + 1):
-        data = log.records_from(index, 0)[0]
+        data = log.records_from(index, max_bytes=0)[0]  # This returns exactly one record.
         rebuilt.append(data, records.decode_trusted(data))
     return rebuilt

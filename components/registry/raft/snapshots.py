@@ -16,6 +16,7 @@ class IncomingSnapshot:
     def is_prefix_of(self, log: Log) -> bool:
         """Whether `log` holds the snapshot's last entry. False until the first chunk arrives."""
         position = log.position_at(self.index)
+        # A snapshot's payload starts with the digest of its last entry.
         return position is not None and self.data.startswith(position.digest, records.HEADER.size)
 
 
@@ -40,13 +41,16 @@ class SnapshotSchedule:
 
     def on_write_started(self, index: int, size: int) -> None:
         """Record that a snapshot is being written."""
-        self._writing_index, self._log_bytes, self._snapshot_bytes = index, 0, size
+        self._writing_index = index
+        self._log_bytes = 0
+        self._snapshot_bytes = size
 
     def on_written(self, index: int) -> int | None:
         """Record a durable snapshot. Return the previous one's index, up to which the log can be trimmed."""
         if index != self._writing_index:
             return None
-        previous_index, self._durable_index, self._writing_index = self._durable_index, index, 0
+        previous_index, self._durable_index = self._durable_index, index
+        self._writing_index = 0
         return previous_index
 
     def on_write_failed(self) -> None:
@@ -55,4 +59,7 @@ class SnapshotSchedule:
 
     def on_installed(self, index: int, size: int) -> None:
         """Record a snapshot installed from the leader."""
-        self._log_bytes, self._snapshot_bytes, self._durable_index, self._writing_index = 0, size, index, 0
+        self._log_bytes = 0
+        self._snapshot_bytes = size
+        self._durable_index = index
+        self._writing_index = 0

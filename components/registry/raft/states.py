@@ -1,4 +1,10 @@
-"""The states of a registry server and the transitions between them. Pure: no I/O."""
+"""The states of a registry server and the transitions between them. Pure: no I/O.
+
+A new leader enables requests in two steps, which status messages call phases 1 and 2. First it commits an entry of its
+term, and then serves reads and the entries of covey's own components. That lets Group Services start, and the server
+joins `sys.registry`, the process group of the registry servers. Second it commits `WritesOpened`, and then accepts user
+writes. The order keeps the registry and Group Services, which need each other, from deadlocking at boot.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +23,9 @@ class State(Enum):
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
     CANDIDATE = "candidate"
-    NEW_LEADER = "new leader"  # It waits for the first commit of its term (boot phase 1).
+    NEW_LEADER = "new leader"  # It waits for the first commit of its term (phase 1).
     READ_ONLY_LEADER = "read-only leader"  # It serves linearizable reads; writes wait for the group `sys.registry`.
-    OPENING_WRITES = "opening writes"  # It is committing the entry that enables writes (boot phase 2).
+    OPENING_WRITES = "opening writes"  # It is committing the entry that enables writes (phase 2).
     WRITABLE_LEADER = "writable leader"
     DISK_FULL_LEADER = "disk-full leader"  # It is read-only until enough servers have disk space.
 
@@ -32,7 +38,7 @@ class Trigger(Enum):
     ELECTED = auto()
     BECOME_FOLLOWER = auto()
     FIRST_COMMIT = auto()
-    GROUP_FORMED = auto()
+    GROUP_FORMED = auto()  # This server has joined the process group `sys.registry`.
     WRITES_OPENED = auto()
     DISK_FULL = auto()
     DAMAGED = auto()
@@ -40,7 +46,7 @@ class Trigger(Enum):
 
 
 NON_LEADER_STATES = (State.FOLLOWER, State.PRE_CANDIDATE, State.CANDIDATE)
-"""The other states of an intact replica."""
+"""The states of a server that does not lead and whose replica is not damaged."""
 
 ESTABLISHED = (State.READ_ONLY_LEADER, State.OPENING_WRITES, State.WRITABLE_LEADER, State.DISK_FULL_LEADER)
 """The states of a leader that has committed an entry of its term, and so knows every committed entry."""
@@ -61,6 +67,7 @@ PHASE_BY_STATE: dict[State, Phase] = {
     State.WRITABLE_LEADER: "writes",
     State.DISK_FULL_LEADER: "reads",
 }
+"""What a server can serve by itself in each state: nothing, stale reads, linearizable reads, or writes too."""
 
 READ_ONLY_REASONS = {
     State.DAMAGED: "this server's replica is damaged",

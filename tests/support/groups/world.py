@@ -16,12 +16,12 @@ from covey.bus.sim.simulation import Birth, Link, Occurrence, Operation, World
 from covey.components.groups.machine import SYNCED, GroupsMachine
 from covey.components.groups.messages import (
     Announce,
-    Caught,
     ClientGone,
     Decision,
     Default,
     Entry,
     Event,
+    FetchResponse,
     Vote,
     VoteRules,
 )
@@ -285,7 +285,7 @@ class Cluster:
             decisions: list[Decision] = []
             if isinstance(effect, Send) and isinstance(effect.message, Announce):
                 decisions = [effect.message.decision]
-            elif isinstance(effect, Send) and isinstance(effect.message, Caught):
+            elif isinstance(effect, Send) and isinstance(effect.message, FetchResponse):
                 decisions = [
                     *effect.message.decisions,
                     *(decision for snapshot in effect.message.snapshots for decision in snapshot.recent),

@@ -28,8 +28,8 @@ from covey.components.liveness.messages import (
     Alert,
     Heartbeat,
     HeartbeatAck,
-    Look,
     Member,
+    Reprobe,
     Suspect,
     ViewsAnnounced,
 )
@@ -306,7 +306,7 @@ class SparseCluster:
             ack = HeartbeatAck(f"n{to.node}.1", message.view, message.sequence, network=message.network)
             if self.arrives(LEADER, to.node, message.network) and self.arrives(to.node, LEADER, message.network):
                 self.schedule(2 * LATENCY_SECONDS, lambda: self.feed(ack, to.node))
-        elif isinstance(message, Look):
+        elif isinstance(message, Reprobe):
             observer = self.observers.get(to.node)
             if observer is not None and to.node not in self.dead:
                 observer.detector.start_fast_probing(message.number, self.now)

@@ -86,7 +86,7 @@ class NodeStepper:
                     heartbeat.sequence,
                     leader_epoch,
                     heartbeat.network,
-                    epoch=leader_epoch,
+                    contact_epoch=leader_epoch,
                 )
                 self.receive(node, ack)
 

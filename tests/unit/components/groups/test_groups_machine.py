@@ -10,14 +10,14 @@ from covey.bus.machine import Address, Asked, Effect, Message, Notify, Publish, 
 from covey.components.groups.machine import CONTACT_TOPIC, GroupsMachine
 from covey.components.groups.messages import (
     Announce,
-    Beat,
-    Caught,
     ClientGone,
     Decision,
     Event,
     Fetch,
+    FetchResponse,
     Frontier,
     GroupState,
+    Heartbeat,
     Member,
     Outdated,
     Proposal,
@@ -139,8 +139,8 @@ def follower() -> NodeStepper:
     node.install_view(1, 2)
     node.set_primary(3, 2)
     assert node.sent(Fetch) == [Fetch(50, {})], "it fetches at once, without waiting for a heartbeat"
-    node.receive(Beat(7, 0))
-    node.receive(Caught(50, 7, 7, 0, True))
+    node.receive(Heartbeat(7, 0))
+    node.receive(FetchResponse(50, 7, 7, 0, True))
     node.effects.clear()
     return node
 
@@ -166,7 +166,7 @@ def test_a_takeover_appends_an_entry_reads_the_log_and_sends_a_heartbeat() -> No
     node.receive(SystemAppended(takeover.id, 20, 3), "registry", 1)
     (read,) = node.sent(ReadSystem)
     node.receive(SystemRead(read.id, (("/coordinator", 20, 3, takeover.body),)), "registry", 1)
-    assert node.sent(Beat) == [Beat(20, 0)]
+    assert node.sent(Heartbeat) == [Heartbeat(20, 0)]
     assert [e.what for e in node.effects if isinstance(e, Notify)] == ["synced"]
 
 
@@ -252,7 +252,7 @@ def test_a_gap_is_fetched_and_a_duplicate_dropped() -> None:
     node.advance(0.6)
     assert node.sent(Fetch), "repeated until answered"
     second = joined(2, 2, who=Member(2, "b2", "y", 2))
-    node.receive(Caught(50, 7, 7, 3, True, (second, joined(3, 3, who=Member(2, "b2", "x", 3)))))
+    node.receive(FetchResponse(50, 7, 7, 3, True, (second, joined(3, 3, who=Member(2, "b2", "x", 3)))))
     assert node.machine.replica.get("db").version == 3
     node.advance(2.0)
     assert not node.sent(Fetch)
@@ -271,7 +271,7 @@ def test_after_a_registry_restore_a_node_loads_the_snapshot_and_renumbers() -> N
     node.sent(Propose)
     poll = node.request(Poll("db", since=3, wait=60.0))
     state = GroupState("db", 1, 1, 1, (ME,), frontiers=((1, Frontier(50, 1)),))
-    node.receive(Caught(50, 7, 7, 3, True, snapshots=(Snapshot(state, (joined(),), replaces_version=3),)))
+    node.receive(FetchResponse(50, 7, 7, 3, True, snapshots=(Snapshot(state, (joined(),), replaces_version=3),)))
     assert node.machine.replica.get("db").version == 1
     assert (node.replies[poll]["missed"], node.replies[poll]["to"]) == (1, 1)
     node.request(Broadcast("db", "me", b"heard"))
@@ -281,21 +281,21 @@ def test_after_a_registry_restore_a_node_loads_the_snapshot_and_renumbers() -> N
 
 def test_a_catch_up_for_an_earlier_session_is_ignored() -> None:
     node = follower()
-    node.receive(Beat(7, 5))
-    node.receive(Caught(49, 7, 7, 5, True))
+    node.receive(Heartbeat(7, 5))
+    node.receive(FetchResponse(49, 7, 7, 5, True))
     node.advance(0.6)
     assert len(node.sent(Fetch)) == 2
 
 
 def test_the_heartbeat_reveals_a_lost_last_announcement() -> None:
     node = follower()
-    node.receive(Beat(7, 1))
+    node.receive(Heartbeat(7, 1))
     assert node.sent(Fetch)
 
 
 def test_a_decision_from_an_older_term_is_still_applied() -> None:
     node = follower()
-    node.receive(Beat(9, 0))
+    node.receive(Heartbeat(9, 0))
     node.receive(Announce(7, 1, joined()))
     assert node.machine.replica.get("db").version == 1
 
@@ -329,7 +329,7 @@ def test_overdue_proposals_are_withdrawn_and_their_real_outcome_is_reported() ->
     node.receive(Announce(7, 1, joined(session=40)))  # The member joined in an earlier session.
     void, late, lost = (node.request(Broadcast("db", "me", body)) for body in (b"x", b"y", b"z"))
     for _ in range(13):
-        node.receive(Beat(7, 1))
+        node.receive(Heartbeat(7, 1))
         node.advance(0.5)
     assert not node.replies
     assert [proposal.op for proposal in node.sent(Propose)[-1].proposals] == ["void"] * 3
@@ -337,7 +337,7 @@ def test_overdue_proposals_are_withdrawn_and_their_real_outcome_is_reported() ->
     node.receive(Announce(7, 2, Decision("db", 2, 1, (message,), (Settled(1, 50, 2, (1,)),))))
     assert isinstance(node.replies[void], CoordinatorChanged)
     assert node.replies[late]["sequence"] == 2, "it was decided before it could be withdrawn"
-    node.receive(Beat(7, 2))
+    node.receive(Heartbeat(7, 2))
     node.advance(3.0)
     assert isinstance(node.replies[lost], Timeout)
 
@@ -369,7 +369,7 @@ def test_silence_freezes_the_groups_once_and_a_heartbeat_thaws_them() -> None:
     again = node.request(Poll("db", 1, 60.0, True))
     plain = node.request(Poll("db", 1, 60.0))
     assert again not in node.replies and plain not in node.replies
-    node.receive(Beat(7, 1))
+    node.receive(Heartbeat(7, 1))
     assert [event.kind for event in node.replies[again]["events"]] == ["thawed"]
     assert [event.kind for event in node.replies[plain]["events"]] == ["thawed"]
     node.advance(0.6)
@@ -382,7 +382,7 @@ def test_a_view_without_quorum_freezes_at_once() -> None:
     node = follower()
     node.install_view(1, 2, quorate=False)
     assert node.machine.frozen
-    node.receive(Beat(7, 0))
+    node.receive(Heartbeat(7, 0))
     assert node.machine.frozen, "the beat may be from a coordinator that is cut off itself"
     node.install_view(1, 2)
     assert not node.machine.frozen

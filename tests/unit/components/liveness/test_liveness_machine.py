@@ -176,7 +176,7 @@ def test_each_peer_is_probed_once_per_interval_and_probes_are_acknowledged() -> 
     node.take_effects()
     node.receive(3, Heartbeat("b3", (1, 1), 41))
     (ack,) = node.sent(HeartbeatAck, to=3)
-    assert msgspec.structs.replace(ack, age=0.0) == HeartbeatAck("b2", (1, 1), 41, epoch=1)
+    assert msgspec.structs.replace(ack, contact_age=0.0) == HeartbeatAck("b2", (1, 1), 41, contact_epoch=1)
 
 
 def test_a_silent_peer_is_reported_repeatedly_until_it_responds() -> None:
@@ -265,7 +265,7 @@ def test_only_a_current_acknowledgement_of_a_fresh_heartbeat_is_leader_contact()
     for _ in range(9):
         node.advance(1)
         node.receive_heartbeat(1, leader_epoch=5)
-        node.receive(1, HeartbeatAck("b1", (1, 1), old, 5, epoch=5))
+        node.receive(1, HeartbeatAck("b1", (1, 1), old, 5, contact_epoch=5))
         node.ack_heartbeats(3, leader_epoch=4)
         node.ack_heartbeats(1)
     assert not node.machine.quorate

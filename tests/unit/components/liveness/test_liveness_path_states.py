@@ -9,9 +9,9 @@ from covey.components.liveness.messages import (
     Adapters,
     Alert,
     JoinDelayed,
-    Look,
     ObservationsRequest,
     RejoinDelay,
+    Reprobe,
     StatusRequest,
     Suspect,
 )
@@ -85,8 +85,8 @@ def test_after_a_pause_a_node_reprobes_only_for_the_leader_and_is_unsure() -> No
     node.announce(node.make_view(1, 2, 3, 4))
     node.advance_with_acks(1, 1, 3, 4, leader_epoch=1)
     node.pause(3)
-    node.receive(1, Look((1, 1), 3))
-    node.receive(3, Look((1, 1), 4))
+    node.receive(1, Reprobe((1, 1), 3))
+    node.receive(3, Reprobe((1, 1), 4))
     node.advance_with_acks(1.2, 1, 4, leader_epoch=1)
     assert node.sent(Alert, to=1)[-1] == Alert("b2", (1, 1), (Suspect(3),), unsure=True)
 
