@@ -216,6 +216,7 @@ class NodeMachine:
         return [*effects, *self._maybe_configure(now)]
 
     def _on_global_read(self, now: float, input: GlobalRead) -> list[Effect]:
+        """Check the node's identity, then wait, join, replace the id, or stop as undefined or failed."""
         verdict = check_identity(
             input.original,
             input.local,
@@ -312,6 +313,7 @@ class NodeMachine:
     # --- crashes ----------------------------------------------------------------------------------------------
 
     def _on_component_exited(self, now: float, input: ComponentExited | ComponentFailed) -> list[Effect]:
+        """Record a crash and schedule a restart. The node fails if an essential component crashes too often."""
         name = input.name
         if name not in self.running:
             return []

@@ -146,6 +146,7 @@ class Enroller:
         return response
 
     async def _survey(self, section: ClusterSection) -> tuple[ServerProbe, ...]:
+        """Probe all listed servers at once, and return one result for each."""
         local_host, secrets, servers = (
             self._state.local_host(),
             self._state.load_secrets(),

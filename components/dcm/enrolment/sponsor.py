@@ -68,6 +68,7 @@ class SponsorHandlers:
     async def _verify_application(
         self, caller_key: str, body: bytes, proof: bytes
     ) -> tuple[ClusterSection, Application, Token]:
+        """Check an application's proof and keys, and derive its join token. A rejection is audited and raised."""
         try:
             application = msgspec.msgpack.decode(body, type=Application)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -183,6 +183,7 @@ def _check_version_and_clock(facts: PreflightFacts) -> Iterator[Finding]:
 
 
 def _check_subnets(facts: PreflightFacts) -> Iterator[Finding]:
+    """Compare the new node's addresses with the cluster's: loopback use, prefix lengths and shared subnets."""
     new = [ipaddress.ip_interface(address) for address in facts.addresses]
     old = [ipaddress.ip_interface(address) for address in facts.others]
     loopback_mismatch = all(address.ip.is_loopback for address in new) != all(address.ip.is_loopback for address in old)
@@ -264,6 +265,7 @@ def _check_responses(survey: Survey) -> Iterator[Finding]:
 
 
 def _check_node_states(survey: Survey) -> Iterator[Finding]:
+    """Report each node that is not online, has a damaged file or is still enrolling."""
     for health in survey.health:
         if health.enrolment and not health.problem:
             hint = "it retries by itself; `covey explain doctor.enrolment` lists the usual causes"
@@ -317,6 +319,7 @@ ETCD_CODES = {
 
 
 def _check_registry(survey: Survey) -> Iterator[Finding]:
+    """Report lost quorum, a read-only registry, damaged or offline servers, and a lack of fault tolerance."""
     status = survey.status
     if survey.own_number == 0 or status.get("node_state") in ("offline", "failed", "undefined"):
         # A node that is not in contact with the cluster knows nothing about it.

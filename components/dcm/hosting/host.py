@@ -192,6 +192,7 @@ class ComponentHost:
                 await self._changed.until(condition)
 
     def _advance(self) -> None:
+        """Give the state machine the node's current state, start its effects, and report what changed."""
         daemon, node, machine = self._daemon, self._daemon.machine, self.machine
         joined = (
             node.state in JOINED_STATES
@@ -209,6 +210,7 @@ class ComponentHost:
             self._offered = machine.functions
             daemon.wake()
         self._publish_reports()
+        self._clear_crash_records()
         self._changed.notify()
 
     def _watch_demand(self, dormant: dict[str, Declaration]) -> None:
@@ -251,6 +253,7 @@ class ComponentHost:
         self._advance()
 
     def _publish_reports(self) -> None:
+        """Log and publish each change of a component's state, and update the states that `plugin ls` shows."""
         reports = {}
         for plugin, hosted in self.machine.plugins.items():
             state, reason = self.machine.status(plugin)
@@ -262,7 +265,11 @@ class ComponentHost:
                 log.log(level, "component %s: %s%s", plugin, state, f": {reason}" if reason else "")
                 body = {"name": plugin, "state": state, "reason": reason}
                 self._background.start(self._local_node.bus.publish(PLUGIN_TOPIC, body), PLUGIN_TOPIC)
-            if hosted.inspection.declaration and not hosted.failures:
-                self._daemon.crashed.pop(hosted.declared.name, None)
         if reports != self._reported:
             self._reported = self._plugins.hosted = reports
+
+    def _clear_crash_records(self) -> None:
+        """Stop reporting a crash of each loaded component that has no failures counted against it."""
+        for hosted in self.machine.plugins.values():
+            if hosted.inspection.declaration and not hosted.failures:
+                self._daemon.crashed.pop(hosted.declared.name, None)

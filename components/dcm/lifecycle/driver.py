@@ -302,6 +302,7 @@ class Daemon:
         self.on_state(state, replica.cluster.id if replica else "")
 
     async def _begin_boot(self, effect: lifecycle_events.BeginBoot) -> None:
+        """Reset the state of the previous boot, load the cluster's local data, and check for a clone."""
         # Cancel the background effects of the previous boot.
         await self._background.close()
         self._background = Background()
@@ -443,6 +444,7 @@ class Daemon:
     # --- background effects -----------------------------------------------------------------------------------
 
     async def _read_global(self, _effect: lifecycle_events.ReadGlobal) -> lifecycle_events.Input:
+        """Gather the inputs of the identity check: the original, local and global ids, and signs of a clone."""
         local_node = self.local_node
         original = await asyncio.to_thread(local_node.read_original_id)
         cluster, node = local_node.require_replica().cluster, local_node.require_replica().node

@@ -107,6 +107,7 @@ class DefineDriver:
             self._addresses_in_progress.discard(request.address)
 
     async def _define(self, request: DefineRequest) -> tuple[NodeDefinition, tuple[checks.Finding, ...]]:
+        """Run one define's coordinator to its end. Return the new definition and the preflight findings."""
         replica = self._local_node.require_replica()
         resolvers = [*join_endpoints(replica.node), *other_join_endpoints(replica.node, replica.servers, replica.nodes)]
         machine = coordinator.DefineCoordinator(
@@ -153,6 +154,7 @@ class DefineDriver:
         effect: coordinator.Effect,
         inputs: asyncio.Queue[coordinator.Input],
     ) -> None:
+        """Perform one effect, and queue its result or failure as the coordinator's next input."""
         try:
             if isinstance(effect, coordinator.Send):
                 target = machine.request.address
@@ -195,6 +197,7 @@ class DefineDriver:
         return coordinator.BeginRecorded(int(result["revision"]))
 
     async def _read_registry(self, address: str, effect: coordinator.ReadRegistry) -> RegistryState:
+        """Read the registry state that decides a define, and run the preflight checks on the new node."""
         bus, prepared = self._local_node.bus, effect.prepared
         path_probes = probes.probe_new_node(
             bus, address, prepared, self._local_node.require_replica().cluster.id, effect.definition_id

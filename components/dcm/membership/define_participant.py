@@ -11,7 +11,7 @@ is required, nothing is written or disclosed before it is proved, and no two pen
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -30,7 +30,16 @@ from .admission import Admission, AdmissionContext, Refusal
 
 State = Literal["storing", "ready", "querying", "committing", "dropping"]
 
-ADMISSION_DENIED = (
+
+class _DeclineReason(NamedTuple):
+    """The error that a `Declined` response carries."""
+
+    code: str
+    message: str
+    hint: str = ""
+
+
+ADMISSION_DENIED = _DeclineReason(
     "dcm.token_refused",
     "the new node does not accept this define",
     "create a token with `covey node prepare`",
@@ -194,7 +203,7 @@ class _Define:
         self.state: State = state
         self.prepared: Prepared | None = None
         self.waiting_requests: list[int] = []  # the requests that have no response yet
-        self.query_at: float | None = None
+        self.query_at: float | None = None  # when to ask the cluster for the outcome
         self.failed_queries = 0
 
 
@@ -271,13 +280,17 @@ class DefineParticipant:
         return [Respond(received.request_id, result)]
 
     def _on_prepare(self, now: float, message: Prepare, received: MessageReceived) -> list[Effect]:
+        """Admit and validate a new define, then store it as pending. The response waits for that write."""
         reserved_tokens = [define.pending.token for define in self.defines.values()]
         handshake = self.admission.verify_prepare(
             message, received.facts.admission, received.caller_key, reserved_tokens
         )
         if isinstance(handshake, Refusal):
             return self._deny_admission(received, handshake)
-        refusal = self._check_prepare(now, message, received.facts)
+        refusal = _check_node_id(message, received.facts)
+        if refusal is None:
+            self._query_competing_defines_sooner(now, message.cluster.id)
+            refusal = self._check_pending_defines(message.cluster.id)
         if refusal:
             return [StepReached("d3"), self._decline(received.request_id, message.transaction, *refusal)]
         facts = received.facts
@@ -301,27 +314,22 @@ class DefineParticipant:
             self._decline(received.request_id, transaction, *ADMISSION_DENIED),
         ]
 
-    def _check_prepare(self, now: float, message: Prepare, facts: NodeFacts) -> tuple[str, str, str] | None:
-        if facts.id is None:
-            return ("identity.unreadable", f"the new node cannot read its own id: {facts.id_problem}", "")
-        if message.id is not None and message.id != facts.id:
-            return (
-                "identity.conflict",
-                f"this node's id is {facts.id!r}, not {message.id!r}",
-                "check the address and the id",
-            )
-        same_cluster = [define for define in self.defines.values() if define.pending.cluster.id == message.cluster.id]
-        for define in same_cluster:
-            if define.query_at is not None:
+    def _query_competing_defines_sooner(self, now: float, cluster_id: str) -> None:
+        """Bring forward the outcome query of a pending define to this cluster, because it blocks a new one."""
+        for define in self.defines.values():
+            if define.pending.cluster.id == cluster_id and define.query_at is not None:
                 define.query_at = min(define.query_at, now + CONTENDED_IN_DOUBT_SECONDS)
-        if same_cluster:
-            return (
+
+    def _check_pending_defines(self, cluster_id: str) -> _DeclineReason | None:
+        """Return why the pending defines rule out a new one to this cluster, or None."""
+        if any(define.pending.cluster.id == cluster_id for define in self.defines.values()):
+            return _DeclineReason(
                 "dcm.busy",
                 "another define of this node to this cluster is in progress",
                 "wait for it to finish, then try again",
             )
         if len(self.defines) >= MAX_PENDING_DEFINES:
-            return (
+            return _DeclineReason(
                 "dcm.busy",
                 f"this node already has {MAX_PENDING_DEFINES} pending defines",
                 "start one of their clusters first",
@@ -431,6 +439,17 @@ class DefineParticipant:
     @staticmethod
     def _decline(request_id: int, transaction: str, code: str, message: str, hint: str = "") -> Respond:
         return Respond(request_id, Declined(transaction, code, message, hint))
+
+
+def _check_node_id(message: Prepare, facts: NodeFacts) -> _DeclineReason | None:
+    """Return why this node's id rules out the define, or None."""
+    if facts.id is None:
+        return _DeclineReason("identity.unreadable", f"the new node cannot read its own id: {facts.id_problem}")
+    if message.id is not None and message.id != facts.id:
+        return _DeclineReason(
+            "identity.conflict", f"this node's id is {facts.id!r}, not {message.id!r}", "check the address and the id"
+        )
+    return None
 
 
 def _response_if_committed(message: Message, facts: NodeFacts) -> Message | None:

@@ -83,6 +83,7 @@ def _check_clusters(pools: Collection[Pool], nodes: Collection[NodePlacement]) -
 
 
 def _plan_pool(pool: Pool, nodes: list[NodePlacement], own_number: int) -> tuple[list[Move], list[str]]:
+    """Return the moves that bring each cluster of a pool to its minimum, and notes on what prevents that."""
     notes = [f"{pool.name}: {note}" for node in nodes if (note := _skip_reason(node, pool.wanted))]
     counted = [node for node in nodes if not _skip_reason(node, pool.wanted)]
     counts = Counter(node.cluster for node in counted)

@@ -17,6 +17,8 @@ from ..definitions import BlockRecord
 
 COMPONENTS = "covey.components"
 CONTROLLERS = "covey.controllers"
+HOOKS = "covey"
+"""The entry point group of plugins that only implement hooks and have no process of their own."""
 BUILTIN_PROCESS = "controllers"
 DISABLED_REASON = "`enabled: false` in this node's YAML"
 
@@ -109,7 +111,7 @@ class PluginList:
 
     def is_shipped(self, name: str) -> bool:
         """Return whether a plugin is part of covey."""
-        return any(plugin.shipped and plugin.name == name and plugin.group != "covey" for plugin in self.installed())
+        return any(plugin.shipped and plugin.name == name and plugin.group != HOOKS for plugin in self.installed())
 
     def require_manageable(self, name: str, action: str) -> None:
         """Raise NotFound or Refused unless this is a controller or a plugin component. `action` is for the message."""
@@ -175,11 +177,7 @@ class PluginList:
     def row(self, name: str, crashed: dict[str, str], running: list[str]) -> dict[str, Any] | None:
         """Return the most relevant row of this name: a component's or controller's, and of these a failed one."""
         matches = [row for row in self.rows(crashed, running) if row["name"] == name]
-        return min(
-            matches,
-            key=lambda row: (row["state"] == "shadowed", row["group"] == "covey", row["state"] != "failed"),
-            default=None,
-        )
+        return min(matches, key=_relevance_order, default=None)
 
     def explain(self, name: str, crashed: dict[str, str], running: list[str]) -> dict[str, Any]:
         """Return a plugin's row with its load history."""
@@ -193,15 +191,25 @@ class PluginList:
                 f"{suggested}see `covey plugin ls`; `covey reload` finds newly installed plugins",
             )
         detail = self.hosted[name].detail if name in self.hosted else ""
-        observed = [
+        # Components and controllers run in other processes, so the plugin manager must be given their states.
+        process_statuses = [
             PluginStatus(
                 **{key: value for key, value in row.items() if key not in ("classes", "idle")},
                 detail=detail if row["group"] == COMPONENTS else "",
             )
             for row in rows
-            if row["name"] == name and row["group"] != "covey" and row["state"] != "shadowed"
+            if row["name"] == name and row["group"] != HOOKS and row["state"] != "shadowed"
         ]
-        return {**best, "story": self._manager.why(name, observed).splitlines()}
+        # "story" is the released key for the lines of the load history.
+        return {**best, "story": self._manager.why(name, process_statuses).splitlines()}
+
+
+def _relevance_order(row: dict[str, Any]) -> tuple[bool, bool, bool]:
+    """Sort rows of one name: shadowed plugins last, hook plugins before those, and failed ones first among equals."""
+    is_shadowed = row["state"] == "shadowed"
+    is_hook_plugin = row["group"] == HOOKS
+    has_failed = row["state"] == "failed"
+    return is_shadowed, is_hook_plugin, not has_failed
 
 
 def _blocked_reason(record: BlockRecord) -> str:

@@ -156,6 +156,7 @@ class Supervisor:
     # --- processes ------------------------------------------------------------------------------------------
 
     def _fork(self, name: str, work: Callable[[], None]) -> None:
+        """Run `work` in a child process and watch for its exit. The child reports why it failed through a pipe."""
         parent = os.getpid()
         sys.stdout.flush()
         sys.stderr.flush()

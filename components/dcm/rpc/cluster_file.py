@@ -112,6 +112,7 @@ class ClusterFileHandlers:
         return [owner for owner in owners if sections is None or set(sections) & set(owner.sections)]
 
     async def _plan_file(self, file: ClusterFile, owners: list[Owner]) -> Plan:
+        """Merge the plans of the owners of a file's sections into one transaction. Raises InvalidFile, TooLarge."""
         from ....config.cluster_file import read_outline
 
         known = [name for owner in owners for name in owner.sections]

@@ -174,6 +174,7 @@ class DoctorHandlers:
         return absent
 
     async def _local_health(self) -> checks.Health:
+        """Collect this node's facts for `covey doctor`, and probe the paths to the next nodes by number."""
         local_node, machine = self._local_node, self._daemon.machine
         replica = local_node.replica
         path_probes = []

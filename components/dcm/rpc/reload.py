@@ -114,6 +114,7 @@ class ReloadHandlers:
         return result
 
     async def _reread_file(self, *, plan: bool = False, force: bool = False) -> dict[str, Any]:
+        """Apply the changes in the node file and the installed plugins, or with `plan` only report them."""
         file = getattr(self._local_node.config, "file", None)
         if file is None:
             raise Refused("this node was not started from a file", "there is nothing to reload")
