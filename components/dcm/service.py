@@ -40,6 +40,7 @@ from .rpc.components import ComponentHandlers
 from .rpc.context import RpcContext
 from .rpc.denial_audit import DenialAuditor
 from .rpc.doctor import DoctorHandlers
+from .rpc.features import FeatureHandlers
 from .rpc.logs import LogHandlers
 from .rpc.modify import ModifyHandlers
 from .rpc.networks import NetworkHandlers
@@ -92,7 +93,9 @@ async def main(context: DcmContext) -> None:
     networks = NetworkHandlers(rpc, watcher, host.graphs)
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock)
+    features = FeatureHandlers(rpc)
     methods = rpc_methods(
+        features,
         nodes,
         networks,
         relocator,
@@ -122,6 +125,7 @@ async def main(context: DcmContext) -> None:
             mover.run(),
             relocator.run(),
             adapters.run(),
+            features.advertise_at_each_join(),
             reload.reload_on_request(context.spawner.reload),
             Enroller(rpc, enrolment, definer).run(),
         )
@@ -133,11 +137,7 @@ async def main(context: DcmContext) -> None:
             for task in tasks:
                 if task.done():
                     task.result()
-            daemon.feed(lifecycle_events.OfflineRequested("the daemon is shutting down", operator=False))
-            async with daemon.stop_extensions.timeout(SHUTDOWN_TIMEOUT_SECONDS):
-                await daemon.wait_for_state(("undefined", "offline", "failed"))
-        except TimeoutError:
-            log.error("the node did not leave within %g s", SHUTDOWN_TIMEOUT_SECONDS)
+            await _leave(daemon)
         finally:
             for task in (*tasks, shutdown):
                 task.cancel()
@@ -145,6 +145,16 @@ async def main(context: DcmContext) -> None:
             await denials.close()
             await definer.close()
             await daemon.close()
+
+
+async def _leave(daemon: Daemon) -> None:
+    """Leave the cluster before the daemon shuts down."""
+    daemon.feed(lifecycle_events.OfflineRequested("the daemon is shutting down", operator=False))
+    try:
+        async with daemon.stop_extensions.timeout(SHUTDOWN_TIMEOUT_SECONDS):
+            await daemon.wait_for_state(("undefined", "offline", "failed"))
+    except TimeoutError:
+        log.error("the node did not leave within %g s", SHUTDOWN_TIMEOUT_SECONDS)
 
 
 async def _recover(local_node: LocalNode, spawner: Spawner) -> None:

@@ -20,12 +20,29 @@ GUARDS = "/guards/"
 """A comparison cannot cover keys that do not exist yet, so writers of a section compare and rewrite a guard key."""
 
 
+class PlannedClass(msgspec.Struct, frozen=True):
+    """A resource class as it will be once the file's `controllers` section is in effect.
+
+    `description` has the form that the method `resources.class` returns. `nodes` names the nodes that are known to get
+    the class, and `keys` has the keys of its resources, or is None if only a discovery can tell.
+    """
+
+    description: dict[str, Any]
+    nodes: tuple[str, ...] = ()
+    keys: tuple[dict[str, Any], ...] | None = None
+
+
 class ClusterFile(msgspec.Struct, frozen=True):
-    """A file to apply. With `prune`, objects that a section of the file omits are to be deleted."""
+    """A file to apply. With `prune`, objects that a section of the file omits are to be deleted.
+
+    `role` is that of the caller. `classes` has the classes of the controllers whose settings the file changes.
+    """
 
     text: str
     name: str = ""
     prune: bool = False
+    role: Role = Role.OPERATOR
+    classes: dict[str, PlannedClass] = {}
 
 
 class Change(msgspec.Struct, frozen=True):
@@ -42,7 +59,8 @@ class Plan(msgspec.Struct):
     """The part of a transaction that applies some sections, and the `role` that it requires.
 
     `kept` names, by section, the objects that the file omits and that are not deleted. `compare` maps keys to the
-    revisions that they must still have, `put` maps keys to values, and `delete` lists keys.
+    revisions that they must still have, `put` maps keys to values, and `delete` lists keys. `classes` is passed on to
+    the owners that plan later.
     """
 
     findings: list[Finding] = []
@@ -53,6 +71,7 @@ class Plan(msgspec.Struct):
     compare: dict[str, int] = {}
     put: dict[str, Any] = {}
     delete: list[str] = []
+    classes: dict[str, PlannedClass] = {}
 
     def describe(
         self, section: str, before: Mapping[str, Any], after: Mapping[str, Any], listed: Collection[str] | None
@@ -100,6 +119,7 @@ class Plan(msgspec.Struct):
         self.compare |= {key: min(revision, self.compare.get(key, revision)) for key, revision in other.compare.items()}
         self.put |= other.put
         self.delete += other.delete
+        self.classes |= other.classes
 
     def transaction(self) -> dict[str, Any]:
         """Return the arguments of `registry.txn`."""
@@ -139,8 +159,8 @@ class Owner(Protocol):
     async def plan(self, file: ClusterFile) -> Plan:
         """Validate the sections and plan their changes, without writing."""
 
-    async def applied(self, changes: list[Change]) -> None:
-        """Follow up on its committed changes."""
+    async def applied(self, changes: list[Change]) -> list[str] | None:
+        """Follow up on its committed changes. It may return warnings."""
 
     async def dump(self) -> dict[str, dict[str, Any]]:
         """Return the sections as they would be written."""

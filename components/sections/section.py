@@ -15,7 +15,7 @@ from ...config.fields.quantities import AS_WRITTEN
 from ...config.loading.error_locator import Problem
 from ..context import ComponentContext
 from ..registry.client import read_all
-from .plan import FUNCTION, GUARDS, SERVICE, Change, ClusterFile, Plan, Stored
+from .plan import FUNCTION, GUARDS, SERVICE, Change, ClusterFile, Plan, PlannedClass, Stored
 from .service import OwnerService, revision_of
 
 
@@ -24,7 +24,9 @@ class SectionDraft:
 
     `entries` maps the names in the file to their models; invalid entries are left out. `before` and `after` map names
     to registry values, for the whole section as it is and as it would be. `changed` lists the names whose values
-    differ, including new and deleted ones.
+    differ, including new and deleted ones. `classes` has, by name, the resource classes of the controllers whose
+    settings the same file changes, which `resources.class` does not know yet. Each has a `description`, the `nodes`
+    that get it, and the `keys` of its resources, or None if those are unknown.
     """
 
     def __init__(self, section: str, entries: dict[str, Any], before: dict[str, Any], after: dict[str, Any]) -> None:
@@ -32,6 +34,7 @@ class SectionDraft:
         self.before = before
         self.after = after
         self.changed = sorted(name for name in before.keys() | after.keys() if before.get(name) != after.get(name))
+        self.classes: dict[str, PlannedClass] = {}
         self._section = section
         self._plan = Plan()
         self._problems: list[Problem] = []
@@ -109,6 +112,7 @@ class _SectionOwner:
         desired = {key: section.encode(entry) for key, entry in parsed.entries[name].items()}
         after = stored.updated(desired, listed, file.prune)
         draft = SectionDraft(name, parsed.entries[name], dict(stored.values), dict(after))
+        draft.classes = file.classes
         await section.check(draft)
         plan = draft._plan
         if plan.describe(name, self._decode_all(stored.values), self._decode_all(after), listed):

@@ -28,9 +28,9 @@ class OwnerService:
         return msgspec.to_builtins(await self._owner.plan(file))
 
     @verb(Role.COMPONENT)
-    async def applied(self, *, changes: list[Change]) -> None:
-        """Follow up on committed changes."""
-        await self._owner.applied(changes)
+    async def applied(self, *, changes: list[Change]) -> list[str] | None:
+        """Follow up on committed changes, and return any warnings."""
+        return await self._owner.applied(changes)
 
     @verb(Role.COMPONENT)
     async def dump(self) -> dict[str, dict[str, Any]]:
@@ -49,8 +49,8 @@ class RemoteOwner:
     async def plan(self, file: ClusterFile) -> Plan:
         return msgspec.convert(await self._call("plan", file=msgspec.to_builtins(file)), Plan)
 
-    async def applied(self, changes: list[Change]) -> None:
-        await self._call("applied", changes=msgspec.to_builtins(changes))
+    async def applied(self, changes: list[Change]) -> list[str] | None:
+        return list(await self._call("applied", changes=msgspec.to_builtins(changes)) or ())
 
     async def dump(self) -> dict[str, dict[str, Any]]:
         return dict(await self._call("dump"))

@@ -63,7 +63,7 @@ class ClusterFileHandlers:
         limits the sections that the file may have. Raises InvalidFile with all findings, and Denied if a change
         requires a higher role.
         """
-        cluster_file = ClusterFile(text, file, prune)
+        cluster_file = ClusterFile(text, file, prune, role=request.role)
         if plan:
             planned = await self._plan_file(cluster_file, await self._section_owners(sections, text))
             if request.role < planned.role:
@@ -121,7 +121,7 @@ class ClusterFileHandlers:
         for owner in owners:
             try:
                 if set(present) & set(owner.sections):
-                    combined.merge(await owner.plan(file))
+                    combined.merge(await owner.plan(msgspec.structs.replace(file, classes=combined.classes)))
             except NoService:
                 raise _not_running_error(owner) from None
         findings = _without_duplicates(combined.findings)
@@ -168,7 +168,7 @@ class ClusterFileHandlers:
     async def _notify_owner(self, owner: Owner, plan: Plan) -> None:
         try:
             if changes := [change for change in plan.changes if change.section in owner.sections]:
-                await owner.applied(changes)
+                plan.warnings += await owner.applied(changes) or ()
         except CoveyError as error:
             plan.warnings.append(f"the changes were committed, but cleaning up after them failed: {error.message}")
 
