@@ -33,19 +33,25 @@ def apply_file(file: str, plan: bool, prune: bool, yes: bool) -> int:
             confirm(f"Delete {', '.join(deleted)}?", yes)
         else:
             prune = False  # Nothing was confirmed, so an object that appears meanwhile must stay.
-    return run_query(request, _render_changes, timeout=TIMEOUT_SECONDS)
+    return run_query(request, lambda data: render_result(data, "the file"), timeout=TIMEOUT_SECONDS)
 
 
-def _render_changes(data: dict[str, Any]) -> Iterator[Block]:
-    for change in data["changes"]:
+def render_changes(changes: list[dict[str, Any]]) -> Iterator[Block]:
+    """Render each change with the fields that differ."""
+    for change in changes:
         yield f"{ACTION_SIGNS[change['action']]} {change['section']}/{change['name']}"
         if change["action"] != "delete":
             yield from _changed_fields(change["before"] or {}, change["after"])
+
+
+def render_result(data: dict[str, Any], source: str) -> Iterator[Block]:
+    """Render the result of applying or planning `source`."""
+    yield from render_changes(data["changes"])
     for section, names in data["kept"].items():
         yield f"{section} not in the file, kept: {', '.join(names)}"
     counts = Counter(change["action"] for change in data["changes"])
     if not counts:
-        yield "no changes: the cluster already matches the file"
+        yield f"no changes: the cluster already matches {source}"
     elif data["plan"]:
         yield "plan: " + ", ".join(f"{counts[action]} to {action}" for action in ACTION_SIGNS) + "; nothing was written"
     else:

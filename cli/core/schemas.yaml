@@ -49,8 +49,12 @@ answers:
   cluster.wait-for: *cluster
   cluster.views: [{id: [int], members: [int], joined: [int], left: [int], at~: time, boot_ids: [text], hash: text}]
   cluster.define: {name: text, id: text, node: *definition, (created): bool}
-  cluster.apply: {plan: bool, changed: bool, revision~: int, kept: {<section>: [text]},
-    changes: [{section: text, name: text, action: create|update|delete, before: any, after: any}]}
+  cluster.apply: &applied {plan: bool, changed: bool, revision~: int, kept: {<section>: [text]},
+    changes: &changes [{section: text, name: text, action: create|update|delete, before: any, after: any}]}
+  cluster.history: [{version: int, at: time, by: text, command: text, count: int,
+    changes: [{section: text, name: text, action: create|update|delete}]}]
+  cluster.diff: {from: int, to~: int, changes: *changes}
+  cluster.rollback: {<<: *applied, version: int}
   cluster.dump: {<section>: any}
   cluster.secret.new: &secret_file {file: text, secrets: int}
   cluster.secret.rotate: *secret_file

@@ -17,7 +17,7 @@ from .paging import Paging
 COMMANDS = {
     "address": ("ls",),
     "bus": ("status",),
-    "cluster": ("ls", "status", "views"),
+    "cluster": ("diff", "history", "ls", "status", "views"),
     "components": ("",),
     "condition": ("ls", "show"),
     "doctor": ("",),

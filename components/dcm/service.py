@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from .apply.network_sections import NetworkSections
 from .enrolment.driver import Enroller
 from .enrolment.local_state import LocalState
 from .enrolment.sponsor import SponsorHandlers
+from .history.recorder import SettingsHistory
 from .hosting.controllers import ControllerProcesses
 from .hosting.host import ComponentHost
 from .identity.sources import installed_sources
@@ -41,6 +42,7 @@ from .rpc.context import RpcContext
 from .rpc.denial_audit import DenialAuditor
 from .rpc.doctor import DoctorHandlers
 from .rpc.features import FeatureHandlers
+from .rpc.history import HistoryHandlers
 from .rpc.logs import LogHandlers
 from .rpc.modify import ModifyHandlers
 from .rpc.networks import NetworkHandlers
@@ -90,7 +92,11 @@ async def main(context: DcmContext) -> None:
     rpc, undefiner = RpcContext(local_node, daemon), Undefiner(local_node, daemon)
     enrolment = LocalState(local_node, daemon)
     nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover)
-    networks = NetworkHandlers(rpc, watcher, host.graphs)
+    history = SettingsHistory(local_node, lambda wait: files.read_settings(wait))  # noqa: PLW0108
+    networks = NetworkHandlers(rpc, watcher, host.graphs, history)
+    files: ClusterFileHandlers = ClusterFileHandlers(
+        rpc, host, NetworkSections(local_node, watcher, networks.services), history
+    )
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock)
     features = FeatureHandlers(rpc)
@@ -102,7 +108,8 @@ async def main(context: DcmContext) -> None:
         plugin_handlers,
         reload,
         BalanceHandlers(rpc, mover),
-        ClusterFileHandlers(rpc, host, NetworkSections(local_node, watcher, networks.services)),
+        files,
+        HistoryHandlers(rpc, history, files),
         ClusterHandlers(rpc, undefiner),
         ComponentHandlers(rpc, plugins, host),
         DoctorHandlers(rpc, plugins, nodes.cluster_status, networks.network_measure, lambda: host.machine.functions),
@@ -122,6 +129,7 @@ async def main(context: DcmContext) -> None:
             host.run(),
             definer.run(),
             watcher.run(),
+            history.run(daemon),
             mover.run(),
             relocator.run(),
             adapters.run(),
@@ -129,22 +137,29 @@ async def main(context: DcmContext) -> None:
             reload.reload_on_request(context.spawner.reload),
             Enroller(rpc, enrolment, definer).run(),
         )
-        tasks: list[asyncio.Task[None]] = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
-        shutdown: asyncio.Task[Any] = asyncio.ensure_future(context.shutdown.wait())
         try:
-            daemon.start()
-            await asyncio.wait([*tasks, shutdown], return_when=asyncio.FIRST_COMPLETED)
-            for task in tasks:
-                if task.done():
-                    task.result()
-            await _leave(daemon)
+            await _run_until_shutdown(daemon, coroutines, context.shutdown)
         finally:
-            for task in (*tasks, shutdown):
-                task.cancel()
-            await asyncio.gather(*tasks, shutdown, return_exceptions=True)
             await denials.close()
             await definer.close()
             await daemon.close()
+
+
+async def _run_until_shutdown(daemon: Daemon, coroutines: Iterable[Awaitable[None]], requested: asyncio.Event) -> None:
+    """Run the DCM's tasks until one ends or a shutdown is requested, and then leave the cluster."""
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
+    shutdown: asyncio.Task[Any] = asyncio.ensure_future(requested.wait())
+    try:
+        daemon.start()
+        await asyncio.wait([*tasks, shutdown], return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            if task.done():
+                task.result()
+        await _leave(daemon)
+    finally:
+        for task in (*tasks, shutdown):
+            task.cancel()
+        await asyncio.gather(*tasks, shutdown, return_exceptions=True)
 
 
 async def _leave(daemon: Daemon) -> None:

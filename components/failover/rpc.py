@@ -267,12 +267,12 @@ class FailoverService:
             then = [
                 {"op": "delete", "key": SERVICES + name},
                 {"op": "delete", "key": HISTORY + name},
-                {"op": "put", "key": FailoverSection(self._bus).guard, "value": {}},
                 {"op": "put", "key": STATES + name, "value": msgspec.to_builtins(state)}
                 if state
                 else {"op": "delete", "key": STATES + name},
             ]
-            if (await self._bus.call("registry", "txn", compare=mirror.unchanged(name), then=then))["succeeded"]:
+            section = FailoverSection(self._bus)
+            if await section.commit(self._bus, request, "failover undefine", compare=mirror.unchanged(name), then=then):
                 break
         await self._audit(request, "undefine", service=name)
         while any(name in member.services for member in (await mirror.load()).members.values()):  # noqa: ASYNC110

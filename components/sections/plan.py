@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Literal, Protocol
 
 import msgspec
@@ -53,6 +53,14 @@ class Change(msgspec.Struct, frozen=True):
     action: Literal["create", "update", "delete"]
     before: Any = None
     after: Any = None
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """The command that changes settings, and the user and node of its caller."""
+
+    command: str
+    uid: int
+    node: int
 
 
 class Plan(msgspec.Struct):
@@ -147,6 +155,19 @@ class Stored:
             name: value for name, value in self.values.items() if not prune or listed is None or name in listed
         }
         return remaining | dict(desired)
+
+
+def changes_in(
+    operations: Iterable[Mapping[str, Any]], section: str, prefix: str, decode: Callable[[Any], Any]
+) -> list[Change]:
+    """Return what registry operations do to the section that is stored under `prefix`. Any put counts as an update."""
+    return [
+        Change(section, name, "update", after=decode(operation["value"]))
+        if operation["op"] == "put"
+        else Change(section, name, "delete")
+        for operation in operations
+        if (name := operation["key"].removeprefix(prefix)) != operation["key"]
+    ]
 
 
 class Owner(Protocol):

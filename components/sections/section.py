@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, ClassVar
 
 from pydantic import BaseModel
 
 from ...bus.messages import Role
+from ...bus.rpc.client import Client
+from ...bus.rpc.service import Request
 from ...config.cluster_file import Sections
 from ...config.fields.quantities import AS_WRITTEN
 from ...config.loading.error_locator import Problem
 from ..context import ComponentContext
 from ..registry.client import read_all
-from .plan import FUNCTION, GUARDS, SERVICE, Change, ClusterFile, Plan, PlannedClass, Stored
-from .service import OwnerService, revision_of
+from .plan import FUNCTION, GUARDS, SERVICE, Change, ClusterFile, Origin, Plan, PlannedClass, Stored, changes_in
+from .service import OwnerService, commit_settings, revision_of
 
 
 class SectionDraft:
@@ -74,7 +76,7 @@ class Section:
 
     @property
     def guard(self) -> str:
-        """The registry key that each apply compares and rewrites. Other writers of the entries must rewrite it too."""
+        """The registry key that each apply compares and rewrites. Other writers must too, as `commit` does."""
         return GUARDS + self.name
 
     async def check(self, draft: SectionDraft) -> None:
@@ -87,6 +89,23 @@ class Section:
     def decode(self, value: Any) -> Any:
         """Return a registry value as it is written in a file. Override it together with `encode`."""
         return value
+
+    async def commit(
+        self,
+        bus: Client,
+        request: Request,
+        command: str,
+        *,
+        compare: Iterable[Mapping[str, Any]] = (),
+        then: Sequence[Mapping[str, Any]],
+    ) -> bool:
+        """Change entries outside an apply, with the arguments of `registry.txn`. Return whether the comparisons held.
+
+        This also rewrites the guard key. `covey cluster history` shows the `command` and the caller of `request`.
+        """
+        operations = [*then, {"op": "put", "key": self.guard, "value": {}}]
+        changes = changes_in(then, self.name, self.prefix, self.decode)
+        return await commit_settings(bus, Origin(command, request.uid, request.node), compare, operations, changes)
 
     @asynccontextmanager
     async def serve(self, context: ComponentContext) -> AsyncIterator[None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -10,7 +11,7 @@ from ...bus.messages import Role
 from ...bus.rpc.client import Client
 from ...bus.rpc.service import verb
 from ...errors import KeyNotFound
-from .plan import SERVICE, Change, ClusterFile, Owner, Plan
+from .plan import SERVICE, Change, ClusterFile, Origin, Owner, Plan
 
 TIMEOUT_SECONDS = 60.0
 """Seconds that an owner may take to respond."""
@@ -59,6 +60,18 @@ class RemoteOwner:
         return await self._bus.call(
             SERVICE + self.sections[0], method, node=self._node, timeout=TIMEOUT_SECONDS, **arguments
         )
+
+
+async def commit_settings(
+    bus: Client,
+    origin: Origin,
+    compare: Iterable[Mapping[str, Any]],
+    then: Iterable[Mapping[str, Any]],
+    changes: list[Change],
+) -> bool:
+    """Have the DCM submit a transaction and record its `changes` as a version. Return whether the comparisons held."""
+    arguments = {"compare": list(compare), "then": list(then), "changes": changes, "origin": origin}
+    return bool(await bus.call("dcm", "settings_commit", timeout=TIMEOUT_SECONDS, **msgspec.to_builtins(arguments)))
 
 
 async def revision_of(bus: Client, key: str) -> int:

@@ -1,7 +1,8 @@
-"""`covey cluster apply`, `dump` and `--if-absent` on real daemons."""
+"""`covey cluster apply`, `dump`, the history and `--if-absent` on real daemons."""
 
 from __future__ import annotations
 
+import getpass
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -70,3 +71,15 @@ def test_repeated_commands_change_nothing(nodes: Callable[..., Cluster], tmp_pat
     assert unconfirmed.code == 2 and "conditions/stuck" in unconfirmed.err
     assert "- conditions/stuck" in first.covey("cluster", "apply", str(file), "--prune", "--yes").out
     assert second.call("resources", "condition_ls") == []
+
+    history = second.covey("-o", "json", "cluster", "history").data
+    assert [(row["version"], row["count"]) for row in history] == [(1, 4), (2, 1)]
+    assert history[1]["by"] == f"{getpass.getuser()}@n1"
+    assert "-conditions/stuck" in second.covey("cluster", "history").out
+    assert second.covey("cluster", "diff", "1").out == "- conditions/stuck\n"
+    assert second.covey("-o", "json", "cluster", "diff", "2", "1").data["changes"][0]["after"]["responses"] == ["note"]
+    unconfirmed = second.covey("cluster", "rollback", "1")
+    assert unconfirmed.code == 2 and "+conditions/stuck" in unconfirmed.err
+    assert second.covey("-o", "json", "cluster", "rollback", "1", "--yes").data["changed"]
+    assert first.covey("-o", "json", "cluster", "dump").data == dumped
+    assert first.covey("cluster", "rollback", "1").out == "no changes: the cluster already matches version 1\n"

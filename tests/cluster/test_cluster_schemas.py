@@ -31,6 +31,7 @@ TESTED_ELSEWHERE = {
     "web": "unit/cli/test_cli_web.py",
     "node.move": "cluster/test_cluster_move.py",
     **dict.fromkeys(("cluster.apply", "cluster.dump"), "cluster/test_cluster_apply.py"),
+    **{f"cluster.{verb}": "cluster/test_cluster_apply.py" for verb in ("history", "diff", "rollback")},
     "node.readmit": "cluster/test_cluster_enrolment.py",
     **{f"cluster.secret.{verb}": "cluster/test_cluster_enrolment.py" for verb in ("new", "rotate", "retire")},
     "registry.locks": "cluster/test_cluster_locks.py",

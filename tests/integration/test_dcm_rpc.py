@@ -14,10 +14,11 @@ ROLES = {
         stop_extensions
         address_ls called cluster_ls cluster_places cluster_status components definition_gone describe doctor
         enrol join_message local network_explain network_ls network_traffic node_boot_log node_ls node_moving node_show
+        cluster_history
         component_wake components_settled node_verdict ping plugin_why plugins subnet_ls verdict whereabouts
     """,
     "operator": """
-        cluster_apply cluster_dump
+        cluster_apply cluster_diff cluster_dump cluster_rollback
         cluster_offline cluster_online log_audit log_show network_measure node_offline node_online
     """,
     "admin": """
@@ -29,7 +30,7 @@ ROLES = {
     """,
     "component": """
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
-        locate step extend_stop component_assignment component_raised component_started
+        locate step extend_stop component_assignment component_raised component_started settings_commit
     """,
 }
 

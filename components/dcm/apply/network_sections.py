@@ -8,11 +8,22 @@ from typing import Any
 
 from ....bus.messages import Role
 from ...sections.plan import Change, ClusterFile, Plan
+from ..definitions import NetworkTable
 from ..lifecycle.watcher import Watcher
 from ..network.topology import DEFAULT_NETWORK, Networks
 from ..network.transactions import GUARD_KEY, update_table
 from ..node.cluster_queries import read_global, read_value
 from ..node.state import LocalNode, new_id
+
+
+def table_changes(old: NetworkTable, new: NetworkTable) -> list[Change]:
+    """Return the differences between two tables, as changes of the two sections."""
+    from .network_file import table_as_sections
+
+    plan, before = Plan(), table_as_sections(old)
+    for section, after in table_as_sections(new).items():
+        plan.describe(section, before[section], after, None)
+    return plan.changes
 
 
 class NetworkSections:

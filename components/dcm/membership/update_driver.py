@@ -18,6 +18,7 @@ from . import update_machine
 
 Data = TypeVar("Data")
 Result = TypeVar("Result")
+Submit = Callable[[Transaction], Awaitable[int | None]]
 
 
 async def run_machine(
@@ -54,13 +55,14 @@ async def compare_and_swap(
     max_attempts: int = update_machine.MAX_WRITE_ATTEMPTS,
     retry_delay: float = 0.0,
     on_step: Callable[[str], None] = lambda _step: None,
+    submit: Submit | None = None,
     **txn_options: Any,
 ) -> tuple[Result, int | None]:
     """Plan and submit a transaction until its comparisons hold. Raises `conflict_error` after `max_attempts`.
 
     `plan` reads the registry and returns a transaction (None: nothing to write) and a result. This function returns
     that result and the revision of the write, if there was one. A retry first waits for a random time of up to
-    `retry_delay` seconds per conflict so far.
+    `retry_delay` seconds per conflict so far. `submit` takes the place of `submit_transaction`.
     """
     conflicts, revision = 0, None
 
@@ -70,7 +72,8 @@ async def compare_and_swap(
             if conflicts:
                 await asyncio.sleep(random.uniform(0, retry_delay * conflicts))
             return update_machine.ReadFinished(await plan())
-        revision = await submit_transaction(bus, effect.transaction, **txn_options)
+        transaction = effect.transaction
+        revision = await (submit(transaction) if submit else submit_transaction(bus, transaction, **txn_options))
         conflicts += revision is None
         return update_machine.WriteFinished(revision is not None)
 
@@ -84,6 +87,7 @@ async def modify_definition(
     read: Callable[[], Awaitable[Data]],
     decide: Callable[[Data], tuple[Transaction | None, Result]],
     subject: str,
+    submit: Submit | None = None,
 ) -> Result:
     """Apply an administrator's change to `subject` by compare-and-swap, passing the crash points c1 to c3."""
 
@@ -92,7 +96,7 @@ async def modify_definition(
 
     conflict_error = Refused(f"too many concurrent changes to {subject}", "try again")
     on_step = partial(reach_step, local_node=local_node)
-    result, _ = await compare_and_swap(local_node.bus, plan, conflict_error, on_step=on_step)
+    result, _ = await compare_and_swap(local_node.bus, plan, conflict_error, on_step=on_step, submit=submit)
     return result
 
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, cast
 
 import msgspec
@@ -16,8 +18,10 @@ from ....bus.rpc.service import Request, verb
 from ....config.loading.findings import Finding, render_findings, sort_findings
 from ....errors import Busy, CoveyError, Denied, InvalidFile, NoService, NotOnline, TooLarge
 from ...registry.settings import MAX_OPERATIONS
-from ...sections.plan import FUNCTION, ClusterFile, Owner, Plan
+from ...sections.plan import FUNCTION, Change, ClusterFile, Origin, Owner, Plan
 from ...sections.service import RemoteOwner
+from ..history.recorder import SettingsHistory
+from ..history.versions import Settings
 from ..hosting.host import ComponentHost
 from ..membership.update_driver import compare_and_swap
 from ..model.node_transactions import Transaction
@@ -32,6 +36,12 @@ RETRY_DELAY_SECONDS = 0.05
 PLUGIN_START_WAIT_SECONDS = 10.0
 """Seconds to wait for plugin components that are starting, since they may own sections."""
 
+DUMP_TIMEOUT_SECONDS = 5.0
+"""Seconds for which an owner that does not respond may delay a change of other sections."""
+
+MAX_KEYS = MAX_OPERATIONS - 1
+"""Registry keys that a file may change or depend on. The transaction also has the head of the history."""
+
 MAX_AUDITED_CHANGES = 100
 """Changes that an audit record names."""
 
@@ -39,11 +49,12 @@ MAX_AUDITED_CHANGES = 100
 class ClusterFileHandlers:
     """Applies and dumps cluster files."""
 
-    def __init__(self, rpc: RpcContext, host: ComponentHost, networks: Owner) -> None:
+    def __init__(self, rpc: RpcContext, host: ComponentHost, networks: Owner, history: SettingsHistory) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._host = host
         self._networks = networks
+        self._history = history
         self._apply_lock = asyncio.Lock()
 
     @verb(Role.OPERATOR)
@@ -63,16 +74,34 @@ class ClusterFileHandlers:
         limits the sections that the file may have. Raises InvalidFile with all findings, and Denied if a change
         requires a higher role.
         """
-        cluster_file = ClusterFile(text, file, prune, role=request.role)
+        return await self.apply(request, ClusterFile(text, file, prune), plan=plan, sections=sections)
+
+    async def apply(
+        self,
+        request: Request,
+        file: ClusterFile,
+        *,
+        plan: bool,
+        sections: Sequence[str] | None = None,
+        rollback_to: int | None = None,
+    ) -> dict[str, Any]:
+        """Apply or plan a file, which may hold the version `rollback_to`."""
+        file = msgspec.structs.replace(file, role=request.role)
         if plan:
-            planned = await self._plan_file(cluster_file, await self._section_owners(sections, text))
+            planned = await self._plan_file(file, await self._section_owners(sections, file.text))
             if request.role < planned.role:
                 planned.warnings.append(f"applying these changes requires the role {planned.role.name.lower()}")
             return _apply_result(planned, None, plan=True)
-        async with self._rpc.audited(request, "cluster_apply", file=file or None, prune=prune or None) as record:
-            owners = await self._section_owners(sections, text)
+        if rollback_to is None:
+            audited = self._rpc.audited(request, "cluster_apply", file=file.name or None, prune=file.prune or None)
+            command = "failover define" if sections == ["failover"] else "cluster apply"
+        else:
+            audited = self._rpc.audited(request, "cluster_rollback", version=rollback_to)
+            command = f"cluster rollback {rollback_to}"
+        async with audited as record:
+            owners = await self._section_owners(sections, file.text)
             async with self._apply_lock:
-                planned, revision = await self._commit(request, cluster_file, owners, record)
+                planned, revision = await self._commit(request, file, owners, record, command)
             for owner in owners:
                 await self._notify_owner(owner, planned)
             return _apply_result(planned, revision, plan=False)
@@ -88,6 +117,28 @@ class ClusterFileHandlers:
                 raise _not_running_error(owner) from None
         return data
 
+    async def read_settings(self, plugin_wait: float) -> Settings:
+        """Return the sections that this node knows, after waiting up to `plugin_wait` seconds for starting plugins."""
+
+        async def dump(owner: Owner) -> Settings:
+            with suppress(CoveyError, TimeoutError):
+                async with asyncio.timeout(DUMP_TIMEOUT_SECONDS):
+                    dumped = await owner.dump()
+                return {section: dumped.get(section, {}) for section in owner.sections}
+            return dict.fromkeys(owner.sections)
+
+        await self._host.wake_needed()
+        await self._host.settled(plugin_wait)
+        settings: Settings = {
+            function.removeprefix(FUNCTION): {}
+            for declaration in self._host.dormant().values()
+            for function in declaration.offers
+            if function.startswith(FUNCTION)
+        }
+        for sections in await asyncio.gather(*map(dump, self._active_owners())):
+            settings |= sections
+        return settings
+
     async def _section_owners(self, sections: Sequence[str] | None, text: str = "") -> list[Owner]:
         """Return the owners. One that is dormant has nothing stored, so it is needed only if `text` may name it."""
         self._rpc.require_online("apply or dump a cluster file")
@@ -100,6 +151,9 @@ class ClusterFileHandlers:
                 self._host.wake(plugin)
         await self._host.wake_needed()
         await self._host.settled(PLUGIN_START_WAIT_SECONDS)
+        return [owner for owner in self._active_owners() if sections is None or set(sections) & set(owner.sections)]
+
+    def _active_owners(self) -> list[Owner]:
         bus, node = self._local_node.bus, self._local_node.require_replica().node.number
         owners: list[Owner] = [self._networks, RemoteOwner(bus, node, "conditions", "responses")]
         taken = {"covey", *(name for owner in owners for name in owner.sections)}
@@ -108,8 +162,7 @@ class ClusterFileHandlers:
             for function in self._host.graphs().offered_by
             if function.startswith(FUNCTION)
         }
-        owners += [RemoteOwner(bus, node, name) for name in sorted(offered - taken)]
-        return [owner for owner in owners if sections is None or set(sections) & set(owner.sections)]
+        return owners + [RemoteOwner(bus, node, name) for name in sorted(offered - taken)]
 
     async def _plan_file(self, file: ClusterFile, owners: list[Owner]) -> Plan:
         """Merge the plans of the owners of a file's sections into one transaction. Raises InvalidFile, TooLarge."""
@@ -130,18 +183,20 @@ class ClusterFileHandlers:
         combined.warnings[:0] = [
             f"{finding.file}:{finding.line}:{finding.column}: {finding.message}" for finding in findings
         ]
-        if (size := max(len(combined.compare), len(combined.put) + len(combined.delete))) > MAX_OPERATIONS:
-            message = f"the changes involve {size} registry keys; one transaction is limited to {MAX_OPERATIONS}"
+        if (size := max(len(combined.compare), len(combined.put) + len(combined.delete))) > MAX_KEYS:
+            message = f"the changes involve {size} registry keys; one apply is limited to {MAX_KEYS}"
             raise TooLarge(message, "apply the file in parts")
         return combined
 
     async def _commit(
-        self, request: Request, file: ClusterFile, owners: list[Owner], record: dict[str, Any]
+        self, request: Request, file: ClusterFile, owners: list[Owner], record: dict[str, Any], command: str
     ) -> tuple[Plan, int | None]:
         """Plan and write until no concurrent change intervenes. Return the plan, and the revision if it wrote."""
+        changes: list[Change] = []
 
         async def plan_transaction() -> tuple[Transaction | None, Plan]:
             plan = await self._plan_file(file, owners)
+            changes[:] = plan.changes
             record["count"] = len(plan.changes)
             record["changes"] = [
                 f"{change.action} {change.section}/{change.name}" for change in plan.changes[:MAX_AUDITED_CHANGES]
@@ -159,7 +214,7 @@ class ClusterFileHandlers:
             Busy("the settings keep changing concurrently; nothing was changed", "try again"),
             max_attempts=MAX_APPLY_ATTEMPTS,
             retry_delay=RETRY_DELAY_SECONDS,
-            cluster=self._local_node.require_replica().cluster.id,
+            submit=partial(self._history.commit, changes=changes, origin=Origin(command, request.uid, request.node)),
         )
         if revision is not None:
             record["revision"] = revision

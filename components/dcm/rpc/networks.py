@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -15,7 +16,10 @@ from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout, UsageError
 from ...sections.plan import SERVICE as SECTION_SERVICE
+from ...sections.plan import Change, Origin
+from ..apply.network_sections import table_changes
 from ..definitions import NetworkTable, NodeDefinition, to_builtins
+from ..history.recorder import SettingsHistory
 from ..lifecycle.watcher import Watcher
 from ..membership.update_driver import modify_definition
 from ..model.dependencies import DependencyGraphs
@@ -35,7 +39,10 @@ TRAFFIC_COUNTERS = ("messages_out", "messages_in", "bytes_out", "bytes_in")
 class NetworkHandlers:
     """Manages networks, subnetworks and node addresses."""
 
-    def __init__(self, rpc: RpcContext, watcher: Watcher, graphs: Callable[[], DependencyGraphs]) -> None:
+    def __init__(
+        self, rpc: RpcContext, watcher: Watcher, graphs: Callable[[], DependencyGraphs], history: SettingsHistory
+    ) -> None:
+        self._history = history
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._watcher = watcher
@@ -341,6 +348,8 @@ class NetworkHandlers:
             self._rpc.require_online("change the networks")
             local_node, cluster_id = self._local_node, self._local_node.require_replica().cluster.id
 
+            origin, planned = Origin(action.replace("_", " "), request.uid, request.node), list[Change]()
+
             async def read() -> tuple[Any, int, GlobalConfig]:
                 # Read the guard before the tables, so that comparing it covers them.
                 guard_value, guard_revision = await read_value(local_node.bus, GUARD_KEY, cluster_id)
@@ -353,9 +362,11 @@ class NetworkHandlers:
                 changes.check_topology(Networks(table, nodes))
                 if table == config.networks:
                     return None, table
+                planned[:] = table_changes(config.networks, table)
                 return update_table(config.networks, table, guard_revision, guard_value), table
 
-            table = await modify_definition(local_node, read, decide, "the networks")
+            submit = partial(self._history.commit, changes=planned, origin=origin)
+            table = await modify_definition(local_node, read, decide, "the networks", submit)
             await self._watcher.catch_up()
             return table
 

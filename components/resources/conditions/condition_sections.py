@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ...registry.client import read_all
-from ...sections.plan import Change, ClusterFile, Plan, Stored
+from ...sections.plan import Change, ClusterFile, Plan, Stored, changes_in
 from ...sections.service import revision_of
 from ..model.condition_definitions import CONDITIONS_PREFIX, DEFINITIONS_GUARD_KEY, RESPONSES_PREFIX
 
@@ -95,6 +95,16 @@ class ConditionSections:
     async def _read_stored(self) -> dict[str, Stored]:
         items = await read_all(self._bus, (CONDITIONS_PREFIX, RESPONSES_PREFIX))
         return {"conditions": Stored(CONDITIONS_PREFIX, items), "responses": Stored(RESPONSES_PREFIX, items)}
+
+
+def definition_changes(operations: Sequence[Mapping[str, Any]]) -> list[Change]:
+    """Return what registry operations do to the conditions and responses."""
+    from ....config.conditions import written_form
+
+    return [
+        *changes_in(operations, "conditions", CONDITIONS_PREFIX, written_form),
+        *changes_in(operations, "responses", RESPONSES_PREFIX, written_form),
+    ]
 
 
 def _to_written_form(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -21,9 +21,9 @@ from ....controllers.schema.key_notation import names_resource
 from ....controllers.schema.selection import field_types
 from ....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
 from ...registry.client import read_all
-from ...sections.plan import Stored
-from ...sections.service import revision_of
-from ..conditions.condition_sections import ConditionSections
+from ...sections.plan import Origin, Stored
+from ...sections.service import commit_settings, revision_of
+from ..conditions.condition_sections import ConditionSections, definition_changes
 from ..conditions.dry_run import Sample, evaluate_rows, replay_recording
 from ..conditions.evaluation import Rule
 from ..conditions.responses import Responder, build_payload
@@ -340,7 +340,12 @@ class ConditionHandlers:
     ) -> None:
         outcome = "done"
         try:
-            if not (await self._bus.call("registry", "txn", compare=list(compare), then=then))["succeeded"]:
+            if changes := definition_changes(then):
+                origin = Origin(operation.replace("_", " "), request.uid, request.node)
+                succeeded = await commit_settings(self._bus, origin, compare, then, changes)
+            else:
+                succeeded = (await self._bus.call("registry", "txn", compare=list(compare), then=then))["succeeded"]
+            if not succeeded:
                 raise Refused(f"{compared} changed in the meantime", "run the command again")
         except CoveyError as error:
             outcome = error.code

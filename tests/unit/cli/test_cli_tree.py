@@ -15,7 +15,8 @@ GROUPS = {
     "lab": "up down status kill stop start pause resume cut heal clone swap-disk run",
     "node": "init start prepare define undefine readmit forget modify ls show online offline move verdict "
     "boot-log install",
-    "cluster": "define undefine modify ls status online offline wait-for views balance apply dump",
+    "cluster": "define undefine modify ls status online offline wait-for views balance apply dump "
+    "history diff rollback",
     "cluster secret": "new rotate retire",
     "registry": "status get put delete ls txn watch define-server undefine-server online offline export import backup "
     "restore force accept-rollback locks",

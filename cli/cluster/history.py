@@ -1,0 +1,96 @@
+"""`covey cluster history`, `diff` and `rollback`: the versions of the cluster's settings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import click
+
+from ..core.command_types import standalone_command
+from ..core.output import Block, Table
+from ..core.session import Session, run_in_session, run_query
+from ..core.waiting import confirm, yes_option
+from .settings_file import ACTION_SIGNS, TIMEOUT_SECONDS, render_changes, render_result
+
+MAX_NAMED_CHANGES = 5
+VERSION = click.IntRange(1, 2**63 - 1)
+
+
+@standalone_command("history", examples=["covey cluster history", "covey cluster history -o json"])
+def history() -> int:
+    """List the versions of the cluster's settings, oldest first.
+
+    Each change, by `covey cluster apply` or by a single command, makes a version. The last 100 are kept. The author is
+    unknown for settings that an older release stored.
+    """
+
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        rows = [
+            (row["version"], row["at"], row["by"], row["command"] or None, _name_changes(row["changes"], row["count"]))
+            for row in data
+        ]
+        return [Table(("version", "at", "by", "command", "changes"), rows, "the settings have never been changed")]
+
+    return run_query(lambda session: session.call("dcm", "cluster_history"), render, timeout=TIMEOUT_SECONDS)
+
+
+@standalone_command("diff", examples=["covey cluster diff 3", "covey cluster diff 3 5"])
+@click.argument("old", metavar="VERSION", type=VERSION)
+@click.argument("new", metavar="[VERSION]", type=VERSION, required=False)
+def diff(old: int, new: int | None) -> int:
+    """Show the changes from one version of the settings to another.
+
+    With one VERSION, show what has changed since then.
+    """
+
+    async def request(session: Session) -> Any:
+        result = await session.call("dcm", "cluster_diff", old=old, new=new)
+        session.warnings += result.pop("warnings")
+        return result
+
+    def render(data: dict[str, Any]) -> Iterator[Block]:
+        yield from render_changes(data["changes"]) if data["changes"] else ["no differences"]
+
+    return run_query(request, render, timeout=TIMEOUT_SECONDS)
+
+
+@standalone_command("rollback", examples=["covey cluster rollback 3 --plan", "covey cluster rollback 3 --yes"])
+@click.argument("version", type=VERSION)
+@click.option("--plan", is_flag=True, help="Only show the changes.")
+@yes_option
+def rollback(version: int, plan: bool, yes: bool) -> int:
+    """Restore the settings of an earlier version.
+
+    This applies that whole version, with the checks and roles of `covey cluster apply --prune`, and makes a new
+    version. Settings that were added since are deleted, which stops such failover services. A resource whose
+    declaration is deleted stays as it is.
+    """
+
+    async def request(session: Session, plan: bool = plan) -> Any:
+        result = await session.call("dcm", "cluster_rollback", version=version, plan=plan)
+        session.warnings += result.pop("warnings")
+        return result
+
+    def render(data: dict[str, Any]) -> Iterator[Block]:
+        return render_result(data, f"version {version}")
+
+    if plan or yes:
+        return run_query(request, render, timeout=TIMEOUT_SECONDS)
+    changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS)["changes"]
+    if changes:
+        changes.sort(key=lambda change: change["action"] != "delete")
+        confirm(f"Roll back to version {version} ({_name_changes(changes, len(changes))})?", yes)
+        return run_query(request, render, timeout=TIMEOUT_SECONDS)
+
+    async def report_unchanged(session: Session) -> Any:
+        # Nothing was confirmed, so a change that is made meanwhile must stay.
+        result = await request(session, plan=True)
+        return result | {"plan": result["changed"]}
+
+    return run_query(report_unchanged, render, timeout=TIMEOUT_SECONDS)
+
+
+def _name_changes(changes: list[dict[str, Any]], count: int) -> str:
+    named = [f"{ACTION_SIGNS[each['action']]}{each['section']}/{each['name']}" for each in changes[:MAX_NAMED_CHANGES]]
+    return ", ".join(named) + (f" and {count - len(named)} more" if count > len(named) else "")

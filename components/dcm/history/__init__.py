@@ -1,0 +1,1 @@
+"""Numbered versions of the cluster's settings."""
