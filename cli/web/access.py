@@ -57,14 +57,17 @@ def read_token(path: Path) -> str:
 class Access:
     """Decides on a request by its Host header and token.
 
-    The Host check defeats DNS rebinding, where a foreign site points its own name at this address.
+    The Host check defeats DNS rebinding, where a foreign site points its own name at this address. Visitors
+    without the token are admitted only on loopback, and only if no other name is allowed.
     """
 
     def __init__(self, address: Address, token: str, hosts: Iterable[str] = ()) -> None:
         self.address = address
         self.token = token
         self.loopback = _is_loopback(address.host)
-        self._names = {_host(name) for name in hosts} - {""}
+        self._names = {_allowed_name(name) for name in hosts}
+        # A proxy passes on whatever Host header a visitor sends, so that header cannot prove that one is local.
+        self.admits_guests = self.loopback and not self._names
         if not self.loopback:
             self._names |= {address.host, socket.gethostname().lower(), socket.gethostname().lower().split(".")[0]}
 
@@ -73,13 +76,15 @@ class Access:
         host = _host(header)
         return _is_loopback(host) or host in self._names or (not self.loopback and _ip(host) is not None)
 
-    def needs_token(self, header: str) -> bool:
-        """Whether a request may come from another host, directly or through a proxy."""
-        return not (self.loopback and _is_loopback(_host(header)))
-
     def is_token(self, text: str) -> bool:
         """Compare with the token in constant time."""
         return hmac.compare_digest(text.encode(errors="replace"), self.token.encode())
+
+
+def _allowed_name(text: str) -> str:
+    if not (name := _host(text)):
+        raise UsageError(f"invalid host name {text!r}", "pass a name such as covey.example.org, without a scheme")
+    return name
 
 
 def _host(header: str) -> str:

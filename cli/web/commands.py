@@ -33,7 +33,12 @@ _FILE = NamedPath(dir_okay=False, path_type=Path)
 @click.option(
     "--listen", default="127.0.0.1:7480", show_default=True, metavar="HOST:PORT", help="Port 0 picks a free one."
 )
-@click.option("--allow-host", multiple=True, metavar="NAME", help="Also accept this Host header. Can be repeated.")
+@click.option(
+    "--allow-host",
+    multiple=True,
+    metavar="NAME",
+    help="Also accept this Host header, and always require the token. Can be repeated.",
+)
 @click.option("--token-file", type=_FILE, metavar="FILE", help="Read the token from FILE instead of generating one.")
 @click.option("--tls-cert", type=_FILE, metavar="FILE", help="Serve HTTPS with this PEM certificate chain.")
 @click.option("--tls-key", type=_FILE, metavar="FILE", help="Its private key, unless it is in the same file.")
@@ -48,7 +53,8 @@ def command(
     """Serve a live, read-only web console for the cluster, until Ctrl-C.
 
     Prints a URL with an access token. With the token, a visitor sees what you may see. Without it, a visitor on the
-    loopback interface has the read-only role, which excludes logs and message bodies. Any other address requires it.
+    loopback interface has the read-only role, which excludes logs and message bodies. With another address or with
+    --allow-host, every visitor needs it.
 
     /api/NOUN/VERB returns the JSON of read-only commands, and /healthz responds with 200 while the node is online and
     has quorum. With FILE, the console shows a `covey tap` recording and needs no running node.

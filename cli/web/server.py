@@ -35,8 +35,10 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
 }
 
+TOKEN_HEADER = "X-Covey-Token"
+"""Carries the token where a proxy uses the Authorization header for its own login."""
+
 _TYPES = {".css": "text/css", ".html": "text/html", ".js": "text/javascript", ".svg": "image/svg+xml"}
-_CHALLENGE = {"WWW-Authenticate": 'Bearer realm="covey"'}
 
 
 async def serve(
@@ -96,32 +98,42 @@ def application(access: Access, routes: list[web.RouteDef]) -> web.Application:
     return app
 
 
+def _offered_tokens(request: web.Request) -> list[str]:
+    scheme, _, credentials = request.headers.get("Authorization", "").partition(" ")
+    bearer = credentials if scheme.lower() == "bearer" else ""
+    return [request.headers.get(TOKEN_HEADER, ""), bearer, request.query.get("token", "")]
+
+
+def _challenge(request: web.Request, response: web.StreamResponse) -> web.StreamResponse:
+    """Ask for the token. A browser that has logged in to a proxy gets no 401, which would end that login."""
+    logged_in = request.headers.get("Authorization", "").lower().startswith("basic ")
+    if not (logged_in and (request.path == "/" or "X-Requested-With" in request.headers)):
+        response.set_status(401)
+    response.headers["WWW-Authenticate"] = 'Bearer realm="covey"'
+    return response
+
+
 def _guard(access: Access) -> Middleware:
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         host = request.headers.get("Host")
         if not (access.accepts(host) if host is not None else request.path == "/healthz"):
             return error_response(Denied("this Host header is not allowed", "add the name with --allow-host"))
-        scheme, _, offered = request.headers.get("Authorization", "").partition(" ")
-        offered = offered if scheme.lower() == "bearer" else request.query.get("token", "")
-        request[TRUSTED] = access.is_token(offered)
+        offered = _offered_tokens(request)
+        request[TRUSTED] = any(map(access.is_token, offered))
         proxied = "Forwarded" in request.headers or "X-Forwarded-For" in request.headers
-        locked = not request[TRUSTED] and (bool(offered) or proxied or access.needs_token(host or ""))
+        locked = not request[TRUSTED] and (any(offered) or proxied or not access.admits_guests)
         public = request.path in ("/", "/healthz") or request.match_info.get("name") is not None
         if not public and request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin"):
             return error_response(Denied("other sites cannot use this API"))
         if locked and not public:
             denied = Denied("the token is missing or wrong", "open the URL that `covey web` printed")
-            response: web.StreamResponse = error_response(denied, 401)
-            response.headers.update(_CHALLENGE)
-            return response
+            return _challenge(request, error_response(denied))
         try:
             response = await handler(request)
         except CoveyError as denied:
             return error_response(denied)
-        if locked and request.path == "/":  # The page has no data and asks for the token.
-            response.set_status(401)
-            response.headers.update(_CHALLENGE)
-        return response
+        # The page has no data and asks for the token.
+        return _challenge(request, response) if locked and request.path == "/" else response
 
     return guard

@@ -1,4 +1,5 @@
-// Requests to the console's server. The token is sent as a header, because a cookie would also reach other ports.
+// Requests to the console's server. The token has its own header: a cookie would also reach other ports, and a proxy
+// may need Authorization for its login.
 
 const SILENCE_MS = 8000;
 const RETRY_MS = 2000;
@@ -24,8 +25,11 @@ export function withQuery(path, parameters = {}) {
 
 async function request(path, signal) {
   const token = sessionStorage.getItem("token");
-  const response = await fetch(`api/${path}`, { signal, headers: token ? { Authorization: `Bearer ${token}` } : {} });
-  if (!response.ok) throw { ...(await response.json()).error, status: response.status };
+  const headers = { "X-Requested-With": "covey", ...(token && { "X-Covey-Token": token }) };
+  // fetch refuses a relative address if the page was opened as `user:password@host`.
+  const response = await fetch(new URL(`api/${path}`, location.origin + location.pathname), { signal, headers });
+  const locked = response.headers.get("WWW-Authenticate")?.startsWith("Bearer");
+  if (!response.ok) throw { ...(await response.json()).error, status: locked ? 401 : response.status };
   return response;
 }
 

@@ -36,12 +36,13 @@ BEARER = {"Authorization": f"Bearer {TOKEN}"}
 
 
 async def fetch(listen: str, path: str, headers: dict[str, str]) -> Any:
-    """Request a path from a server on loopback that applies the rules of the address `listen`."""
+    """Request a path from a server on loopback that applies the rules of `listen`: an address, and allowed names."""
 
     async def data(request: web.Request) -> web.Response:
         return web.Response()
 
-    access = Access(parse_address(listen), TOKEN, ["covey.example"])
+    address, *names = listen.split()
+    access = Access(parse_address(address), TOKEN, names)
     app = application(access, [web.get("/api/data", data), web.get("/healthz", data)])
     async with TestClient(TestServer(app)) as client, client.get(path, headers=headers) as response:
         return response
@@ -56,8 +57,12 @@ async def fetch(listen: str, path: str, headers: dict[str, str]) -> Any:
         ("7480", "/api/data", {"Host": "other.example"} | BEARER, 403),
         ("7480", "/", {"Host": "127.0.0.1.other.example"}, 403),
         ("7480", "/healthz", {"Host": "other.example"}, 403),
-        ("7480", "/api/data", {"Host": "covey.example"}, 401),
-        ("7480", "/api/data", {"Host": "covey.example"} | BEARER, 200),
+        ("7480 covey.example", "/api/data", {"Host": "covey.example"}, 401),
+        ("7480 covey.example", "/api/data", {"Host": "covey.example"} | BEARER, 200),
+        ("7480 covey.example", "/api/data", {"Host": "localhost"}, 401),
+        ("7480 covey.example", "/api/data", {}, 401),
+        ("7480 covey.example", "/api/data", {"X-Covey-Token": TOKEN, "Authorization": "Bearer of-a-proxy"}, 200),
+        ("7480 covey.example", "/healthz", {}, 200),
         ("7480", "/api/data", {"X-Forwarded-For": "192.0.2.1"}, 401),
         ("7480", "/api/data", {"Sec-Fetch-Site": "cross-site"}, 403),
         ("7480", "/api/data?token=wrong-ä", {}, 401),
@@ -141,6 +146,7 @@ def test_startup_errors_are_explained(recording: Path, tmp_path: Path, used_addr
         ([recording, "--listen", used_address], 1, "Address already in use"),
         ([recording, "--tls-cert", text], 10, "cannot load"),
         ([recording, "--tls-key", text], 2, "requires --tls-cert"),
+        ([recording, "--allow-host", "https://covey.example"], 2, "invalid host name"),
         ([recording, "--token-file", text], 10, "usable token"),
     ):
         result = run_covey(["web", "--state", str(tmp_path), *map(str, words)], {})
