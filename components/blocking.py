@@ -1,91 +1,45 @@
 """`covey.connect_sync`: a blocking client that runs the async one on an event loop in a background thread.
 
-The calling thread only waits for futures, so Ctrl-C interrupts it. Plain handlers run on worker threads, where they
-may block and use the connection. All threads are daemons: a stuck handler does not keep the program from exiting.
+Plain handlers run on worker threads, where they may block and use the connection. All threads are daemons: a stuck
+handler does not keep the program from exiting.
 """
 
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextvars
-import inspect
+import logging
 import os
 import queue
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import CancelledError, Future
-from contextlib import AbstractAsyncContextManager, ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from ..bus.messages import NodeInfo
+from ..bus.rpc.client import find_endpoint
 from ..bus.rpc.service import Offloaded, Service
 from ..bus.rpc.subscription import Event, Subscription
-from ..errors import ConnectionLost, Timeout, UsageError
-from .connection import Connection, connect
+from ..errors import ConnectionLost, CoveyError
+from .connection import Connection
 from .groups.client import Group, GroupEvent, GroupEvents, GroupMember, GroupProposal
+from .loop_thread import LoopThread, SyncIterator, resolve
 from .registry.locks.blocking import SyncLease, SyncLock
 from .registry.locks.queue import LockHolder
-from .registry.watch import Registry, RegistryChange
+from .registry.watch import RegistryChange
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
-CLOSED_MESSAGE = "this connection is closed"
 
-
-async def _resolve(function: Callable[[], Any]) -> Any:
-    result = function()
-    return await result if inspect.isawaitable(result) else result
-
-
-class _LoopThread:
-    """An event loop that runs functions and coroutine functions for other threads."""
-
-    def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._stop = asyncio.Event()
-        self._lock = threading.RLock()
-        self._closed = False
-        self._thread = threading.Thread(target=self._main, name="covey-bus", daemon=True)
-        self._thread.start()
-
-    def _main(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            runner.run(self._stop.wait())
-
-    def submit(self, function: Callable[[], Any]) -> Future[Any]:
-        if threading.current_thread() is self._thread:
-            raise UsageError("an async handler cannot use the blocking connection", "make it a plain function")
-        with self._lock:
-            if self._closed:
-                raise ConnectionLost(CLOSED_MESSAGE)
-            return asyncio.run_coroutine_threadsafe(_resolve(function), self._loop)
-
-    def run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        future = self.submit(partial(function, *arguments, **keywords))
-        try:
-            return future.result()
-        except CancelledError:
-            raise ConnectionLost(CLOSED_MESSAGE) from None
-        finally:
-            future.cancel()  # This matters only after Ctrl-C.
-
-    @contextmanager
-    def entered(self, context: AbstractAsyncContextManager[T]) -> Iterator[T]:
-        value = self.run(context.__aenter__)
-        try:
-            yield value
-        finally:
-            with suppress(ConnectionLost):
-                self.run(context.__aexit__, None, None, None)
-
-    def close(self) -> None:
-        with self._lock:
-            self._closed = True
-            self._loop.call_soon_threadsafe(self._stop.set)
-        self._thread.join()
+EXIT_TIMEOUT_SECONDS = 10.0
+"""Seconds that an exiting program waits for the broker to read the last messages of a connection that is still open."""
 
 
 class _Worker:
@@ -110,42 +64,13 @@ class _Worker:
         future: Future[Any] = Future()
         self._jobs.put((future, partial(contextvars.copy_context().run, function, *arguments)))
         await asyncio.wrap_future(future)
-        return await _resolve(future.result)
+        return await resolve(future.result)
 
     def close(self) -> None:
         self._jobs.put(None)
 
 
-class _BlockingIterator(Generic[T]):
-    """A blocking iterator for use by one thread. A timeout or an interrupted wait loses no event."""
-
-    def __init__(self, loop: _LoopThread, events: AsyncIterator[T]) -> None:
-        self._loop = loop
-        self._events = events
-        self._pending: Future[T] | None = None
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> T:
-        return self.get()
-
-    def get(self, timeout: float | None = None) -> T:
-        """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end."""
-        try:
-            future = self._pending = self._pending or self._loop.submit(self._events.__anext__)
-            error = future.exception(timeout)
-        except TimeoutError:
-            raise Timeout(f"no event within {timeout:g} s") from None
-        except (CancelledError, ConnectionLost):
-            raise StopIteration from None
-        self._pending = None
-        if isinstance(error, StopAsyncIteration):
-            raise StopIteration
-        return future.result()
-
-
-class SyncSubscription(_BlockingIterator[Event]):
+class SyncSubscription(SyncIterator[Event]):
     """A blocking iterator over events. As a context manager, it unsubscribes on exit."""
 
     _events: Subscription
@@ -167,15 +92,35 @@ class SyncSubscription(_BlockingIterator[Event]):
             self._loop.run(self._events.aclose)
 
 
-class SyncGroupEvents(_BlockingIterator[GroupEvent]):
+class SyncGroupEvents(SyncIterator[GroupEvent]):
     """A blocking iterator over the events of a group."""
 
     _events: GroupEvents
-    name = property(lambda self: self._events.name)
-    members = property(lambda self: self._events.members)
-    view = property(lambda self: self._events.view)
-    state = property(lambda self: self._events.state)
-    frozen = property(lambda self: self._events.frozen)
+
+    @property
+    def name(self) -> str:
+        """The group's name."""
+        return self._events.name
+
+    @property
+    def members(self) -> tuple[GroupMember, ...]:
+        """The members, as of the last event."""
+        return self._events.members
+
+    @property
+    def view(self) -> int:
+        """The number of the current member list."""
+        return self._events.view
+
+    @property
+    def state(self) -> Any:
+        """The group's state, as of the last event."""
+        return self._events.state
+
+    @property
+    def frozen(self) -> bool:
+        """Whether the group cannot change because quorum is lost."""
+        return self._events.frozen
 
     def begin(self) -> None:
         """Read the group's current state and start collecting events."""
@@ -186,11 +131,15 @@ class SyncGroup(SyncGroupEvents):
     """The blocking form of `covey.Group`, which documents the options. Joins on entry and leaves on exit."""
 
     _events: Group
-    me = property(lambda self: self._events.me)
 
-    def __init__(self, loop: _LoopThread, group: Group) -> None:
+    def __init__(self, loop: LoopThread, group: Group) -> None:
         super().__init__(loop, group)
         self._cleanup = ExitStack()
+
+    @property
+    def me(self) -> GroupMember | None:
+        """This member, if it is in the group."""
+        return self._events.me
 
     def __enter__(self) -> Self:
         self._cleanup.enter_context(self._loop.entered(self._events))
@@ -198,7 +147,7 @@ class SyncGroup(SyncGroupEvents):
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._pending:
+        if self._pending and not self._loop.is_inherited:
             self._pending.cancel()
         self._cleanup.close()
 
@@ -228,22 +177,82 @@ class SyncGroup(SyncGroupEvents):
 class SyncRegistry:
     """The blocking form of `covey.Registry`, which documents the options."""
 
-    def __init__(self, loop: _LoopThread, registry: Registry) -> None:
-        self._loop = loop
-        self._registry = registry
+    def __init__(self, connection: SyncConnection) -> None:
+        self._connection = connection
 
-    def watch(self, prefix: str | Sequence[str], **options: Any) -> _BlockingIterator[RegistryChange]:
+    def watch(self, prefix: str | Sequence[str], **options: Any) -> SyncIterator[RegistryChange]:
         """Return an iterator that yields a put for each key under one or more prefixes, and then every change."""
-        return _BlockingIterator(self._loop, self._registry.watch(prefix, **options))
+        return SyncIterator(self._connection._loop, self._connection._bus.registry.watch(prefix, **options))
+
+
+class _Process:
+    """What the blocking connections of this process share."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Start afresh in a forked child, where another thread may have held the lock."""
+        self.reconnect_lock = threading.RLock()
+        self.open_connections: set[SyncConnection] = set()
+        self.is_exiting = False
+
+    def deliver_before_exit(self) -> None:
+        """Deliver what is buffered. The connections stay open, because later exit hooks may use them."""
+        self.is_exiting = True
+        for connection in list(self.open_connections):
+            connection._deliver_if_exiting()
+
+
+_process = _Process()
+os.register_at_fork(after_in_child=_process.reset)
+atexit.register(_process.deliver_before_exit)
 
 
 class SyncConnection:
-    """The blocking form of `covey.Connection`, which documents the options. Threads may share it."""
+    """The blocking form of `covey.Connection`, which documents the options. Threads may share it.
 
-    def __init__(self, loop: _LoopThread, bus: Connection) -> None:
-        self._loop = loop
-        self._bus = bus
-        self.registry = SyncRegistry(loop, bus.registry)
+    As a context manager, it closes on exit. In a forked child, it connects again on first use.
+    """
+
+    def __init__(self, loop: LoopThread, bus: Connection) -> None:
+        self._opened = loop, bus
+        self._closed = False
+        self.registry = SyncRegistry(self)
+        _process.open_connections.add(self)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _current(self) -> tuple[LoopThread, Connection]:
+        """Return this process's thread and client. A child gets a name of its own, since the parent keeps its name."""
+        if self._opened[0].is_inherited and not self._closed:
+            with _process.reconnect_lock:
+                if self._opened[0].is_inherited:
+                    self._opened = _open(self._opened[1].state_directory, "")
+                    _process.open_connections.add(self)
+        return self._opened
+
+    @property
+    def _loop(self) -> LoopThread:
+        return self._current()[0]
+
+    @property
+    def _bus(self) -> Connection:
+        return self._current()[1]
+
+    def _deliver_if_exiting(self) -> None:
+        """Wait until the broker has read everything. libzmq sends in the background, which exiting would stop."""
+        if _process.is_exiting:
+            try:
+                self._loop.submit(partial(self._bus.call, "bus", "ping", timeout=None)).result(EXIT_TIMEOUT_SECONDS)
+            except TimeoutError:
+                log.warning("messages may be lost: the broker did not read them within %g s", EXIT_TIMEOUT_SECONDS)
+            except CoveyError as error:
+                log.debug("cannot reach the broker before exiting: %s", error)
 
     @property
     def name(self) -> str:
@@ -266,10 +275,12 @@ class SyncConnection:
     ) -> None:
         """Send a one-way request."""
         self._loop.run(self._bus.send, service, verb, arguments, **keywords)
+        self._deliver_if_exiting()
 
     def publish(self, topic: str, body: Any, *, cause: str = "") -> None:
         """Publish an event on this node."""
         self._loop.run(self._bus.publish, topic, body, cause=cause)
+        self._deliver_if_exiting()
 
     def subscribe(self, topic: str, *, node: int | str | None = None) -> SyncSubscription:
         """Return an iterator over the events of a topic, or of all topics that match `prefix.*`."""
@@ -322,13 +333,30 @@ class SyncConnection:
         self._loop.run(self._bus.flush)
 
     def close(self) -> None:
-        """Disconnect, ending all calls, services and subscriptions."""
+        """Disconnect, ending all calls, services and subscriptions. A forked child ends only its own."""
+        loop, bus = self._opened
         with suppress(ConnectionLost):
-            self._loop.run(self._bus.close)
+            loop.run(bus.close)
+        self._closed = True
+        _process.open_connections.discard(self)
+        loop.close()
 
 
-@contextmanager
-def connect_sync(state: str | os.PathLike[str] | None = None, *, name: str = "") -> Iterator[SyncConnection]:
-    """Connect like `covey.connect`, but with blocking methods; raises NoDaemon."""
-    with closing(_LoopThread()) as loop, loop.entered(connect(state, name=name)) as bus:
-        yield SyncConnection(loop, bus)
+def _open(state: str | os.PathLike[str] | None, name: str) -> tuple[LoopThread, Connection]:
+    """Start a thread, and open a client on it."""
+    bus = Connection(find_endpoint(state), name)
+    loop = LoopThread()
+    try:
+        loop.run(bus.open)
+    except BaseException:
+        loop.close()
+        raise
+    return loop, bus
+
+
+def connect_sync(state: str | os.PathLike[str] | None = None, *, name: str = "") -> SyncConnection:
+    """Connect like `covey.connect`, but with blocking methods; raises NoDaemon.
+
+    The connection stays open until `close`, the end of its `with` block, or the end of the process.
+    """
+    return SyncConnection(*_open(state, name))

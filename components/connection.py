@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 from ..bus.rpc.client import Client, find_endpoint, opened
@@ -24,6 +25,11 @@ class Connection(Client):
         super().__init__(endpoint, name, component)
         self.registry = Registry(self)
         self._renewals: set[Renewal] = set()
+
+    @property
+    def state_directory(self) -> Path:
+        """The state directory of the daemon."""
+        return Path(self._endpoint.removeprefix("ipc://")).parents[1]
 
     async def close(self) -> None:
         """Disconnect, ending all calls, services and subscriptions. Leases and locks still held are lost."""

@@ -12,6 +12,7 @@ import os
 import socket as sockets
 import time
 import warnings
+import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -89,6 +90,23 @@ _subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
 
 ClientT = TypeVar("ClientT", bound="Client")
 
+_open_clients: weakref.WeakSet[Client] = weakref.WeakSet()
+
+
+def inherited_error() -> ConnectionLost:
+    """Return the error for using something of the parent's connection in a forked child."""
+    return ConnectionLost(
+        "this was opened before a fork and belongs to the parent process", "open it again in the child"
+    )
+
+
+def _disown_clients() -> None:
+    for client in list(_open_clients):
+        client._disown()
+
+
+os.register_at_fork(after_in_child=_disown_clients)
+
 
 class Client:
     """A connection to the bus, created by `connect`. Use it only on the event loop that created it."""
@@ -116,7 +134,7 @@ class Client:
         self._proof = b""
         self._hello_retry: asyncio.TimerHandle | None = None
         self._last_message_at = 0.0  # The time of the last message from a broker that knew this client.
-        self._closed = False
+        self._closed = self._is_inherited = False
         self._disconnected = False
         self._after_drain: list[Callable[[], None]] = []  # Callbacks to run after the received messages are handled.
 
@@ -129,6 +147,7 @@ class Client:
         self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))
         self._dispatcher = RequestDispatcher(self._outbox)
         self._subscriptions = Subscriptions(self._send_control, self._send_ack)
+        _open_clients.add(self)
         try:
             async with asyncio.timeout(HELLO_TIMEOUT_SECONDS):
                 if isinstance(self._outbox.connection, IpcConnection):
@@ -181,6 +200,13 @@ class Client:
         self._outbox.add_control(GOODBYE, b"")
         self._outbox.flush()
         await self._outbox.connection.close()
+
+    def _disown(self) -> None:
+        """Make this client fail at once in a forked child, without touching the parent's connection."""
+        if not self._closed:
+            self._closed = self._is_inherited = True
+            self._outbox.discard()
+            self._subscriptions.close(inherited_error())
 
     # --- calls and events -----------------------------------------------------------------------------------
 
@@ -286,6 +312,7 @@ class Client:
         `node` is the name or number of the publishing node (default: this node). Retained events come first, marked
         `welcome`: the last one of each connected publisher, and of a disconnected one unless a newer event exists.
         """
+        self._check_process()
         is_name = isinstance(node, str) and node != ANY_NODE and len(node) <= MAX_NAME_LENGTH
         if not (node is None or type(node) is int or is_name):
             raise UsageError(f"a subscription needs a node name or number, not {node!r}", "see `covey node ls`")
@@ -302,6 +329,7 @@ class Client:
                         await self.call(service, "ping", node=node, timeout=1.0)
                         return
                     except CoveyError:
+                        self._check_process()
                         await asyncio.sleep(0.02)
         except TimeoutError:
             raise Timeout(f"'{service}' did not appear within {timeout:g} s") from None
@@ -344,8 +372,13 @@ class Client:
     def _destination(self, service: str, node: int | str | None) -> str:
         return service if not node or node == self.node.number else f"{service}@{node}"
 
+    def _check_process(self) -> None:
+        if self._is_inherited:
+            raise inherited_error()
+
     def _encode(self, topic: str, value: Any) -> bytes:
         if self._disconnected or self._closed:
+            self._check_process()
             raise ConnectionLost(
                 "not connected to the local broker",
                 "retry when the daemon is running; the client reconnects automatically",
@@ -377,6 +410,7 @@ class Client:
         self._outbox.add_control(HELLO, msgspec.msgpack.encode(hello))
 
     async def _register(self) -> None:
+        self._check_process()
         waiter: asyncio.Future[None] = self._loop.create_future()
         self._send_hello(waiter)
         await waiter

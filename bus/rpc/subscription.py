@@ -198,8 +198,9 @@ class Subscription:
         else:
             self._confirmed.set_result(None)
 
-    def end(self) -> None:
-        """End the iteration."""
+    def end(self, error: CoveyError | None = None) -> None:
+        """End the iteration, which raises `error` after the queued events."""
+        self._error = self._error or error
         self._closed = True
         self._readable.set()
 
@@ -377,10 +378,10 @@ class Subscriptions:
                 subscription.reset_positions()
             self._cluster_id = cluster_id
 
-    def close(self) -> None:
+    def close(self, error: CoveyError | None = None) -> None:
         """End all subscriptions."""
         for subscription in (*self._iterate(), *self._unresolved):
-            subscription.end()
+            subscription.end(error)
         self._unresolved.clear()
         self._by_spec.clear()
         self._subscriber_cache.clear()

@@ -17,7 +17,7 @@ import pytest
 from click.testing import CliRunner
 from covey import errors
 from covey.cli.root import root
-from covey.testing import Cluster, running_cluster
+from covey.testing import Cluster, Node, running_cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("messaging")]
 Bus = covey.SyncConnection
@@ -57,6 +57,10 @@ def test_failing_handlers_leave_the_connection_usable(bus: Bus) -> None:
             sys.exit(1)
 
         @covey.verb()
+        async def exit_async(self) -> None:
+            sys.exit(1)
+
+        @covey.verb()
         def refuse(self) -> None:
             raise errors.Refused("no")
 
@@ -67,6 +71,7 @@ def test_failing_handlers_leave_the_connection_usable(bus: Bus) -> None:
     with bus.serve("faulty", Faulty()):
         for verb, error in {
             "exit": errors.InternalError,
+            "exit_async": errors.InternalError,
             "refuse": errors.Refused,
             "deadlock": errors.UsageError,
         }.items():
@@ -140,6 +145,77 @@ def test_ctrl_c_ends_a_program_with_a_stuck_handler(pair: Cluster, wait: str) ->
             assert (program.communicate(timeout=30)[0], program.returncode) == ("interrupted\n", 0)
         finally:
             program.kill()
+
+
+def run_program(node: Node, source: str) -> str:
+    """Run a program to its end and return its output. It must not write to standard error."""
+    command = [sys.executable, "-W", "error::ResourceWarning", "-c", source]
+    result = subprocess.run(command, env=node.environment, capture_output=True, text=True, timeout=100, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout
+
+
+NEVER_CLOSED = """
+import atexit, contextlib, covey
+atexit.register(lambda: bus.publish("exit.count", 201))
+bus = covey.connect_sync()
+blocks = contextlib.ExitStack()
+blocks.enter_context(bus.serve("forever", {}))
+for number in range(201):
+    bus.publish("exit.count", number)
+"""
+
+
+def test_a_program_that_never_closes_its_connection_exits_and_loses_nothing(pair: Cluster, bus: Bus) -> None:
+    with bus.subscribe("exit.count") as events:
+        run_program(pair[1], NEVER_CLOSED)
+        assert [events.get(30).body for _ in range(202)] == list(range(202))
+
+
+FORKING = """
+import asyncio, multiprocessing, os, sys, covey
+def fails(action):
+    try:
+        action()
+    except covey.ConnectionLost as error:
+        return "fork" in error.message
+def wait_for_child():
+    assert os.wait()[1] == 0
+
+for is_used in (False, True):
+    with (
+        covey.connect_sync(name="parent") as bus,
+        bus.serve("pid", {"get": lambda: os.getpid()}),
+        bus.subscribe(f"fork.{is_used}") as events,
+        bus.lock("fork") as lock,
+    ):
+        if not os.fork():
+            if is_used:
+                assert bus.call("pid", "get") == os.getppid() and bus.name != "parent"
+                assert fails(events.get) and fails(lambda: lock.lease.put("/app/fork", 1))
+                bus.publish("fork.True", "from the child")
+            sys.exit()
+        wait_for_child()
+        assert bus.call("pid", "get") == os.getpid() and bus.lock_holder("fork").token == lock.token
+        if is_used:
+            print(events.get(30).body, flush=True)
+
+async def main():
+    async with covey.connect() as bus, bus.subscribe("fork.none") as events:
+        def child():
+            actions = lambda: asyncio.run(bus.call("bus", "ping")), lambda: asyncio.run(events.__anext__())
+            assert all(map(fails, actions))
+            asyncio.run(bus.close())
+        process = multiprocessing.get_context("fork").Process(target=child)
+        process.start()
+        process.join()
+        print(process.exitcode, await bus.call("bus", "ping"))
+asyncio.run(main())
+"""
+
+
+def test_a_forked_child_reconnects_or_fails_at_once_and_leaves_its_parent_alone(pair: Cluster) -> None:
+    assert run_program(pair[1], FORKING) == "from the child\n0 {'service': 'bus'}\n"
 
 
 def test_call_parses_arguments_and_prints_the_result(pair: Cluster, bus: Bus) -> None:

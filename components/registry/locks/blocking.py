@@ -45,9 +45,20 @@ class SyncHeld:
         self._run, self._held, self._interrupts = run, held, interrupt
         self._lost = threading.Event()
 
-    held = property(lambda self: self._held.held)
-    deadline = property(lambda self: self._held.deadline)
-    expires = property(lambda self: self._held.expires)
+    @property
+    def held(self) -> bool:
+        """Whether it may be relied on now."""
+        return self._held.held
+
+    @property
+    def deadline(self) -> float:
+        """When the holder gives up unless a renewal succeeds, on `covey.lease_clock`."""
+        return self._held.deadline
+
+    @property
+    def expires(self) -> float:
+        """The earliest time at which the registry lets the lease expire."""
+        return self._held.expires
 
     @property
     def was_lost(self) -> bool:
@@ -91,8 +102,16 @@ class SyncLease(SyncHeld):
     """The blocking form of `covey.Lease`."""
 
     _held: Lease
-    id = property(lambda self: self._held.id)
-    ttl = property(lambda self: self._held.ttl)
+
+    @property
+    def id(self) -> str:
+        """The lease's id, for the `lease` argument of a put."""
+        return self._held.id
+
+    @property
+    def ttl(self) -> float:
+        """The time to live in seconds."""
+        return self._held.ttl
 
     def put(self, key: str, value: Any) -> int:
         """Write a key that is deleted when the lease ends, and return its revision."""
@@ -103,8 +122,28 @@ class SyncLock(SyncHeld):
     """The blocking form of `covey.Lock`."""
 
     _held: Lock
-    name = property(lambda self: self._held.name)
-    token = property(lambda self: self._held.token)
-    key = property(lambda self: self._held.key)
-    guard = property(lambda self: self._held.guard)
-    lease = property(lambda self: SyncLease(self._run, self._held.lease, False))
+
+    @property
+    def name(self) -> str:
+        """The lock's name."""
+        return self._held.name
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is greater than that of every earlier holder."""
+        return self._held.token
+
+    @property
+    def key(self) -> str:
+        """The holder's registry key."""
+        return self._held.key
+
+    @property
+    def guard(self) -> dict[str, Any]:
+        """A comparison for `registry.txn` that is true only until the lock can pass to somebody else."""
+        return self._held.guard
+
+    @property
+    def lease(self) -> SyncLease:
+        """The lease that the lock is held under."""
+        return SyncLease(self._run, self._held.lease, False)
