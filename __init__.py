@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from . import testing as testing
     from .bus.backoff import backoff as backoff
     from .bus.messages import Role as Role
+    from .bus.models import register_type as register_type
     from .bus.rpc.client import Client as Client
     from .bus.rpc.client import describe as describe
     from .bus.rpc.retry_delay import RetryDelay as RetryDelay
@@ -25,15 +26,24 @@ if TYPE_CHECKING:
     from .components.groups.client import Group as Group
     from .components.groups.client import GroupEvent as GroupEvent
     from .components.groups.client import GroupProposal as GroupProposal
+    from .components.registry.api import Registry as Registry
+    from .components.registry.api import RegistryEntry as RegistryEntry
+    from .components.registry.api import RegistryListing as RegistryListing
+    from .components.registry.api import TransactionResult as TransactionResult
     from .components.registry.locks.client import Lease as Lease
     from .components.registry.locks.client import Lock as Lock
     from .components.registry.locks.clock import lease_clock as lease_clock
     from .components.registry.locks.queue import LockHolder as LockHolder
     from .components.registry.locks.queue import lock_prefix as lock_prefix
-    from .components.registry.watch import Registry as Registry
     from .components.registry.watch import RegistryBatch as RegistryBatch
     from .components.registry.watch import RegistryChange as RegistryChange
     from .components.registry.watch import RegistryWatch as RegistryWatch
+    from .components.resources.client import Resources as Resources
+    from .components.resources.results import ActionResult as ActionResult
+    from .components.resources.results import ResourceChange as ResourceChange
+    from .components.resources.results import ResourceList as ResourceList
+    from .components.resources.results import ResourceRow as ResourceRow
+    from .components.resources.watch import ResourceWatch as ResourceWatch
     from .components.sections.section import Section as Section
     from .components.sections.section import SectionDraft as SectionDraft
     from .config.atomic_files import write_atomic as write_atomic
@@ -81,7 +91,12 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Lease", "Lock"), "components.registry.locks.client"),
     "lease_clock": "components.registry.locks.clock",
     **dict.fromkeys(("LockHolder", "lock_prefix"), "components.registry.locks.queue"),
-    **dict.fromkeys(("Registry", "RegistryWatch", "RegistryChange", "RegistryBatch"), "components.registry.watch"),
+    **dict.fromkeys(("Registry", "RegistryEntry", "RegistryListing", "TransactionResult"), "components.registry.api"),
+    **dict.fromkeys(("RegistryWatch", "RegistryChange", "RegistryBatch"), "components.registry.watch"),
+    "Resources": "components.resources.client",
+    **dict.fromkeys(("ResourceRow", "ResourceList", "ActionResult", "ResourceChange"), "components.resources.results"),
+    "ResourceWatch": "components.resources.watch",
+    "register_type": "bus.models",
     **dict.fromkeys(("Section", "SectionDraft"), "components.sections.section"),
     **dict.fromkeys(("Duration", "between"), "config.fields.quantities"),
     "write_atomic": "config.atomic_files",

@@ -13,11 +13,11 @@ import logging
 import os
 import queue
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from functools import partial, update_wrapper
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from ..bus.messages import NodeInfo
 from ..bus.rpc.client import find_endpoint
@@ -27,9 +27,10 @@ from ..errors import ConnectionLost, CoveyError
 from .connection import Connection
 from .groups.client import Group, GroupEvent, GroupEvents, GroupMember, GroupProposal
 from .loop_thread import LoopThread, SyncIterator, resolve
+from .registry.api import Registry
 from .registry.locks.blocking import SyncLease, SyncLock
 from .registry.locks.queue import LockHolder
-from .registry.watch import RegistryChange
+from .resources.client import Resources
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+Api = TypeVar("Api")
+P = ParamSpec("P")
 
 EXIT_TIMEOUT_SECONDS = 10.0
 """Seconds that an exiting program waits for the broker to read the last messages of a connection that is still open."""
@@ -174,15 +177,62 @@ class SyncGroup(SyncGroupEvents):
         return judge
 
 
-class SyncRegistry:
-    """The blocking form of `covey.Registry`, which documents the options."""
+class _SyncApi(Generic[Api]):
+    """The blocking form of one part of a connection. `_blocking` adds its methods."""
 
-    def __init__(self, connection: SyncConnection) -> None:
-        self._connection = connection
+    def __init__(self, current: Callable[[], tuple[LoopThread, Connection]], part: Callable[[Connection], Api]) -> None:
+        self._current = current
+        self._part = part
 
-    def watch(self, prefix: str | Sequence[str], **options: Any) -> SyncIterator[RegistryChange]:
-        """Return an iterator that yields a put for each key under one or more prefixes, and then every change."""
-        return SyncIterator(self._connection._loop, self._connection._bus.registry.watch(prefix, **options))
+
+def _blocking(
+    method: Callable[Concatenate[Api, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[_SyncApi[Api], P], T]:
+    """Return the blocking form of an async method, with the same parameters."""
+
+    def blocking(self: _SyncApi[Api], /, *arguments: P.args, **keywords: P.kwargs) -> T:
+        loop, bus = self._current()
+        result: T = loop.run(method, self._part(bus), *arguments, **keywords)
+        return result
+
+    update_wrapper(blocking, method)
+    return blocking
+
+
+def _iterating(
+    method: Callable[Concatenate[Api, P], AsyncIterator[T]],
+) -> Callable[Concatenate[_SyncApi[Api], P], SyncIterator[T]]:
+    """Return the blocking form of a method that returns an async iterator, with the same parameters."""
+
+    def iterating(self: _SyncApi[Api], /, *arguments: P.args, **keywords: P.kwargs) -> SyncIterator[T]:
+        loop, bus = self._current()
+        return SyncIterator(loop, method(self._part(bus), *arguments, **keywords))
+
+    update_wrapper(iterating, method)
+    return iterating
+
+
+class SyncRegistry(_SyncApi[Registry]):
+    """The blocking form of `covey.Registry`."""
+
+    get = _blocking(Registry.get)
+    ls = _blocking(Registry.ls)
+    put = _blocking(Registry.put)
+    delete = _blocking(Registry.delete)
+    txn = _blocking(Registry.txn)
+    watch = _iterating(Registry.watch)
+
+
+class SyncResources(_SyncApi[Resources]):
+    """The blocking form of `covey.Resources`."""
+
+    ls = _blocking(Resources.ls)
+    show = _blocking(Resources.show)
+    set = _blocking(Resources.set)
+    define = _blocking(Resources.define)
+    undefine = _blocking(Resources.undefine)
+    run = _blocking(Resources.run)
+    watch = _iterating(Resources.watch)
 
 
 class _Process:
@@ -218,7 +268,8 @@ class SyncConnection:
     def __init__(self, loop: LoopThread, bus: Connection) -> None:
         self._opened = loop, bus
         self._closed = False
-        self.registry = SyncRegistry(self)
+        self.registry = SyncRegistry(self._current, lambda bus: bus.registry)
+        self.resources = SyncResources(self._current, lambda bus: bus.resources)
         _process.open_connections.add(self)
 
     def __enter__(self) -> Self:
@@ -269,6 +320,19 @@ class SyncConnection:
     ) -> Any:
         """Call a method of a service and return its result."""
         return self._loop.run(self._bus.call, service, verb, arguments, **keywords)
+
+    def call_as(
+        self,
+        annotation: type[T],
+        service: str,
+        verb: str,
+        arguments: Mapping[str, Any] | BaseModel | None = None,
+        /,
+        **keywords: Any,
+    ) -> T:
+        """Like `call`, but validate the result and return it as the given type."""
+        result: T = self._loop.run(self._bus.call_as, annotation, service, verb, arguments, **keywords)
+        return result
 
     def send(
         self, service: str, verb: str, arguments: Mapping[str, Any] | BaseModel | None = None, /, **keywords: Any

@@ -1,4 +1,4 @@
-"""`covey.connect`: the bus client, extended with groups, leases and locks."""
+"""`covey.connect`: the bus client, extended with the registry, resources, groups, leases and locks."""
 
 from __future__ import annotations
 
@@ -11,19 +11,21 @@ from typing import Any
 from ..bus.rpc.client import Client, find_endpoint, opened
 from ..errors import ConnectionLost
 from .groups.client import Group, GroupEvents
+from .registry.api import Registry
 from .registry.locks.client import Lease, Lock, Renewal, describe_contender, read_holders
 from .registry.locks.lease_machine import LeaseMachine
 from .registry.locks.lock_machine import LockMachine
 from .registry.locks.queue import LOCKS_PREFIX, LockHolder, escape_name, lock_prefix
-from .registry.watch import Registry
+from .resources.client import Resources
 
 
 class Connection(Client):
-    """A bus client that can also join and observe groups, hold leases and locks, and use the `registry`."""
+    """A bus client that also has the `registry` and the `resources`, joins groups, and holds leases and locks."""
 
     def __init__(self, endpoint: str, name: str = "", component: bool = False) -> None:
         super().__init__(endpoint, name, component)
         self.registry = Registry(self)
+        self.resources = Resources(self)
         self._renewals: set[Renewal] = set()
 
     @property

@@ -88,6 +88,7 @@ encode, encode_item = codec.encode, codec.encode_item
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 _subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
 
+T = TypeVar("T")
 ClientT = TypeVar("ClientT", bound="Client")
 
 _open_clients: weakref.WeakSet[Client] = weakref.WeakSet()
@@ -260,6 +261,22 @@ class Client:
                     "the request may still take effect",
                 ) from None
             raise
+
+    async def call_as(
+        self,
+        annotation: type[T],
+        service: str,
+        verb: str,
+        arguments: Mapping[str, Any] | BaseModel | None = None,
+        /,
+        **keywords: Any,
+    ) -> T:
+        """Like `call`, but return the result as a type such as `int`, `list[Path]`, a dataclass or a model.
+
+        Raises Malformed if it does not fit, in which case the method has run.
+        """
+        result = await self.call(service, verb, arguments, **keywords)
+        return models.convert(result, annotation, f"the result of '{service}.{verb}'")
 
     async def send(
         self,

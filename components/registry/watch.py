@@ -5,17 +5,21 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any, Literal, Self
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Literal, Self, TypeVar
 
 import msgspec
 
+from ...bus import models
 from ...bus.rpc.client import Client
 from ...bus.rpc.retry_delay import RetryDelay, jittered
 from ...errors import Compacted, CoveyError, Denied, UsageError, WrongCluster
-from .messages import SERVICE
+from .messages import SERVICE, Consistency
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 PAGE_KEYS = 2000
 """Keys per page of a listing: about a megabyte."""
@@ -32,6 +36,10 @@ class RegistryChange(msgspec.Struct, frozen=True):
     value: Any
     revision: int
 
+    def value_as(self, annotation: type[T]) -> T:
+        """Return the value as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
+        return models.convert(self.value, annotation, f"the value of '{self.key}'")
+
 
 class RegistryBatch(msgspec.Struct, frozen=True):
     """The changes that bring a copy of the watched keys up to `revision`.
@@ -42,6 +50,31 @@ class RegistryBatch(msgspec.Struct, frozen=True):
     changes: list[RegistryChange]
     revision: int
     is_listing: bool = False
+
+
+async def read_listing(
+    call: Callable[..., Awaitable[Any]], consistency: Consistency = "linear"
+) -> tuple[list[dict[str, Any]], int]:
+    """Return sorted items and the one revision that they reflect. `call(method, …)` adds the prefix to a request."""
+    items: dict[str, dict[str, Any]] = {}
+    page = await call("ls", consistency=consistency, limit=PAGE_KEYS)
+    revision: int = page["revision"]
+    items.update((item["key"], item) for item in page["items"])
+    while page["more"]:
+        page = await call("ls", consistency=consistency, after=page["items"][-1]["key"], limit=PAGE_KEYS)
+        items.update((item["key"], item) for item in page["items"])
+    # Each page has its own revision. Replaying the changes since the first page makes them consistent.
+    while revision < page["revision"]:
+        batch = await call("watch", from_revision=revision + 1, wait=0.0)
+        if batch["to"] == revision:
+            await asyncio.sleep(CATCH_UP_SECONDS)
+        for event in batch["events"]:
+            if event["type"] == "put":
+                items[event["key"]] = event | {"mod_revision": event["revision"]}
+            else:
+                items.pop(event["key"], None)
+        revision = batch["to"]
+    return [items[key] for key in sorted(items)], revision
 
 
 class RegistryWatch:
@@ -140,26 +173,9 @@ class RegistryWatch:
             # Revisions of different clusters cannot be compared, so every key counts as changed.
             self._cluster_id = self._bus.node.cluster_id
             self._mod_revisions = dict.fromkeys(self._mod_revisions, 0)
-        puts: dict[str, RegistryChange] = {}
-        page = await self._list_page(puts, after="")
-        revision: int = page["revision"]
-        while page["more"]:
-            page = await self._list_page(puts, after=page["items"][-1]["key"])
-        # Each page has its own revision. Replaying the changes since the first page makes them consistent.
-        while revision < page["revision"]:
-            batch = await self._poll(revision, wait=0.0)
-            if batch.revision == revision:
-                await asyncio.sleep(CATCH_UP_SECONDS)
-            puts.update((change.key, change) for change in batch.changes)
-            revision = batch.revision
-        return RegistryBatch([puts[key] for key in sorted(puts) if puts[key].type == "put"], revision, is_listing=True)
-
-    async def _list_page(self, puts: dict[str, RegistryChange], after: str) -> Any:
-        """Add the next page of keys to `puts`, and return the registry's response."""
-        page = await self._call("ls", self._timeout, after=after, limit=PAGE_KEYS)
-        for item in page["items"]:
-            puts[item["key"]] = RegistryChange("put", item["key"], item["value"], item["mod_revision"])
-        return page
+        items, revision = await read_listing(partial(self._call, timeout=self._timeout))
+        puts = [RegistryChange("put", item["key"], item["value"], item["mod_revision"]) for item in items]
+        return RegistryBatch(puts, revision, is_listing=True)
 
     async def _poll(self, revision: int, wait: float) -> RegistryBatch:
         """Wait up to `wait` seconds for changes after `revision`."""
@@ -174,22 +190,3 @@ class RegistryWatch:
         return await self._bus.call(
             SERVICE, method, prefix=self._prefix, timeout=timeout, cluster=self._cluster_id, **arguments
         )
-
-
-class Registry:
-    """The registry's methods on a connection: `bus.registry`."""
-
-    def __init__(self, bus: Client) -> None:
-        self._bus = bus
-
-    def watch(
-        self, prefix: str | Sequence[str], *, poll: float = 20.0, timeout: float = 10.0, retry: RetryDelay | None = None
-    ) -> RegistryWatch:
-        """Return an async iterator that yields a put for each key under one or more prefixes, and then every change.
-
-        After a failure, the watch backs off by `retry` (default: 1 to 8 s) and resumes where it was. If that revision
-        has been compacted, or the node has moved to another cluster, it lists the keys again and yields the difference.
-        Only invalid arguments and missing permissions raise. `poll` is the duration of one long poll in seconds, and
-        `timeout` is how much longer a response may take.
-        """
-        return RegistryWatch(self._bus, prefix, poll=poll, timeout=timeout, retry=retry)

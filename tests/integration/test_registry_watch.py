@@ -1,4 +1,4 @@
-"""`bus.registry.watch` against a real registry: listing, changes, outages, compaction and pagination."""
+"""`bus.registry` against a real registry: reads, writes, and watches through outages, compaction and pagination."""
 
 from __future__ import annotations
 
@@ -45,11 +45,39 @@ async def take(watch: covey.RegistryWatch, count: int) -> list[tuple[str, str, A
 def intercept(bus: covey.Connection, before_call: Callable[[str], Awaitable[None]]) -> None:
     call = bus.call
 
-    async def intercepted(service: str, method: str, **arguments: Any) -> Any:
+    async def intercepted(service: str, method: str, *mapping: Any, **arguments: Any) -> Any:
         await before_call(method)
-        return await call(service, method, **arguments)
+        return await call(service, method, *mapping, **arguments)
 
     bus.call = intercepted
+
+
+async def test_reads_and_writes_have_typed_results(bus: covey.Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch_module, "PAGE_KEYS", 1)
+    revision = await bus.registry.put("/app/a", [5], if_revision=0)
+    entry = await bus.registry.get("/app/a")
+    assert entry == covey.RegistryEntry("/app/a", [5], revision) and entry.value_as(set[int]) == {5}
+    with pytest.raises(covey.Malformed, match="the value of '/app/a'"):
+        entry.value_as(int)
+    last_revision = await bus.registry.put("/app/b", None, ttl=600)
+    listing = await bus.registry.ls("/app/")
+    assert (listing[0], listing[1].key, listing.revision) == (entry, "/app/b", last_revision) and listing[1].lease
+    assert await bus.registry.delete("/app/a") > last_revision
+    with pytest.raises(covey.KeyNotFound):
+        await bus.registry.get("/app/a")
+
+
+async def test_a_failed_comparison_cannot_be_overlooked(bus: covey.Connection) -> None:
+    await bus.registry.put("/app/a", 1)
+    entry = await bus.registry.get("/app/a")
+    increment = [{"op": "put", "key": "/app/a", "value": 2}]
+    assert await bus.registry.txn([entry.guard], increment)
+    assert not await bus.registry.txn([entry.guard], increment)
+    with pytest.raises(covey.CompareFailed, match="already exists"):
+        await bus.registry.put("/app/a", 3, if_revision=0)
+    with pytest.raises(covey.CompareFailed):
+        await bus.registry.delete("/app/a", if_revision=entry.mod_revision)
+    assert (await bus.registry.get("/app/a")).value == 2
 
 
 async def test_existing_keys_come_first_and_a_cancelled_wait_loses_nothing(server: Node, bus: covey.Connection) -> None:

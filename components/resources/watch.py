@@ -1,0 +1,177 @@
+"""`bus.resources.watch`: list a class, then follow its changes on every node.
+
+Dynamic attributes stay on their node, so each node is polled separately. A node's next poll starts only when the reader
+asks for more, so an abandoned watch stops by itself, and a slow one falls behind and lists again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Self
+
+import msgspec
+
+from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from ...bus.rpc.retry_delay import RetryDelay, jittered
+from ...errors import CoveyError, Denied, ResourceNotFound, UnknownNode, UsageError
+from ..registry.client import NODES_PREFIX
+from ..registry.watch import RegistryChange, RegistryWatch
+from .messages import SERVICE
+from .results import ResourceChange, ResourceList, ResourceRow
+
+log = logging.getLogger(__name__)
+
+POLL_SECONDS = 10.0
+"""Duration of one long poll."""
+
+RETRY_SECONDS = (1.0, 8.0)
+"""The first and the longest delay after a failure."""
+
+ListResources = Callable[..., Awaitable[ResourceList]]
+
+
+class _NodeWatch:
+    """The resources of one node, as the reader knows them."""
+
+    def __init__(self, bus: Client, cls: str, select: str, node: int, ls: ListResources) -> None:
+        self._bus, self._cls, self._select, self._node, self._ls = bus, cls, select, node, ls
+        self._rows: dict[str, ResourceRow] = {}
+        self._cursor: dict[str, Any] = {}  # Without a cursor, the next step is a listing.
+        self._retry = RetryDelay(*RETRY_SECONDS)
+        self._has_failed = False
+
+    async def step(self) -> list[ResourceChange]:
+        """Poll the node once and return the changes."""
+        if self._has_failed:
+            await self._retry.wait()
+        cursor, self._cursor, self._has_failed = self._cursor, {}, True
+        try:
+            response = await self._poll(cursor)
+            # Only a listing shows that a resource has stopped matching the selection.
+            if not cursor or response["missed"] or (self._select and response["events"]):
+                changes = self.replace(await self._list())
+            else:
+                changes = [change for event in response["events"] for change in self._apply(event)]
+        except CoveyError as error:
+            log.debug("cannot watch %s on node %d: %s", self._cls, self._node, error)
+            try:
+                return self.replace(await self._list())  # These are the stored rows, marked as unreadable.
+            except CoveyError:
+                unknown = {"unreadable": True, "reason": error.message, "age_s": None}
+                return self.replace([msgspec.structs.replace(row, **unknown) for row in self._rows.values()])
+        # An unreadable row may stem from a listing that failed to reach the node, which no event would correct.
+        is_listed = all(row.age_s is not None or not row.unreadable for row in self._rows.values())
+        if is_listed:
+            self._cursor, self._has_failed = {"token": response["token"], "since": response["to"]}, False
+            self._retry.reset()
+        return changes
+
+    def replace(self, rows: Iterable[ResourceRow]) -> list[ResourceChange]:
+        """Take a listing as the new state, and return the difference."""
+        listed = {row.id: row for row in rows}
+        gone = [ResourceChange("gone", self._rows.pop(key)) for key in sorted(self._rows.keys() - listed.keys())]
+        return [change for row in listed.values() for change in self._update(row)] + gone
+
+    async def _poll(self, cursor: dict[str, Any]) -> Any:
+        wait = jittered(POLL_SECONDS) if cursor else 0.0
+        arguments = {"cls": self._cls, "wait": wait, **cursor}
+        return await self._bus.call(
+            SERVICE, "watch_local", arguments, node=self._node, timeout=wait + DEFAULT_TIMEOUT_SECONDS
+        )
+
+    async def _list(self) -> list[ResourceRow]:
+        """List the node's resources. A selection is evaluated on the node, so it cannot lag behind the events."""
+        return await self._ls(self._cls, select=self._select or "true", node=self._node)
+
+    def _apply(self, event: dict[str, Any]) -> list[ResourceChange]:
+        row = msgspec.convert(event | {"age_s": 0.0}, ResourceRow)
+        if event["type"] != "gone":
+            return self._update(row)
+        return [ResourceChange("gone", self._rows.pop(row.id))] if row.id in self._rows else []
+
+    def _update(self, row: ResourceRow) -> list[ResourceChange]:
+        previous, self._rows[row.id] = self._rows.get(row.id), row
+        if previous is None:
+            return [ResourceChange("appeared", row)]
+        old, new = previous.attributes, row.attributes
+        changed = tuple(name for name in old | new if old.get(name) != new.get(name))
+        return [ResourceChange("changed", row, changed)] if changed or previous.unreadable != row.unreadable else []
+
+
+class ResourceWatch:
+    """An async iterator over the `ResourceChange`s of a class, created by `bus.resources.watch`.
+
+    One task at a time may iterate. Cancelling its wait loses no change. The iteration ends when the connection closes.
+    """
+
+    def __init__(
+        self,
+        bus: Client,
+        cls: str,
+        select: str,
+        node: int | str | None,
+        ls: ListResources,
+        node_number: Callable[[int | str | None], Awaitable[int | None]],
+    ) -> None:
+        self._bus, self._cls, self._select, self._node = bus, cls, select, node
+        self._ls, self._node_number = ls, node_number
+        self._is_validated = False
+        self._definitions = RegistryWatch(bus, NODES_PREFIX)
+        self._next_definition: asyncio.Future[RegistryChange | None] | None = None
+        self._nodes: dict[int, _NodeWatch] = {}
+        self._steps: dict[int, asyncio.Task[list[ResourceChange]]] = {}
+        self._pending: deque[ResourceChange] = deque()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> ResourceChange:
+        await self._validate()
+        while not self._pending:
+            if self._bus.closed:
+                raise StopAsyncIteration
+            await self._wait_for_steps()
+        return self._pending.popleft()
+
+    async def _validate(self) -> None:
+        """Raise for an unknown class or node or an invalid selection, waiting until that can be checked."""
+        retry = RetryDelay(*RETRY_SECONDS)
+        while not (self._is_validated or self._bus.closed):
+            try:
+                self._node = await self._node_number(self._node)
+                await self._ls(self._cls, select=self._select, node=self._node)
+                self._is_validated = True
+            except (UsageError, Denied, ResourceNotFound, UnknownNode):
+                raise
+            except CoveyError as error:
+                log.debug("cannot watch %s: %s", self._cls, error)
+                await retry.wait()
+
+    async def _wait_for_steps(self) -> None:
+        """Wait until a node has responded or the defined nodes have changed."""
+        self._next_definition = self._next_definition or asyncio.ensure_future(anext(self._definitions, None))
+        for number, node in self._nodes.items():
+            if number not in self._steps:
+                self._steps[number] = asyncio.create_task(node.step())
+        await asyncio.wait([self._next_definition, *self._steps.values()], return_when=asyncio.FIRST_COMPLETED)
+        for number in [number for number, step in self._steps.items() if step.done()]:
+            self._pending += self._steps.pop(number).result()
+        if self._next_definition.done():
+            definition, self._next_definition = self._next_definition, None
+            if change := definition.result():
+                self._apply_definition(change)
+        if self._bus.closed:  # The polls failed only because of that.
+            self._pending.clear()
+
+    def _apply_definition(self, change: RegistryChange) -> None:
+        """Start following a node that is defined, or stop following one that was undefined."""
+        number = int(change.key.removeprefix(NODES_PREFIX))
+        if change.type == "put" and self._node in (None, number):
+            self._nodes.setdefault(number, _NodeWatch(self._bus, self._cls, self._select, number, self._ls))
+        elif change.type == "delete" and number in self._nodes:
+            self._pending += self._nodes.pop(number).replace([])
+            if step := self._steps.pop(number, None):
+                step.cancel()

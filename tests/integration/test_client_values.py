@@ -1,0 +1,87 @@
+"""How values travel between clients, and how annotations turn them back into their types."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Any
+
+import covey
+import numpy
+import pytest
+from covey.bus import models
+from covey.bus.server.broker import BrokerSettings
+from covey.bus.server.broker_service import run_broker
+from numpy.typing import NDArray
+from pydantic import BaseModel
+
+NOON = datetime(2026, 1, 31, 12, tzinfo=UTC)
+NAIVE_NOON = NOON.replace(tzinfo=None)
+
+
+@dataclass
+class Upload:
+    path: Path
+    day: date
+
+
+class Sample(BaseModel):
+    value: Any
+
+
+def next_address(address: IPv4Address) -> IPv4Address:
+    return address + 1
+
+
+def total(values: NDArray[numpy.float64], path: Path) -> Any:
+    return [values.sum(), path.name]
+
+
+@pytest.fixture
+async def bus(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[covey.Connection]:
+    monkeypatch.setattr(models, "_conversions", {})
+    handlers = {"echo": lambda value: value, "next": next_address, "total": total}
+    async with run_broker(BrokerSettings(f"{folder}/run")), covey.connect(folder) as bus, bus.serve("v", handlers):
+        yield bus
+
+
+async def test_each_value_arrives_in_its_documented_form_and_call_as_restores_it(bus: covey.Connection) -> None:
+    for sent, received in [
+        (NOON, NOON),
+        (NAIVE_NOON, "2026-01-31T12:00:00"),
+        (timedelta(seconds=90), "PT90S"),
+        (Decimal("1.10"), "1.10"),
+        (b"\xff", b"\xff"),
+        ((1, 2), [1, 2]),
+        (Path("/a/b"), "/a/b"),
+        (Upload(Path("a"), NOON.date()), {"path": "a", "day": "2026-01-31"}),
+    ]:
+        assert await bus.call("v", "echo", value=sent) == received
+        assert await bus.call_as(type(sent), "v", "echo", value=sent) == sent
+    with pytest.raises(covey.Malformed, match=r"the result of 'v\.echo'"):
+        await bus.call_as(Upload, "v", "echo", value={"path": 1, "day": "2026-01-31"})
+
+
+async def test_numpy_values_arrive_as_plain_data_unless_that_would_change_them(bus: covey.Connection) -> None:
+    scalars = [numpy.int64(1), numpy.float32(0.5), numpy.float64(2.5), numpy.bool_(True), numpy.str_("a")]
+    received = await bus.call("v", "echo", value=[*scalars, numpy.eye(2, dtype=int), Sample(value=numpy.int8(3))])
+    assert repr(received) == "[1, 0.5, 2.5, True, 'a', [[1, 0], [0, 1]], {'value': 3}]"
+    assert await bus.call("v", "total", values=numpy.ones(3), path=Path("/a/b")) == [3.0, "b"]
+    for value in (numpy.datetime64(1, "ns"), numpy.longdouble(1), numpy.complex64(1)):
+        with pytest.raises(covey.UsageError, match="register_type"):
+            await bus.call("v", "echo", value=value)
+    with pytest.raises(covey.BadArguments):
+        await bus.call("v", "total", values=[[1], [1, 2]], path="a")
+
+
+async def test_a_registered_type_travels_in_both_directions(bus: covey.Connection) -> None:
+    covey.register_type(IPv4Address, str, IPv4Address)
+    assert await bus.call_as(IPv4Address, "v", "next", address=IPv4Address("10.0.0.1")) == IPv4Address("10.0.0.2")
+    with pytest.raises(covey.BadArguments, match="invalid IPv4Address"):
+        await bus.call("v", "next", address="ten")
+    with pytest.raises(covey.UsageError, match="fixed form"):
+        covey.register_type(Decimal, float)
