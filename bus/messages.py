@@ -21,6 +21,9 @@ MAX_NAME_LENGTH = 255
 ANY_NODE = "any"
 """Takes the place of a node in a destination, and means any node that runs the service."""
 
+ALL_NODES = "all"
+"""Takes the place of a node in a subscription, and means every node, unless one has this name."""
+
 MAX_TIMEOUT_SECONDS = 24 * 3600.0
 """The longest time for which a broker tracks a request."""
 
@@ -212,10 +215,14 @@ class Subscribe(msgspec.Struct, frozen=True):
 
 
 class Resolve(msgspec.Struct, frozen=True):
-    """A client's lookup of a node name. The broker returns it with the node's `number`, or None if it is unknown."""
+    """A client's lookup of a node name. The broker returns it with the node's `number`, or None if it is unknown.
+
+    For the name `all`, `peers` lists the other nodes, and the response is repeated whenever they change.
+    """
 
     name: str
     number: int | None = None
+    peers: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 # The topics of control messages.
@@ -249,6 +256,11 @@ TAPPED_TOPIC = "bus.tapped"
 
 CUT_TOPIC = "bus.cut"
 """`{out, into}`: the hosts to and from which a lab node blocks traffic."""
+
+
+def topic_matches(pattern: str, topic: str) -> bool:
+    """Whether a topic matches a subscription's pattern, which is a topic or `name.*`."""
+    return topic.startswith(pattern[:-1]) if pattern.endswith("*") else topic == pattern
 
 
 def split_address(destination: str) -> tuple[str, int | str | None]:

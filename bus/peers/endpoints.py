@@ -80,6 +80,7 @@ class LocalClient(Endpoint):
 
     __slots__ = (
         "channel",
+        "follows_nodes",
         "name",
         "pending",
         "pid",
@@ -97,6 +98,7 @@ class LocalClient(Endpoint):
 
     def __init__(self, connection: Connection, name: str, role: Role, uid: int, pid: int, number: int) -> None:
         super().__init__(connection, Window())
+        self.follows_nodes = False  # Whether it is told when nodes are defined or undefined.
         self.name = name
         self.channel = b""
         self.role = role

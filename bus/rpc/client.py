@@ -62,7 +62,7 @@ from .batching import Outbox
 from .pending_calls import PendingCalls
 from .request_dispatch import RequestDispatcher
 from .service import Service, current_cause
-from .subscription import Subscription, Subscriptions
+from .subscription import Subscription, Subscriptions, wildcard_hint
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -326,13 +326,16 @@ class Client:
     def subscribe(self, topic: str, *, node: int | str | None = None) -> Subscription:
         """Return an async iterator over the events of a topic, or of all topics that match `prefix.*`.
 
-        `node` is the name or number of the publishing node (default: this node). Retained events come first, marked
-        `welcome`: the last one of each connected publisher, and of a disconnected one unless a newer event exists.
+        `node` is the name or number of the publishing node (default: this node), or "all" for every node, including
+        those that are defined later. Retained events come first, marked `welcome`: the last one of each connected
+        publisher, and of a disconnected one unless a newer event exists.
         """
         self._check_process()
         is_name = isinstance(node, str) and node != ANY_NODE and len(node) <= MAX_NAME_LENGTH
         if not (node is None or type(node) is int or is_name):
             raise UsageError(f"a subscription needs a node name or number, not {node!r}", "see `covey node ls`")
+        if hint := wildcard_hint(topic):
+            warnings.warn(hint, stacklevel=2)
         return self._subscriptions.add(topic, node or 0)
 
     async def wait_for_service(
@@ -440,7 +443,7 @@ class Client:
             self._loop.call_soon(act)
 
     def flush(self) -> None:
-        """Send buffered messages now instead of in the next loop iteration."""
+        """Send buffered messages now instead of in the next loop iteration. This does not wait for the broker."""
         self._outbox.flush()
 
     def _on_drained(self) -> None:

@@ -11,14 +11,15 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import chain, repeat
 from typing import Any
 
 import msgspec
 
-from ...errors import CoveyError, Malformed, Timeout, UnknownNode
+from ...errors import CoveyError, Malformed, Timeout, UnknownNode, WrongCluster
 from .. import codec
-from ..messages import RESOLVE, SUBSCRIBE, UNSUBSCRIBE, Header, Resolve, Subscribe
+from ..messages import ALL_NODES, RESOLVE, SUBSCRIBE, UNSUBSCRIBE, Header, Resolve, Subscribe, topic_matches
 
 log = logging.getLogger(__name__)
 
@@ -37,14 +38,20 @@ TRANSIT_SECONDS = 0.02
 CONFIRM_TIMEOUT_SECONDS = 5.0
 """Seconds a broker may take to confirm a subscription."""
 
+PEERS_CONFIRM_SECONDS = 2.0
+"""Seconds for which a subscription to all nodes waits for the other nodes, some of which may be down."""
+
+FOREIGN_WILDCARDS = frozenset({">", "#", "+"})
+"""The wildcards of NATS, AMQP and MQTT, which are ordinary characters here."""
+
 _any_decoder = msgspec.msgpack.Decoder()
 _list_decoder = msgspec.msgpack.Decoder(list[Any])
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
-    """An event. `missed` counts the events of this source and topic that were lost just before it.
+    """An event. `missed` counts the events that were lost just before it: of its source, or of others that are gone.
 
-    `welcome` marks a retained event, published before the subscription started.
+    `welcome` marks a retained event, published before the subscription started or while its node was unreachable.
     """
 
     topic: str
@@ -54,6 +61,21 @@ class Event(msgspec.Struct, frozen=True, gc=False):
     missed: int = 0
     cause: str = ""
     welcome: bool = False
+
+    @property
+    def node(self) -> int:
+        """The number of the node that it was published on."""
+        return int(self.source.rpartition("@")[2])
+
+
+def wildcard_hint(pattern: str) -> str:
+    """Return a hint if a pattern seems to use the wildcards of another system, or else an empty string."""
+    segments = pattern.replace("/", ".").split(".")
+    for position, segment in enumerate(segments):
+        if segment in FOREIGN_WILDCARDS:
+            suggestion = ".".join([*segments[:position], "*"])
+            return f"'{segment}' is not a wildcard, so '{pattern}' matches only itself; did you mean '{suggestion}'?"
+    return ""
 
 
 RawMessage = tuple[Header, bytes | memoryview]
@@ -71,6 +93,10 @@ class Subscription:
 
     def __init__(self, owner: Subscriptions, spec: Subscribe) -> None:
         self.spec = spec
+        self.peers: set[int] | None = None
+        """For a subscription to all nodes, the nodes that it covers besides the local one."""
+        self._unconfirmed_peers: set[int] = set()
+        self._peers_confirmed = asyncio.Event()
         self._owner = owner
         self._events: Iterator[Event] = iter(())  # The events of the current message, built lazily.
         # Each message has the number of events that were dropped before it.
@@ -96,6 +122,12 @@ class Subscription:
                 await asyncio.shield(self._confirmed)
         except TimeoutError:
             raise Timeout(f"the broker did not confirm the subscription within {CONFIRM_TIMEOUT_SECONDS:g} s") from None
+        if self._unconfirmed_peers:  # A node that confirms later also reports what was published meanwhile.
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self.started_at + PEERS_CONFIRM_SECONDS):
+                    await self._peers_confirmed.wait()
+        if self._error and self.peers is not None:
+            raise self._error
 
     async def aclose(self) -> None:
         """Unsubscribe and end the iteration."""
@@ -134,10 +166,17 @@ class Subscription:
             self._readable.clear()
             await self._readable.wait()
 
-    def matches(self, topic: str) -> bool:
-        """Whether a topic matches this subscription."""
-        pattern = self.spec.topic
-        return topic.startswith(pattern[:-1]) if pattern.endswith("*") else topic == pattern
+    def add_peer(self, node: int) -> None:
+        """Cover one more node."""
+        assert self.peers is not None
+        self.peers.add(node)
+        self._unconfirmed_peers.add(node)
+
+    def stop_waiting_for(self, node: int) -> None:
+        """Note that another node has confirmed this subscription, or never will."""
+        self._unconfirmed_peers.discard(node)
+        if not self._unconfirmed_peers:
+            self._peers_confirmed.set()
 
     def deliver(self, header: Header, body: bytes | memoryview) -> None:
         """Queue a message. If the queue is full, keep only the latest message of its source and topic."""
@@ -323,50 +362,85 @@ class Subscriptions:
         return subscription
 
     def handle_resolved(self, node: Resolve) -> None:
-        """Start the subscriptions that were waiting for the number of a node."""
+        """Start the subscriptions that were waiting for a node's number, and update those to all nodes."""
         for subscription in [subscription for subscription, name in self._unresolved.items() if name == node.name]:
             del self._unresolved[subscription]
-            if node.number is None:
-                subscription.confirm(UnknownNode(f"unknown node '{node.name}'", "`covey node ls` lists the nodes"))
-            else:
+            if node.number is not None:
                 self._start(subscription, node.number)
+            elif node.peers is not msgspec.UNSET:
+                subscription.peers = set()
+                self._start(subscription, 0)
+            else:
+                is_too_old = node.name == ALL_NODES
+                hint = "upgrade the daemon to subscribe to all" if is_too_old else "`covey node ls` lists the nodes"
+                subscription.confirm(UnknownNode(f"unknown node '{node.name}'", hint))
+        if node.peers is not msgspec.UNSET:
+            for subscription in self._iterate():
+                self._set_peers(subscription, set(node.peers))
 
     def _start(self, subscription: Subscription, node: int) -> None:
-        spec = subscription.spec = Subscribe(subscription.spec.topic, node)
-        body = codec.encode_item(spec)
+        subscription.spec = Subscribe(subscription.spec.topic, node)
+        self._attach(subscription, subscription.spec)
+
+    def _set_peers(self, subscription: Subscription, peers: set[int]) -> None:
+        """Make a subscription to all nodes cover these. A new one reports its events since the subscription began."""
+        if subscription.peers is None:
+            return
+        for node in subscription.peers - peers:
+            self._remove_peer(subscription, node)
+        for node in sorted(peers - subscription.peers):
+            subscription.add_peer(node)
+            since = asyncio.get_running_loop().time() - subscription.started_at
+            self._attach(subscription, Subscribe(subscription.spec.topic, node), since)
+
+    def _remove_peer(self, subscription: Subscription, node: int) -> None:
+        assert subscription.peers is not None
+        subscription.peers.remove(node)
+        subscription.stop_waiting_for(node)
+        self._detach(subscription, Subscribe(subscription.spec.topic, node))
+
+    def _attach(self, subscription: Subscription, spec: Subscribe, since: float = 0.0) -> None:
+        body = codec.encode_item(msgspec.structs.replace(spec, since=since))
         self._by_spec.setdefault(spec, []).append(subscription)
         self._subscriber_cache.clear()
         self._send_control(SUBSCRIBE, body)
 
-    def remove(self, subscription: Subscription) -> None:
-        """Remove a subscription, and unsubscribe if it was the last of its kind."""
-        self._unresolved.pop(subscription, None)
-        siblings = self._by_spec.get(subscription.spec, [])
+    def _detach(self, subscription: Subscription, spec: Subscribe) -> None:
+        """Stop delivering one node's events to a subscription, and unsubscribe if it was the last of its kind."""
+        siblings = self._by_spec.get(spec, [])
         if subscription not in siblings:
             return
         siblings.remove(subscription)
         self._subscriber_cache.clear()
         if not siblings:
-            del self._by_spec[subscription.spec]
-            self._send_control(UNSUBSCRIBE, msgspec.msgpack.encode(subscription.spec))
+            del self._by_spec[spec]
+            local = (0, self._local_node)  # To the broker, these are one subscription.
+            if not (spec.node in local and any(Subscribe(spec.topic, node) in self._by_spec for node in local)):
+                self._send_control(UNSUBSCRIBE, msgspec.msgpack.encode(spec))
+
+    def remove(self, subscription: Subscription) -> None:
+        """Remove a subscription."""
+        self._unresolved.pop(subscription, None)
+        self._set_peers(subscription, set())
+        self._detach(subscription, subscription.spec)
 
     def resubscribe(self, since: float) -> None:
         """Resubscribe on a new connection, `since` seconds after the last message on the previous one."""
         now = asyncio.get_running_loop().time()
-        for name in self._unresolved.values():
-            self._send_control(RESOLVE, codec.encode(Resolve(name)))
-        lookback_seconds: dict[Subscribe, float] = {}
-        for subscription in self._iterate():
+        names = set(self._unresolved.values())
+        if any(subscription.peers is not None for subscription in self._iterate()):
+            names.add(ALL_NODES)
+        for spec, subscriptions in self._by_spec.items():
             # A remote subscription looks back to its start, because the old broker's knowledge of the link is gone.
-            missing_since = subscription.started_at - TRANSIT_SECONDS
-            if subscription.spec.node in (0, self._local_node):
-                missing_since = max(missing_since, now - since)
-            subscription.missing_since = min(subscription.missing_since, missing_since)
-            lookback_seconds[subscription.spec] = max(
-                lookback_seconds.get(subscription.spec, 0.0), now - subscription.missing_since
-            )
-        for spec, seconds in lookback_seconds.items():
-            self._send_control(SUBSCRIBE, msgspec.msgpack.encode(msgspec.structs.replace(spec, since=seconds)))
+            missing_since = min(subscription.started_at for subscription in subscriptions) - TRANSIT_SECONDS
+            if spec.node in (0, self._local_node):
+                for subscription in subscriptions:
+                    gap_start = max(subscription.started_at - TRANSIT_SECONDS, now - since)
+                    subscription.missing_since = min(subscription.missing_since, gap_start)
+                missing_since = min(subscription.missing_since for subscription in subscriptions)
+            self._send_control(SUBSCRIBE, codec.encode(msgspec.structs.replace(spec, since=now - missing_since)))
+        for name in sorted(names):
+            self._send_control(RESOLVE, codec.encode(Resolve(name)))
 
     def configure(self, local_node: int, cluster_id: str = "") -> None:
         """Set this node's number and cluster."""
@@ -388,10 +462,19 @@ class Subscriptions:
 
     def confirm(self, spec: Subscribe, error: CoveyError | None = None) -> None:
         """Handle the broker's confirmation or rejection of a subscription."""
-        for subscription in self._by_spec.get(spec, ()):
-            subscription.confirm(error)
+        subscriptions = list(self._by_spec.get(spec, ()))
         if error and self._by_spec.pop(spec, None):
             self._subscriber_cache.clear()
+        for subscription in subscriptions:
+            is_peer = spec != subscription.spec
+            if is_peer and isinstance(error, UnknownNode | WrongCluster):  # The node has left the cluster.
+                self._remove_peer(subscription, spec.node)
+            elif is_peer and not error:
+                subscription.stop_waiting_for(spec.node)
+            else:
+                subscription.confirm(error)
+                if error:
+                    self.remove(subscription)
 
     def deliver(self, header: Header, body: bytes | memoryview) -> None:
         """Pass a message of events to the matching subscriptions."""
@@ -405,7 +488,7 @@ class Subscriptions:
             subscription.deliver(header, body)
 
     def _iterate(self) -> Iterator[Subscription]:
-        return chain.from_iterable(self._by_spec.values())
+        return iter(dict.fromkeys(chain.from_iterable(self._by_spec.values())))
 
     def canonical_source(self, source: str) -> str:
         """Return a source without this node's number, because a restarted broker has no number at first."""
@@ -415,13 +498,11 @@ class Subscriptions:
     def _find_subscribers(self, topic: str, source: str) -> tuple[Subscription, ...]:
         number = source.rpartition("@")[2]
         # Events published before the node had a number are local too.
-        is_local = number in (
-            "0",
-            str(self._local_node),
+        is_local = number in ("0", str(self._local_node))
+        matching = (
+            subscriptions
+            for spec, subscriptions in self._by_spec.items()
+            if topic_matches(spec.topic, topic)
+            and (is_local if spec.node in (0, self._local_node) else number == str(spec.node))
         )
-        return tuple(
-            subscription
-            for subscription in self._iterate()
-            if subscription.matches(topic)
-            and (is_local if subscription.spec.node in (0, self._local_node) else number == str(subscription.spec.node))
-        )
+        return tuple(dict.fromkeys(chain.from_iterable(matching)))

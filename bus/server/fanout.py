@@ -6,6 +6,7 @@ dropped and counted. When there is room again, the subscriber gets the retained 
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -13,11 +14,11 @@ from typing import Any
 
 from ...errors import Overloaded, TooLarge, UsageError
 from .. import codec
-from ..messages import MAX_NAME_LENGTH, Header, Kind, Subscribe
+from ..messages import MAX_NAME_LENGTH, Header, Kind, Subscribe, topic_matches
 from ..peers.endpoints import Endpoint, LocalClient, Output
 from ..peers.session import PEER_TIMEOUT_SECONDS
 from ..transport.compression import compress
-from .retained import Key, RetainedEvents
+from .retained import Key, RetainedEvent, RetainedEvents
 
 MAX_SUBSCRIPTIONS = 1000
 """Subscriptions per client."""
@@ -117,14 +118,17 @@ class Fanout:
         """Return the remote subscriptions as (node, topic)."""
         return sorted(key for key in self._subscribers if key[0])
 
-    def unconfirm(self, subscriptions: Iterable[tuple[int, str]]) -> None:
-        """Mark remote subscriptions as unconfirmed after their link has failed."""
+    def unconfirm(self, subscriptions: Iterable[tuple[int, str]], last_event_at: float = -math.inf) -> None:
+        """Mark remote subscriptions as unconfirmed after their link has failed.
+
+        The link may have been broken long before that was noticed. So the gap starts shortly before the last event that
+        it delivered, at the monotonic time `last_event_at`, or else at the subscription's confirmation.
+        """
         for key in subscriptions:
             confirmed_at = self.confirmed.pop(key, None)
             if confirmed_at is not None:
-                self.mark_gap(
-                    *key, min(PEER_TIMEOUT_SECONDS, time.monotonic() - confirmed_at + CONFIRMATION_TRANSIT_SECONDS)
-                )
+                started_at = max(last_event_at - PEER_TIMEOUT_SECONDS, confirmed_at - CONFIRMATION_TRANSIT_SECONDS)
+                self.mark_gap(*key, time.monotonic() - started_at)
 
     def mark_gap(self, node: int, topic: str, seconds: float) -> None:
         """Record that remote events of the last `seconds` may be missing."""
@@ -230,6 +234,8 @@ class Fanout:
     def catch_up(self, endpoint: Endpoint) -> list[Output]:
         """Return as much of a subscriber's catch-up as fits into its window."""
         outputs: list[Output] = []
+        if endpoint.missed and self._retained_event(next(iter(endpoint.missed))) is None:
+            self._reassign_evicted(endpoint)
         while endpoint.missed:
             key = next(iter(endpoint.missed))
             if not self._redeliver(endpoint, key, outputs, endpoint.missed[key]):
@@ -257,9 +263,20 @@ class Fanout:
 
     # --- helpers --------------------------------------------------------------------------------------------
 
+    def _retained_event(self, key: Key) -> RetainedEvent | None:
+        return (self.remote_retained if key[0] else self.retained).events.get(key)
+
+    def _reassign_evicted(self, endpoint: Endpoint) -> None:
+        """Count a subscriber's missed events that were evicted towards the latest of their topic that was not."""
+        latest = {(key[0], key[2]): key for key in endpoint.missed if self._retained_event(key)}
+        for key in [key for key in endpoint.missed if self._retained_event(key) is None]:
+            count = endpoint.missed.pop(key)
+            if count and (heir := latest.get((key[0], key[2]))):
+                endpoint.missed[heir] = min(max(endpoint.missed[heir], 1) + count, codec.MAX_COUNTER)
+
     def _redeliver(self, endpoint: Endpoint, key: Key, outputs: list[Output], lost: int, reader: str = "") -> bool:
         """Redeliver a retained event, the last of `lost` missed ones. Return False if it does not fit."""
-        event = (self.remote_retained if key[0] else self.retained).events.get(key)
+        event = self._retained_event(key)
         if event is None:
             return True  # It was evicted. The next event's sequence number reveals the gap.
         header = copy_event_header(event.header, welcome=True, lost=max(lost - 1, 0), destination=reader)
@@ -307,11 +324,6 @@ def _compress_for_peer(header: Header, frame: bytes, body: Any) -> tuple[bytes, 
                 copy_event_header(header, compressed=True, lost=header.lost, destination=header.destination)
             )
     return frame, body
-
-
-def topic_matches(pattern: str, topic: str) -> bool:
-    """Whether a topic matches a subscription's pattern, which is a topic or `name.*`."""
-    return topic.startswith(pattern[:-1]) if pattern.endswith("*") else topic == pattern
 
 
 def check_topic(topic: str) -> str:

@@ -7,7 +7,9 @@ the subscriber takes its last item.
 
 from __future__ import annotations
 
+import math
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -16,10 +18,16 @@ import msgspec
 
 from ...errors import Malformed
 from .. import codec
-from ..messages import MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Header, Kind, Subscribe
+from ..messages import MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Header, Kind, Subscribe, topic_matches
 
 MAX_DISCONNECTED_PER_TOPIC = 10
-"""Events of disconnected sources retained per topic."""
+"""Events of disconnected sources per topic that count as recent. Older ones are superseded."""
+
+MAX_SUPERSEDED_EVENTS = 1000
+"""Superseded events, which are kept only for subscribers that missed them. Older ones are evicted and counted."""
+
+MAX_EVICTION_COUNTS = 10_000
+"""Counters of evicted events, one for each topic and second."""
 
 MAX_SAVED_EVENTS, MAX_SAVED_BYTES = 1000, 256 * 1024
 """Events and bytes that survive a broker restart, newest first."""
@@ -66,6 +74,10 @@ class RetainedEvents:
         """Whether there are unsaved changes."""
         self._is_reserved_topic = is_reserved_topic
         self._disconnected: dict[Key, None] = {}  # The keys whose source has disconnected, earliest first.
+        self._superseded: dict[Key, None] = {}  # Those among them that are evicted first.
+        # The events of disconnected sources that can no longer be delivered, by topic and Unix time, rounded up.
+        self._evicted: Counter[tuple[str, int]] = Counter()
+        self._last_evicted_at = 0.0  # When the newest of them was published.
         self._sources: dict[tuple[int, str], set[str]] = {}  # By node and topic.
 
     def retain(self, key: Key, header: Header, body: Any, size: int) -> RetainedEvent:
@@ -81,7 +93,7 @@ class RetainedEvents:
             self.changed = True
         self._sources.setdefault((key[0], key[2]), set()).add(key[1])
         while self.bytes > MAX_RETAINED_BYTES or len(self.events) > MAX_RETAINED_EVENTS:
-            self._drop(next(iter(self._disconnected or self.events)))
+            self._evict(next(iter(self._superseded or self._disconnected or self.events)))
         return event
 
     def count_earlier_runs(self, key: Key, run: int) -> int:
@@ -97,24 +109,24 @@ class RetainedEvents:
             self._disconnected[key] = None
             sources = self._sources[0, key[2]]
             if len(sources) > MAX_DISCONNECTED_PER_TOPIC:
-                disconnected = sorted(
-                    (other for source in sources if (other := (0, source, key[2])) in self._disconnected),
-                    key=self._published_at,
-                )
-                for other in disconnected[:-MAX_DISCONNECTED_PER_TOPIC]:
-                    self._drop(other)
+                keys = ((0, source, key[2]) for source in sources)
+                recent = [other for other in keys if other in self._disconnected and other not in self._superseded]
+                self._superseded |= dict.fromkeys(sorted(recent, key=self._published_at)[:-MAX_DISCONNECTED_PER_TOPIC])
+        while len(self._superseded) > MAX_SUPERSEDED_EVENTS:
+            self._evict(next(iter(self._superseded)))
 
     def rename(self, number: int) -> None:
         """Rename the local sources after the node number has changed."""
         for key in [key for key in self.events if key[0] == 0 and key[1].rpartition("@")[2] != str(number)]:
-            event, is_disconnected = self.events[key], key in self._disconnected
+            event = self.events[key]
+            marks = [keys for keys in (self._disconnected, self._superseded) if key in keys]
             self._drop(key)
             renamed = (0, f"{key[1].rpartition('@')[0]}@{number}", key[2])
             header = msgspec.structs.replace(event.header, source=renamed[1], at=int(event.at * 1e6))
             self.retain(renamed, header, event.body, event.size)
             self.events[renamed] = self.events[renamed]._replace(first_run_at=event.first_run_at)
-            if is_disconnected:
-                self._disconnected[renamed] = None
+            for keys in marks:
+                keys[renamed] = None
 
     def initial_events(self, spec: Subscribe) -> list[tuple[Key, int]]:
         """Return a subscription's initial events, oldest first, with the number missed before each."""
@@ -132,7 +144,23 @@ class RetainedEvents:
                 event = self.events[key]
                 if key not in self._disconnected or key == current or event.at > since:
                     initial.append((key, event.missed_since(since)))
-        return sorted(initial, key=lambda entry: self._published_at(entry[0]))
+        initial.sort(key=lambda entry: self._published_at(entry[0]))
+        return self._add_evicted(initial, topic, since) if initial and self._last_evicted_at > since else initial
+
+    def _add_evicted(self, initial: list[tuple[Key, int]], pattern: str, since: float) -> list[tuple[Key, int]]:
+        """Add the evicted events since a time to the missed counts of some initial events, if possible of their topic.
+
+        The event is the first whose source began later. A subscriber that already has it missed none of the evicted
+        ones, and ignores it together with its count.
+        """
+        missed = dict(initial)
+        later = [key for key in missed if self.events[key].first_run_at >= self._last_evicted_at] or [initial[-1][0]]
+        by_topic = {key[2]: key for key in reversed(later)}
+        for (topic, second), count in self._evicted.items():
+            if second > since and topic_matches(pattern, topic):
+                key = by_topic.get(topic, later[0])
+                missed[key] = min(missed[key] + count, codec.MAX_COUNTER - 1)
+        return list(missed.items())
 
     def drop_unsubscribed(self, node: int, has_subscribers: Callable[[int, str], Any]) -> None:
         """Drop remote events without subscribers, which would become stale."""
@@ -143,7 +171,8 @@ class RetainedEvents:
         """Serialize the newest events, except those of components."""
         saved: SavedEvents = []
         remaining_bytes = MAX_SAVED_BYTES
-        for key in sorted(self.events, key=self._published_at, reverse=True)[:MAX_SAVED_EVENTS]:
+        keys = [key for key in self.events if key not in self._superseded]
+        for key in sorted(keys, key=self._published_at, reverse=True)[:MAX_SAVED_EVENTS]:
             header, body, size, at, first_run_at = self.events[key]
             if size <= remaining_bytes and not self._is_reserved_topic(key[2]):
                 remaining_bytes -= size
@@ -167,16 +196,30 @@ class RetainedEvents:
         """Raise AssertionError if the byte count or an index disagrees with the stored events."""
         assert self.bytes == sum(entry.size for entry in self.events.values()) <= MAX_RETAINED_BYTES
         assert len(self.events) <= MAX_RETAINED_EVENTS and self._disconnected.keys() <= self.events.keys()
+        assert len(self._superseded) <= MAX_SUPERSEDED_EVENTS and self._superseded.keys() <= self._disconnected.keys()
         stored = {(node, topic, source) for node, source, topic in self.events}
         assert stored == {(*key, source) for key, sources in self._sources.items() for source in sources}
 
     def _published_at(self, key: Key) -> float:
         return self.events[key].at
 
+    def _evict(self, key: Key) -> None:
+        """Drop an event for lack of space. If no later event of its source can reveal the gap, count it."""
+        if key in self._disconnected:
+            event = self.events[key]
+            self._last_evicted_at = max(self._last_evicted_at, event.at)
+            self._evicted[key[2], math.ceil(event.at)] += 1
+            if event.last_sequence > 1:  # As in `missed_since`, they count if the run began after the gap did.
+                self._evicted[key[2], math.ceil(event.header.run / 1e6)] += event.last_sequence - 1
+            while len(self._evicted) > MAX_EVICTION_COUNTS:
+                del self._evicted[next(iter(self._evicted))]
+        self._drop(key)
+
     def _drop(self, key: Key) -> None:
         self.bytes -= self.events.pop(key).size
         if self._disconnected:
             self._disconnected.pop(key, None)
+            self._superseded.pop(key, None)
         sources = self._sources[key[0], key[2]]
         sources.discard(key[1])
         if not sources:

@@ -7,8 +7,9 @@ forwarded to another peer, so there are no routing loops.
 
 from __future__ import annotations
 
+import math
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from typing import Any
@@ -18,6 +19,7 @@ import msgspec
 from ...errors import CoveyError, Denied, Malformed, TooLarge, UnknownNode, UsageError, WrongCluster
 from .. import codec
 from ..messages import (
+    ALL_NODES,
     CLIENT_TOPIC,
     COUNTERS_TOPIC,
     GOODBYE,
@@ -83,6 +85,10 @@ class Router:
         self.fanout = Fanout(self.counters, self.is_reserved_topic)
         self._reserved = frozenset(reserved)
         self._open_links: set[LinkKey] = set()
+        self._last_event_at: dict[LinkKey, float] = {}
+        # The monotonic times of the last sweeps. An event is dated by the oldest, since it may have waited in a socket
+        # while this process was paused.
+        self._swept_at = deque([time.monotonic()], maxlen=3)
         # Subscriptions that arrived before this node had its number.
         self._deferred_subscriptions: list[tuple[InboundPeer, Header, Any]] = []
         self.names = Names()
@@ -156,19 +162,13 @@ class Router:
             return []
         self._open_links.add(key)
         subscriptions = self._subscriptions_on(key)
-        self.fanout.unconfirm(subscriptions)
-        return [
-            output
-            for node, topic in subscriptions
-            for output in self._send_to_link(
-                SUBSCRIBE, node, Subscribe(topic, since=self.fanout.gap_seconds(node, topic))
-            )
-        ]
+        self.fanout.unconfirm(subscriptions, self._last_event_at.pop(key, -math.inf))
+        return [output for node, topic in subscriptions for output in self._renew_subscription(node, topic)]
 
     def link_down(self, key: LinkKey, reason: str, reached: bool = True) -> list[Output]:
         """Fail the requests on a broken link. `reached`: the peer may have received them."""
         self._open_links.discard(key)
-        self.fanout.unconfirm(self._subscriptions_on(key))
+        self.fanout.unconfirm(self._subscriptions_on(key), self._last_event_at.pop(key, -math.inf))
         return self.exchange.link_down(key, reason, reached)
 
     def link_closed(self, key: LinkKey) -> None:
@@ -182,11 +182,17 @@ class Router:
     def configure(self, node: NodeInfo, peers: dict[int, Peer]) -> list[Output]:
         """Apply a new node identity and peer table, and notify the clients."""
         previous_links = {key: self._link_for(*key) for key in self.fanout.remote_subscriptions()}
-        self.peers = peers
+        has_other_nodes, self.peers = peers.keys() != self.peers.keys(), peers
         self.exchange.configure(node, peers)
         outputs = self._move_subscriptions(previous_links)
-        if node == self.node:
-            return outputs
+        if node != self.node:
+            outputs += self._change_identity(node)
+        for client in self.clients.values() if has_other_nodes else ():
+            outputs += self._make_resolution(client, ALL_NODES) if client.follows_nodes else []
+        return outputs
+
+    def _change_identity(self, node: NodeInfo) -> list[Output]:
+        outputs: list[Output] = []
         self.node = node
         self.fanout.retained.rename(node.number)
         for client in self.clients.values():
@@ -204,13 +210,12 @@ class Router:
 
     def sweep(self, now: float) -> list[Output]:
         """Run once a second: expire requests, retry subscriptions and deliveries, and publish loss counters."""
+        self._swept_at.append(time.monotonic())
         self.exchange.expire(now)
         outputs = self.exchange.locator.sweep(now)
         for node, topic in self.fanout.unconfirmed():
             if self._link_for(node, topic) in self._open_links:
-                outputs += self._send_to_link(
-                    SUBSCRIBE, node, Subscribe(topic, since=self.fanout.gap_seconds(node, topic))
-                )
+                outputs += self._renew_subscription(node, topic)
         for peer in self.inbound_peers.values():
             outputs += self.fanout.catch_up(peer)
         for client in self.clients.values():
@@ -313,6 +318,7 @@ class Router:
                 count_malformed(self.counters, "header")
             elif header.source.endswith(f"@{node}"):
                 self.counters["events"] += header.count
+                self._last_event_at[key] = self._swept_at[0]
                 try:
                     return self.fanout.publish(node, header, body)
                 except TooLarge:
@@ -426,6 +432,10 @@ class Router:
         link = self._link_for(node, body.topic) if key is None else key
         return broker_message(Endpoint(Connection("link", link)), header, msgspec.msgpack.encode(body))
 
+    def _renew_subscription(self, node: int, topic: str) -> list[Output]:
+        """Repeat a remote subscription, and ask for what it may have missed."""
+        return self._send_to_link(SUBSCRIBE, node, Subscribe(topic, since=self.fanout.gap_seconds(node, topic)))
+
     def _link_for(self, node: int, topic: str) -> LinkKey:
         """Return the link that carries a remote topic's events, which is that of the topic's service."""
         return self.exchange.link_for(node, service_of(topic))
@@ -441,13 +451,13 @@ class Router:
         for (node, topic), old_link in previous_links.items():
             new_link = self._link_for(node, topic)
             if new_link != old_link and node in self.peers:
-                self.fanout.unconfirm([(node, topic)])
+                self.fanout.unconfirm([(node, topic)], self._last_event_at.get(old_link, -math.inf))
                 outputs += (
                     self._send_to_link(UNSUBSCRIBE, node, Subscribe(topic), old_link)
                     if old_link in self._open_links
                     else []
                 )
-                outputs += self._send_to_link(SUBSCRIBE, node, Subscribe(topic)) if new_link in self._open_links else []
+                outputs += self._renew_subscription(node, topic) if new_link in self._open_links else []
         return outputs
 
     def _resolve_name(self, client: LocalClient, body: Any) -> list[Output]:
@@ -456,9 +466,13 @@ class Router:
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             count_malformed(self.counters, "body")
             return []
-        return broker_message(
-            client, Header(CONTROL, topic=RESOLVE), codec.encode(Resolve(name, self.exchange.node_numbers.get(name)))
-        )
+        client.follows_nodes |= name == ALL_NODES
+        return self._make_resolution(client, name)
+
+    def _make_resolution(self, client: LocalClient, name: str) -> list[Output]:
+        peers = tuple(sorted(self.peers)) if name == ALL_NODES else msgspec.UNSET
+        resolution = Resolve(name, self.exchange.node_numbers.get(name), peers)
+        return broker_message(client, Header(CONTROL, topic=RESOLVE), codec.encode(resolution))
 
     def _handle_ack(self, client: LocalClient, header: Header) -> list[Output]:
         if len(header.ids) not in (2, 5) or client.window is None or not client.window.acknowledge(*header.ids[:2]):

@@ -11,7 +11,7 @@ from ...errors import CoveyError, Timeout, UsageError
 from ..core.command_types import standalone_command
 from ..core.node_names import NODE
 from ..core.options import settings
-from ..core.output import Block, Stream, binary_field, to_json, to_plain
+from ..core.output import Block, Stream, binary_field, print_note, to_json, to_plain
 from ..core.session import Session, run_in_session, run_query
 
 
@@ -81,7 +81,7 @@ def publish(topic: str, value: str | None, as_json: bool) -> int:
 
 @standalone_command("subscribe", examples=["covey subscribe 'app.*'", "covey subscribe app.mode --node n2 --count 1"])
 @click.argument("pattern")
-@click.option("--node", type=NODE, metavar="N", help="Name or number of the publishing node (default: this node).")
+@click.option("--node", type=NODE, metavar="N", help="Node name or number, or `all` (default: this node).")
 @click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N events.")
 def subscribe(pattern: str, node: str | None, count: int | None) -> int:
     """Print the events of a topic, one per line.
@@ -93,9 +93,16 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
 
     async def follow(session: Session) -> int:
         import asyncio
+        import re
+        import warnings
 
         from msgspec.structs import asdict
 
+        from ...bus.rpc.subscription import wildcard_hint
+
+        if hint := wildcard_hint(pattern):
+            print_note(hint)
+            warnings.filterwarnings("ignore", re.escape(hint))
         printed, timeout = 0, settings().timeout
         try:
             async with asyncio.timeout(timeout), session.bus.subscribe(pattern, node=node) as events:

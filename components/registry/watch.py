@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import builtins
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -36,7 +37,7 @@ class RegistryChange(msgspec.Struct, frozen=True):
     value: Any
     revision: int
 
-    def value_as(self, annotation: type[T]) -> T:
+    def value_as(self, annotation: builtins.type[T]) -> T:
         """Return the value as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
         return models.convert(self.value, annotation, f"the value of '{self.key}'")
 

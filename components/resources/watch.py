@@ -156,7 +156,8 @@ class ResourceWatch:
         for number, node in self._nodes.items():
             if number not in self._steps:
                 self._steps[number] = asyncio.create_task(node.step())
-        await asyncio.wait([self._next_definition, *self._steps.values()], return_when=asyncio.FIRST_COMPLETED)
+        running: list[asyncio.Future[Any]] = [self._next_definition, *self._steps.values()]
+        await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
         for number in [number for number, step in self._steps.items() if step.done()]:
             self._pending += self._steps.pop(number).result()
         if self._next_definition.done():

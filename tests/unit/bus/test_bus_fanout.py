@@ -365,3 +365,17 @@ def test_an_event_that_a_peer_could_not_take_is_redelivered_by_the_sweep(router:
     assert (router.counters["events_dropped"], router.counters["events_delivered"]) == (1, 0)
     redelivered = [header_of(output) for output in router.sweep(1.0) if output.connection.port == "peer"]
     assert [(header.topic, header.sequence, header.welcome) for header in redelivered] == [("app.a", 5, True)]
+
+
+def test_a_slow_subscriber_learns_of_evicted_events_of_other_sources(
+    router: Router, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retained, "MAX_SUPERSEDED_EVENTS", 0)
+    subscribe(router, "x", "app.x")
+    fill(router, "x")
+    for number in range(25):
+        router.hello(number, Hello(), Role.ADMIN, 0, 300)
+        router.from_client(number, event("app.x", 1, 1), b"\xc0", 0.0)
+        router.remove_client(number, "goodbye")
+    headers = [header_of(output) for output in read_all(router, "x")]
+    assert (len(headers), sum(header.lost for header in headers)) == (10, 15)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from covey.bus.messages import Header, Kind, Subscribe
 from covey.bus.server.names import read_names
-from covey.bus.server.retained import MAX_DISCONNECTED_PER_TOPIC, RetainedEvents
+from covey.bus.server.retained import MAX_DISCONNECTED_PER_TOPIC, MAX_SUPERSEDED_EVENTS, RetainedEvents
 
 ALL = Subscribe("app.*")
 
@@ -50,13 +50,17 @@ def test_events_of_a_disconnected_component_reach_only_earlier_subscribers() -> 
     assert not retained.changed and RetainedEvents().events == {}
 
 
-def test_few_events_of_disconnected_sources_are_kept_per_topic() -> None:
-    retained = RetainedEvents()
-    publish(retained, "lives@1", 1)
-    for number in range(50):
+def test_short_lived_sources_are_bounded_and_displace_no_other_topic() -> None:
+    retained, restored = RetainedEvents(), RetainedEvents()
+    publish(retained, "once@1", 1, topic="app.mode")
+    retained.mark_disconnected("once")
+    for number in range(1100):
         publish(retained, f"client-{number}@1", 1)
         retained.mark_disconnected(f"client-{number}")
-    assert len(retained.events) == MAX_DISCONNECTED_PER_TOPIC + 1 and sources(retained) == ["lives@1", "client-49@1"]
+    assert len(retained.events) == MAX_DISCONNECTED_PER_TOPIC + MAX_SUPERSEDED_EVENTS + 1
+    restored.load(retained.save())
+    assert sources(retained) == sources(restored) == ["once@1", "client-1099@1"]
+    assert sum(1 + missed for _, missed in retained.initial_events(Subscribe("app.x", since=600.0))) == 1100
 
 
 def test_a_new_run_reports_the_number_of_earlier_events() -> None:

@@ -1,6 +1,7 @@
 """The `tally` service, which runs on every node and stores its counters in the registry."""
 
 import asyncio
+from contextlib import suppress
 
 import covey
 from pydantic import BaseModel, Field
@@ -25,19 +26,18 @@ class Tally:
         key = self.prefix + name
         while True:
             try:
-                found = await self.bus.call("registry", "get", key=key)
+                entry = await self.bus.registry.get(key)
             except covey.KeyNotFound:
-                found = {"value": 0, "mod_revision": 0}
-            total: int = found["value"] + amount
-            put = await self.bus.call("registry", "put", key=key, value=total, if_revision=found["mod_revision"])
-            if put["succeeded"]:
+                entry = covey.RegistryEntry(key, value=0, mod_revision=0)
+            total = entry.value_as(int) + amount
+            with suppress(covey.CompareFailed):
+                await self.bus.registry.put(key, total, if_revision=entry.mod_revision)
                 return total
 
     @covey.verb()
     async def show(self) -> dict[str, int]:
         """Return all counters by name."""
-        found = await self.bus.call("registry", "ls", prefix=self.prefix)
-        return {one["key"].rpartition("/")[2]: one["value"] for one in found["items"]}
+        return {entry.key.rpartition("/")[2]: entry.value_as(int) for entry in await self.bus.registry.ls(self.prefix)}
 
 
 async def main(context: covey.ComponentContext) -> None:

@@ -1,0 +1,145 @@
+"""Subscriptions to other nodes and to all of them, on real brokers: membership, partitions and restarts."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import covey
+import pytest
+from covey.bus.messages import NodeInfo, Peer
+from covey.bus.rpc import subscription
+from covey.bus.rpc.subscription import Subscription
+from covey.bus.server import retained
+from covey.bus.server.broker import Broker, BrokerSettings
+from covey.bus.server.broker_service import run_broker
+from support.nodes.with_fake_dcm import free_port
+from support.waiting import wait_until
+
+
+class Brokers:
+    """Brokers that start, stop and learn of each other on request."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.port = folder, free_port()
+        self.names = {1: "n1", 2: "n2"}
+        self.running: dict[int, tuple[Broker, AsyncExitStack]] = {}
+
+    async def start(self, number: int) -> None:
+        stack = AsyncExitStack()
+        settings = BrokerSettings(f"{self.folder}/{number}/run", (f"127.1.0.{number}/16",), self.port, lab=True)
+        broker, _ = await stack.enter_async_context(run_broker(settings))
+        self.running[number] = broker, stack
+        self.configure()
+
+    async def stop(self, number: int) -> None:
+        broker, stack = self.running.pop(number)
+        broker.router.check_invariants()
+        await stack.aclose()
+
+    def configure(self) -> None:
+        for number, (broker, _) in self.running.items():
+            peers = {n: Peer(name, (f"127.1.0.{n}:{self.port}",)) for n, name in self.names.items() if n != number}
+            broker.configure(NodeInfo(number, self.names[number], f"id{number}", "c1", "lab", "boot"), peers)
+
+    def remote_subscriptions(self, number: int) -> list[tuple[int, str]]:
+        return self.running[number][0].router.fanout.remote_subscriptions()
+
+    async def publish(self, number: int, body: object) -> None:
+        """Publish from a client that exits at once."""
+        async with covey.connect(self.folder / str(number)) as client:
+            await client.publish("job.done", body)
+
+
+@pytest.fixture
+async def brokers(folder: Path) -> AsyncIterator[Brokers]:
+    brokers = Brokers(folder)
+    try:
+        await brokers.start(1)
+        await brokers.start(2)
+        yield brokers
+    finally:
+        for number in list(brokers.running):
+            await brokers.stop(number)
+
+
+@pytest.fixture
+async def bus(brokers: Brokers) -> AsyncIterator[covey.Connection]:
+    async with covey.connect(brokers.folder / "1") as bus:
+        yield bus
+
+
+async def read_until(events: Subscription, last_body: object) -> list[covey.Event]:
+    received = [await anext(events)]
+    while received[-1].body != last_body:
+        received.append(await anext(events))
+    return received
+
+
+async def test_all_follows_the_defined_nodes_through_a_broker_restart(brokers: Brokers, bus: covey.Connection) -> None:
+    async with bus.subscribe("job.*", node="all") as events:
+        for number in (1, 2):
+            await brokers.publish(number, number)
+            event = await anext(events)
+            assert (event.node, event.body, event.missed) == (number, number, 0)
+        await brokers.stop(1)
+        await brokers.publish(2, "while n1 was down")
+        await brokers.start(1)
+        assert (await anext(events)).body == "while n1 was down"
+        brokers.names[3] = "n3"
+        await brokers.start(3)
+        for body in ("first", "second"):  # The link to the new node may not be up yet.
+            await brokers.publish(3, body)
+        assert [event.body for event in await read_until(events, "second")] == ["first", "second"]
+        await brokers.stop(2)
+        del brokers.names[2]
+        brokers.configure()
+        await wait_until(lambda: brokers.remote_subscriptions(1) == [(3, "job.*")])
+    await wait_until(lambda: not brokers.remote_subscriptions(1))
+
+
+async def test_all_does_not_wait_for_a_node_that_is_down(
+    brokers: Brokers, bus: covey.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(subscription, "PEERS_CONFIRM_SECONDS", 0.01)
+    await brokers.stop(2)
+    async with bus.subscribe("job.*", node="all") as events:
+        await brokers.start(2)
+        await brokers.publish(2, "back")
+        assert (await anext(events)).body == "back"
+
+
+async def test_a_node_named_all_keeps_its_meaning(brokers: Brokers, bus: covey.Connection) -> None:
+    brokers.names[2] = "all"
+    brokers.configure()
+    async with bus.subscribe("job.*", node="all") as events:
+        for number in (1, 2):
+            await brokers.publish(number, number)
+        assert (await anext(events)).body == 2
+
+
+@pytest.mark.parametrize(("node", "kept", "delivered"), [("n2", 1000, 25), ("all", 5, 15)])
+async def test_events_of_short_lived_clients_during_a_partition_are_delivered_or_counted(
+    brokers: Brokers, bus: covey.Connection, monkeypatch: pytest.MonkeyPatch, node: str, kept: int, delivered: int
+) -> None:
+    monkeypatch.setattr(retained, "MAX_SUPERSEDED_EVENTS", kept)
+    fanout = brokers.running[1][0].router.fanout
+    async with bus.subscribe("job.*", node=node) as events:
+        await wait_until(lambda: fanout.confirmed)
+        await bus.call("bus", "cut", out=["127.1.0.2"], into=["127.1.0.2"])
+        for number in range(25):
+            await brokers.publish(2, number)
+        await wait_until(lambda: not fanout.confirmed)
+        await bus.call("bus", "heal")
+        received = await read_until(events, 24)
+    assert [event.body for event in received] == list(range(25 - delivered, 25))
+    assert sum(event.missed for event in received) == 25 - delivered
+
+
+async def test_invalid_and_foreign_patterns_are_reported(bus: covey.Connection) -> None:
+    with pytest.raises(covey.UsageError):
+        await bus.subscribe("job.*.done", node="all").ready()
+    for pattern in ("job.>", "job.#", "job/+/done"):
+        with pytest.warns(UserWarning, match=r"did you mean 'job\.\*'"):
+            await bus.subscribe(pattern).aclose()
