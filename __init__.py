@@ -38,12 +38,12 @@ if TYPE_CHECKING:
     from .components.registry.watch import RegistryBatch as RegistryBatch
     from .components.registry.watch import RegistryChange as RegistryChange
     from .components.registry.watch import RegistryWatch as RegistryWatch
-    from .components.resources.client import Resources as Resources
-    from .components.resources.results import ActionResult as ActionResult
-    from .components.resources.results import ResourceChange as ResourceChange
-    from .components.resources.results import ResourceList as ResourceList
-    from .components.resources.results import ResourceRow as ResourceRow
-    from .components.resources.watch import ResourceWatch as ResourceWatch
+    from .components.resource_client.api import Resources as Resources
+    from .components.resource_client.results import ActionResult as ActionResult
+    from .components.resource_client.results import ResourceChange as ResourceChange
+    from .components.resource_client.results import ResourceList as ResourceList
+    from .components.resource_client.results import ResourceRow as ResourceRow
+    from .components.resource_client.watch import ResourceWatch as ResourceWatch
     from .components.sections.section import Section as Section
     from .components.sections.section import SectionDraft as SectionDraft
     from .config.atomic_files import write_atomic as write_atomic
@@ -93,9 +93,11 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("LockHolder", "lock_prefix"), "components.registry.locks.queue"),
     **dict.fromkeys(("Registry", "RegistryEntry", "RegistryListing", "TransactionResult"), "components.registry.api"),
     **dict.fromkeys(("RegistryWatch", "RegistryChange", "RegistryBatch"), "components.registry.watch"),
-    "Resources": "components.resources.client",
-    **dict.fromkeys(("ResourceRow", "ResourceList", "ActionResult", "ResourceChange"), "components.resources.results"),
-    "ResourceWatch": "components.resources.watch",
+    "Resources": "components.resource_client.api",
+    **dict.fromkeys(
+        ("ResourceRow", "ResourceList", "ActionResult", "ResourceChange"), "components.resource_client.results"
+    ),
+    "ResourceWatch": "components.resource_client.watch",
     "register_type": "bus.models",
     **dict.fromkeys(("Section", "SectionDraft"), "components.sections.section"),
     **dict.fromkeys(("Duration", "between"), "config.fields.quantities"),

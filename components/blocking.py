@@ -30,7 +30,7 @@ from .loop_thread import LoopThread, SyncIterator, resolve
 from .registry.api import Registry
 from .registry.locks.blocking import SyncLease, SyncLock
 from .registry.locks.queue import LockHolder
-from .resources.client import Resources
+from .resource_client.api import Resources
 
 if TYPE_CHECKING:
     from pydantic import BaseModel

@@ -16,7 +16,7 @@ from .registry.locks.client import Lease, Lock, Renewal, describe_contender, rea
 from .registry.locks.lease_machine import LeaseMachine
 from .registry.locks.lock_machine import LockMachine
 from .registry.locks.queue import LOCKS_PREFIX, LockHolder, escape_name, lock_prefix
-from .resources.client import Resources
+from .resource_client.api import Resources
 
 
 class Connection(Client):

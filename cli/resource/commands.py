@@ -59,7 +59,7 @@ async def _query_items(session: Session, method: str, **arguments: Any) -> Any:
 
 async def _query(session: Session, method: str, **arguments: Any) -> Any:
     """Fetch a result of any size. Without --timeout, a fresh one gets as long as its reads may take."""
-    from ...components.resources.rpc.large_results import fetch_complete
+    from ...bus.rpc.large_results import fetch_complete
 
     call = partial(session.call, "resources")
     wait = session.remaining_seconds

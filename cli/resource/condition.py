@@ -123,7 +123,7 @@ def ls(built_in: bool) -> int:
 
 async def _query(session: Session, method: str, **arguments: Any) -> Any:
     """Fetch a result of any size."""
-    from ...components.resources.rpc.large_results import fetch_complete
+    from ...bus.rpc.large_results import fetch_complete
 
     call = partial(session.call, "resources")
     return await fetch_complete(call(method, **arguments), call)

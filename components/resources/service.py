@@ -19,6 +19,7 @@ from ...bus.messages import Role
 from ...bus.rpc.client import Client
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background
+from ...bus.rpc.large_results import LargeResults
 from ...bus.rpc.retry_delay import jittered
 from ...bus.rpc.service import Request, Seconds, verb
 from ...controllers.api.base import Node
@@ -49,7 +50,6 @@ from .rpc.change_router import ChangeRouter
 from .rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 from .rpc.condition_rpc import ConditionHandlers
 from .rpc.condition_status import ConditionStatus
-from .rpc.large_results import LargeResults
 from .settings import Settings, settings_from_node_config
 from .timestamps import format_timestamp
 

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from ....bus.rpc.client import Client
+from ....bus.rpc.large_results import fetch_complete
 from ....config.expressions.predicate import Predicate
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.selection import compile_selection
@@ -29,7 +30,6 @@ from ..model.rows import add_values, find_row, sort_rows, stored_rows
 from ..settings import Settings
 from .class_variants import ClassVariants
 from .key_lookup import read_candidates
-from .large_results import fetch_complete
 from .orphans import Orphans
 
 STALE_WARNING = "the list may be stale: {}"

@@ -13,6 +13,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
+from ....bus.rpc.large_results import LargeResults
 from ....bus.rpc.service import Request, verb
 from ....config.expressions.predicate import FieldType
 from ....config.suggestions import closest_match
@@ -46,7 +47,6 @@ from .change_router import audit
 from .cluster_queries import ClusterQueries
 from .condition_status import ConditionStatus, find_incompatibilities
 from .findings import class_findings, condition_findings, orphan_findings
-from .large_results import LargeResults
 from .orphans import defined_nodes, delete_all
 
 MAX_CLEARS_PER_TRANSACTION = 100

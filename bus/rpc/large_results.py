@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ....errors import NotFound, TooLarge
+from ...errors import NotFound, TooLarge
 
 T = TypeVar("T")
 

@@ -19,7 +19,7 @@ from ...bus.rpc.retry_delay import RetryDelay, jittered
 from ...errors import CoveyError, Denied, ResourceNotFound, UnknownNode, UsageError
 from ..registry.client import NODES_PREFIX
 from ..registry.watch import RegistryChange, RegistryWatch
-from .messages import SERVICE
+from ..resources.messages import SERVICE
 from .results import ResourceChange, ResourceList, ResourceRow
 
 log = logging.getLogger(__name__)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from ...bus.rpc.large_results import fetch_complete
 from ...errors import NoVerb, UnknownNode
 from .results import ActionResult, ResourceList, ResourceRow
 
@@ -49,8 +50,6 @@ class Resources:
         `fresh` reads dynamic attributes now instead of using the last poll. A node that does not respond is named in
         the list's `warnings`, and its rows are `unreadable`.
         """
-        from .rpc.large_results import fetch_complete
-
         target = await self._target(cls, node)
         call = partial(self._bus.call, SERVICE, timeout=await self._timeout(timeout, target if fresh else None))
         listing = await fetch_complete(call("ls", **target, select=select, fresh=fresh), call)

@@ -1,0 +1,1 @@
+"""`bus.resources`: the client side of the Resource Manager."""
