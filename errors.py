@@ -32,6 +32,8 @@ class CoveyError(Exception):
 
     code: str = "core.error"
     exit_code: ClassVar[int] = 1
+    failed_call: str = ""
+    """The topic of the bus operation that raised this error in this process, if one did."""
 
     def __init__(self, message: str, hint: str = "", **details: Any) -> None:
         super().__init__(message)
@@ -153,6 +155,21 @@ class ServiceDied(CoveyError):
     """The service exited before responding. The request may have been applied, so check before retrying."""
 
     code = "bus.service_died"
+
+
+class UpstreamError(CoveyError):
+    """The handler ran, but a call that it made was rejected. It may have done part of its work, so check before
+    retrying. The message names the rejected call and its error."""
+
+    code = "bus.upstream"
+
+    @property
+    def cause(self) -> CoveyError:
+        """The error of the nested call."""
+        details = self.details
+        cause = from_wire(str(details.get("code", CoveyError.code)), str(details.get("message", self.message)))
+        cause.hint = str(details.get("hint", ""))
+        return cause
 
 
 class ConnectionLost(CoveyError):

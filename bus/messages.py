@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -26,6 +26,12 @@ ALL_NODES = "all"
 
 MAX_TIMEOUT_SECONDS = 24 * 3600.0
 """The longest time for which a broker tracks a request."""
+
+MAX_CONCURRENT_REQUESTS = 1000
+"""Default limit of concurrent requests per client. More are rejected with `bus.overloaded`."""
+
+FIRST_RECEIPT_ID = 1 << 52
+"""Ids from here on are chosen by brokers, to learn when a worker has finished a one-way request."""
 
 MAX_RETAINED_EVENTS = 10_000
 """Maximum number of retained events, one per source and topic, in a broker or a publisher."""
@@ -156,12 +162,24 @@ class SubnetRoute(msgspec.Struct, frozen=True):
     never: tuple[str, ...] = ()
 
 
+class WorkerOptions(msgspec.Struct, frozen=True):
+    """How a client provides a shared service.
+
+    `concurrency` is the number of requests that it takes at once (0: unstated). If it is `balanced`, requests for
+    `service@any` are spread over the nodes.
+    """
+
+    concurrency: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONCURRENT_REQUESTS)] = 0
+    balanced: bool = False
+
+
 class Hello(msgspec.Struct, frozen=True):
     """The first message on a connection. It is idempotent, and is repeated when the broker sends `hello?`.
 
     `name` is the requested name (empty: the broker assigns one). `shared` lists those `services` that other clients may
     serve too. `before` and `proof` reclaim the name of a previous connection. A peer broker sends its `node`.
-    `read_only` asks for the read-only role, whatever role the user has.
+    `read_only` asks for the read-only role, whatever role the user has. `workers` has the options of shared services.
+    With `cancellable`, the client is sent `CANCEL` when a caller gives up.
     """
 
     name: str = ""
@@ -172,13 +190,15 @@ class Hello(msgspec.Struct, frozen=True):
     proof: bytes = b""
     shared: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     read_only: bool | msgspec.UnsetType = msgspec.UNSET
+    workers: dict[str, WorkerOptions] | msgspec.UnsetType = msgspec.UNSET
+    cancellable: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Welcome(msgspec.Struct, frozen=True):
     """The response to `Hello`, repeated when the node's identity changes. `proof` lets the client reclaim `name`.
 
     `channel` is the client's topic on the feed socket. Brokers that send it also support `SYNC`. `read_only` confirms
-    that request of the `Hello`, which an older broker ignores.
+    that request of the `Hello`, which an older broker ignores. `features` lists additions to the protocol.
     """
 
     name: str
@@ -186,6 +206,7 @@ class Welcome(msgspec.Struct, frozen=True):
     proof: bytes = b""
     channel: bytes | msgspec.UnsetType = msgspec.UNSET
     read_only: bool | msgspec.UnsetType = msgspec.UNSET
+    features: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ErrorBody(msgspec.Struct, frozen=True):
@@ -234,6 +255,8 @@ SUBSCRIBE = "subscribe"
 SUBSCRIBED = "subscribed"
 UNSUBSCRIBE = "unsubscribe"
 RESOLVE = "resolve"
+CANCEL = "cancel"
+"""A caller no longer waits for the request in `ids`. The broker tells the provider, with the caller as `source`."""
 SYNC = "sync"
 """Echoed by the broker once it has routed all earlier messages. Neither direction counts towards `READ`."""
 READ = "read"
@@ -243,6 +266,10 @@ Three optional totals follow: events dropped by slow subscribers, reported as mi
 from the first `WELCOME`, inclusive. `hello?` is not counted and resets the totals, as does a new connection. Totals
 above what was sent are ignored.
 """
+
+WORKERS_FEATURE = "workers"
+FEATURES = (CANCEL, WORKERS_FEATURE)
+"""What this broker announces in a `Welcome`: it knows `CANCEL`, and `Hello.workers`."""
 
 # The topics of the events that every broker publishes about itself.
 CLIENT_TOPIC = "bus.party"

@@ -6,27 +6,24 @@ handler does not keep the program from exiting.
 
 from __future__ import annotations
 
-import asyncio
 import atexit
-import contextvars
 import logging
 import os
-import queue
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
-from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from ..bus.messages import NodeInfo
 from ..bus.rpc.client import find_endpoint
-from ..bus.rpc.service import Offloaded, Service
+from ..bus.rpc.handler_threads import HandlerThreads
+from ..bus.rpc.service import Offloaded, Service, Sharing, check_concurrency
 from ..bus.rpc.subscription import Event, Subscription
 from ..errors import ConnectionLost, CoveyError
 from .connection import Connection
 from .groups.client import Group, GroupEvent, GroupEvents, GroupMember, GroupProposal
-from .loop_thread import LoopThread, SyncIterator, resolve
+from .loop_thread import LoopThread, SyncIterator
 from .registry.api import Registry
 from .registry.locks.blocking import SyncLease, SyncLock
 from .registry.locks.queue import LockHolder
@@ -43,34 +40,6 @@ P = ParamSpec("P")
 
 EXIT_TIMEOUT_SECONDS = 10.0
 """Seconds that an exiting program waits for the broker to read the last messages of a connection that is still open."""
-
-
-class _Worker:
-    """A daemon thread that runs blocking functions one at a time. ThreadPoolExecutor would be joined at exit."""
-
-    def __init__(self, name: str) -> None:
-        self._jobs: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
-        threading.Thread(target=self._main, name=f"covey-{name}", daemon=True).start()
-
-    def _main(self) -> None:
-        while job := self._jobs.get():
-            future, function = job
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(function())
-                except (SystemExit, KeyboardInterrupt, StopIteration) as error:  # These would break the event loop.
-                    future.set_exception(RuntimeError(f"the handler raised {error!r}"))
-                except BaseException as error:
-                    future.set_exception(error)
-
-    async def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        future: Future[Any] = Future()
-        self._jobs.put((future, partial(contextvars.copy_context().run, function, *arguments)))
-        await asyncio.wrap_future(future)
-        return await resolve(future.result)
-
-    def close(self) -> None:
-        self._jobs.put(None)
 
 
 class SyncSubscription(SyncIterator[Event]):
@@ -172,7 +141,7 @@ class SyncGroup(SyncGroupEvents):
 
     def vote(self, judge: Callable[[GroupProposal], T]) -> Callable[[GroupProposal], T]:
         """Set the function that votes for this member. It runs on a worker thread."""
-        worker = self._cleanup.enter_context(closing(_Worker("vote")))
+        worker = self._cleanup.enter_context(closing(HandlerThreads("vote")))
         self._loop.run(self._events.vote, partial(worker.run, judge))
         return judge
 
@@ -355,13 +324,22 @@ class SyncConnection:
         self._loop.run(self._bus.wait_for_service, service, **options)
 
     @contextmanager
-    def serve(self, name: str, verbs: object, *, shared: bool = False) -> Iterator[Service]:
-        """Provide a service for the duration of the context. Its plain handlers run one at a time on a thread."""
-        with (
-            closing(_Worker(name)) as worker,
-            self._loop.entered(self._bus.serve(name, Offloaded(verbs, worker.run), shared=shared)) as service,
-        ):
-            yield service
+    def serve(
+        self,
+        name: str,
+        verbs: object,
+        *,
+        shared: Sharing = False,
+        concurrency: int | None = None,
+        drain: float | None = None,
+    ) -> Iterator[Service]:
+        """Provide a service for the duration of the context. Its plain handlers run on `concurrency` threads."""
+        check_concurrency(concurrency)
+        with closing(HandlerThreads(name, concurrency or 1)) as threads:
+            handlers = Offloaded(verbs, threads.run)
+            serving = self._bus.serve(name, handlers, shared=shared, concurrency=concurrency, drain=drain)
+            with self._loop.entered(serving) as service:
+                yield service
 
     def group(self, name: str, state: Any = b"", voted: Iterable[str] = ()) -> SyncGroup:
         """Return a group membership for use in a `with` statement."""

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
 from ..bus.rpc.client import inherited_error
+from ..bus.rpc.execution import with_thread_deadline
 from ..errors import ConnectionLost, Timeout, UsageError
 
 log = logging.getLogger(__name__)
@@ -78,7 +79,7 @@ class LoopThread:
 
     def run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a function on the loop and return its result."""
-        future = self.submit(partial(function, *arguments, **keywords))
+        future = self.submit(with_thread_deadline(partial(function, *arguments, **keywords)))
         try:
             return future.result()
         except CancelledError:

@@ -58,12 +58,23 @@ class Endpoint:
     `missing_since` is when it began to miss events under a previous broker.
     """
 
-    __slots__ = ("connection", "dropped", "in_flight", "missed", "missing_since", "subscriptions", "unsent", "window")
+    __slots__ = (
+        "connection",
+        "dropped",
+        "in_flight",
+        "is_closed",
+        "missed",
+        "missing_since",
+        "subscriptions",
+        "unsent",
+        "window",
+    )
 
     def __init__(self, connection: Connection, window: Window | None = None) -> None:
         self.connection = connection
         self.window = window
         self.in_flight = 0
+        self.is_closed = False
         self.subscriptions: set[tuple[int, str]] = set()
         self.missed: dict[tuple[int, str, str], int] = {}
         self.dropped = 0
@@ -79,6 +90,7 @@ class LocalClient(Endpoint):
     """
 
     __slots__ = (
+        "cancellable",
         "channel",
         "follows_nodes",
         "name",
@@ -102,7 +114,7 @@ class LocalClient(Endpoint):
         self.name = name
         self.channel = b""
         self.role = role
-        self.read_only = False
+        self.read_only = self.cancellable = False
         self.uid = uid
         self.pid = pid
         self.source = f"{name}@{number}"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import socket as sockets
 import time
@@ -36,6 +37,7 @@ from .. import codec, models
 from ..codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from ..messages import (
     ANY_NODE,
+    CANCEL,
     GOODBYE,
     HELLO,
     HELLO_WANTED,
@@ -46,6 +48,7 @@ from ..messages import (
     SUBSCRIBE,
     SUBSCRIBED,
     WELCOME,
+    WORKERS_FEATURE,
     Header,
     Hello,
     Kind,
@@ -53,15 +56,18 @@ from ..messages import (
     Resolve,
     Subscribe,
     Welcome,
+    WorkerOptions,
 )
 from ..transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 from ..transport.inproc import Pipe, listener_at
 from ..transport.ipc import IpcConnection
 from ..transport.trust import RateLimit
 from .batching import Outbox
+from .execution import executions, remaining_seconds
 from .pending_calls import PendingCalls
+from .registrar import Registrar
 from .request_dispatch import RequestDispatcher
-from .service import Service, current_cause
+from .service import Service, Sharing, current_cause
 from .subscription import Subscription, Subscriptions, wildcard_hint
 
 if TYPE_CHECKING:
@@ -80,6 +86,11 @@ RESUBSCRIBE_MARGIN_SECONDS = 0.1
 
 HELLO_RETRY_SECONDS = 2.0
 """Seconds before a refused reconnection is retried."""
+
+DEFAULT_DRAIN_SECONDS = 30.0
+
+NESTED_TIMEOUT_MARGIN_SECONDS = 0.05
+"""How long a handler's call outlasts its deadline, so that the handler is cancelled first and can then clean up."""
 
 quota: RateLimit | None = None
 """Message rate limit for this process, except for components. Set in processes that run plugin code."""
@@ -133,6 +144,7 @@ class Client:
         self._is_registered = False
         self._is_reregistering = False  # The broker has forgotten this client, and its welcome is outstanding.
         self._proof = b""
+        self._features: tuple[str, ...] = ()  # Those of the broker.
         self._hello_retry: asyncio.TimerHandle | None = None
         self._last_message_at = 0.0  # The time of the last message from a broker that knew this client.
         self._closed = self._is_inherited = False
@@ -146,7 +158,8 @@ class Client:
         self._loop = asyncio.get_running_loop()
         self._outbox = Outbox(self._open_transport(), self._sequences)
         self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))
-        self._dispatcher = RequestDispatcher(self._outbox)
+        self._dispatcher = RequestDispatcher(self._outbox, self._is_component)
+        self._registrar = Registrar(self._dispatcher, self._send_hello)
         self._subscriptions = Subscriptions(self._send_control, self._send_ack)
         _open_clients.add(self)
         try:
@@ -195,6 +208,7 @@ class Client:
         if self._closed:
             return
         self._closed = True
+        self._registrar.connection_ended()
         await self._dispatcher.close()
         self._calls.close()
         self._subscriptions.close()
@@ -231,16 +245,21 @@ class Client:
         name, a number, `host:port` or "any" (default: this node). `timeout` is in seconds; None waits as long as a
         broker tracks a request, 24 hours. With `cluster`, a service in a different cluster rejects the call.
 
-        Raises the service's error, or NoService, UnknownNode, ServiceDied, Unreachable, Timeout, Overloaded or
-        ConnectionLost.
+        Raises the service's error, or NoService, UnknownNode, ServiceDied, Unreachable, Timeout, Overloaded,
+        UpstreamError or ConnectionLost. In a handler, the call ends at that handler's deadline at the latest.
         """
         topic = f"{service}.{verb}"
         destination = self._destination(service, node)
-        item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
         if timeout is None:
             timeout = MAX_TIMEOUT_SECONDS
-        call_id, future = self._calls.begin(timeout)
+        budget, call_id = timeout, 0
+        if executions and (remaining := remaining_seconds()) < timeout:
+            if remaining <= 0:
+                raise Timeout(f"'{topic}' was not called: the caller of this handler has given up")
+            budget, timeout = remaining, min(timeout, remaining + NESTED_TIMEOUT_MARGIN_SECONDS)
         try:
+            item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
+            call_id, future = self._calls.begin(timeout)
             self._outbox.add(
                 Kind.REQUEST,
                 destination,
@@ -250,16 +269,20 @@ class Client:
                 cause or current_cause.get(),
                 request_id,
                 cluster,
-                timeout,
+                budget,
             )
             return await future
         except BaseException as error:
             self._calls.drop(call_id)
-            if type(error) is TimeoutError:
+            if isinstance(error, CoveyError):
+                error.failed_call = topic
+            elif type(error) is TimeoutError:
                 raise Timeout(
-                    f"{destination} did not respond to '{verb}' within {timeout:g} s",
+                    f"{destination} did not respond to '{verb}' within {budget:g} s",
                     "the request may still take effect",
                 ) from None
+            elif isinstance(error, asyncio.CancelledError) and future.cancelled():
+                self._send_cancel(call_id)
             raise
 
     async def call_as(
@@ -295,9 +318,14 @@ class Client:
         `about` is appended to the topic, to label the message in taps.
         """
         topic = f"{service}.{verb}.{about}" if about else f"{service}.{verb}"
-        item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
-        destination = self._destination(service, node)
-        self._outbox.add(Kind.REQUEST, destination, topic, item, 0, cause or current_cause.get())
+        try:
+            item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
+            self._outbox.add(
+                Kind.REQUEST, self._destination(service, node), topic, item, 0, cause or current_cause.get()
+            )
+        except CoveyError as error:
+            error.failed_call = topic
+            raise
 
     async def publish(self, topic: str, body: Any, *, cause: str = "") -> None:
         """Publish an event on this node.
@@ -321,7 +349,11 @@ class Client:
                     items.append(item)
                     batch.size = size
                     return
-        self._outbox.add(Kind.EVENT, "", topic, self._encode(topic, body), 0, cause)
+        try:
+            self._outbox.add(Kind.EVENT, "", topic, self._encode(topic, body), 0, cause)
+        except CoveyError as error:
+            error.failed_call = topic
+            raise
 
     def subscribe(self, topic: str, *, node: int | str | None = None) -> Subscription:
         """Return an async iterator over the events of a topic, or of all topics that match `prefix.*`.
@@ -342,6 +374,8 @@ class Client:
         self, service: str, *, node: int | str | None = None, timeout: float | None = 30.0
     ) -> None:
         """Wait until a service responds; raises Timeout."""
+        if (remaining := remaining_seconds()) < (math.inf if timeout is None else timeout):
+            timeout = max(remaining, 0.0)
         try:
             async with asyncio.timeout(timeout):
                 while True:
@@ -356,18 +390,46 @@ class Client:
 
     # --- serving --------------------------------------------------------------------------------------------
 
+    @property
+    def relays_errors(self) -> bool:
+        """Whether this client's handlers pass on every error of their own calls, instead of UpstreamError.
+
+        Set it only if they forward requests and have done nothing themselves when a call is rejected.
+        """
+        return self._dispatcher.relays_errors
+
+    @relays_errors.setter
+    def relays_errors(self, value: bool) -> None:
+        self._dispatcher.relays_errors = value
+
     @asynccontextmanager
     async def serve(
-        self, name: str, verbs: Mapping[str, Callable[..., Any]] | object, *, shared: bool = False
+        self,
+        name: str,
+        verbs: Mapping[str, Callable[..., Any]] | object,
+        *,
+        shared: Sharing = False,
+        concurrency: int | None = None,
+        drain: float | None = None,
     ) -> AsyncIterator[Service]:
         """Provide a service for the duration of the context; raises NameTaken, Denied.
 
         `verbs` maps method names to functions, or is an object with methods marked by `covey.verb(ROLE)`. Unmarked
-        functions require the operator role. Connections that all pass `shared=True` take turns handling the requests.
+        functions require the operator role. At most `concurrency` handlers run at once.
+
+        Connections that all pass `shared=True` get the node's requests by their free capacity. With `shared="cluster"`,
+        requests for `node="any"` are also balanced across nodes. When the context ends, accepted requests have `drain`
+        seconds to finish: by default 30 if the service is shared, and otherwise none.
         """
         if name in self._dispatcher.services:
             raise NameTaken(f"this connection already serves '{name}'", "use one connection for each worker")
-        service = Service(name, verbs, shared)
+        if drain is None:
+            drain = DEFAULT_DRAIN_SECONDS if shared else 0.0
+        if not (isinstance(drain, int | float) and drain >= 0):
+            raise UsageError(f"drain must be a number of seconds, not {drain!r}")
+        service = Service(name, verbs, shared, concurrency)
+        if shared == "cluster" and WORKERS_FEATURE not in self._features:
+            log.warning("this node is too old to balance '%s' across nodes; it is shared on this node only", name)
         for method, argument in () if self._is_component else service.arguments_named(CALL_OPTIONS):
             warnings.warn(
                 f"argument '{argument}' of {name}.{method} is also an option of call() or send(); callers must pass it "
@@ -381,7 +443,11 @@ class Client:
                     await self._register()
             except TimeoutError:
                 raise NoDaemon(f"the broker did not respond within {HELLO_TIMEOUT_SECONDS:g} s") from None
-            yield service
+            try:
+                yield service
+            finally:
+                if drain and not self._closed:
+                    await self._registrar.drain(service, drain, is_connected=not self._disconnected)
         finally:
             self._dispatcher.remove_service(name)
             if not self._closed:
@@ -418,12 +484,28 @@ class Client:
             self._outbox.connection.open_feed()
         self._outbox.add_control(topic, body)
 
+    def _send_cancel(self, call_id: int) -> None:
+        if CANCEL in self._features and self._is_registered and not (self._closed or self._disconnected):
+            self._outbox.add_control(CANCEL, b"", (call_id,))
+
     def _send_hello(self, waiter: asyncio.Future[None] | None = None) -> None:
         self._pending_hellos.append(waiter)
-        services = tuple(sorted(self._dispatcher.services))
-        shared = tuple(name for name in services if self._dispatcher.services[name].shared) or msgspec.UNSET
+        services = self._registrar.offered()
+        shared = {
+            service.name: WorkerOptions(service.concurrency or 0, service.shared == "cluster")
+            for service in services
+            if service.shared
+        }
         hello = Hello(
-            self._requested_name, self._is_component, services, before=self.name, proof=self._proof, shared=shared
+            self._requested_name,
+            self._is_component,
+            tuple(sorted(service.name for service in services)),
+            before=self.name,
+            proof=self._proof,
+            shared=tuple(shared) or msgspec.UNSET,
+            workers=shared or msgspec.UNSET,
+            # A component finishes what it has begun, such as adding a node, even if the operator presses Ctrl-C.
+            cancellable=(bool(services) and not self._is_component) or msgspec.UNSET,
         )
         if self._wants_read_only:
             hello = msgspec.structs.replace(hello, read_only=True)
@@ -529,7 +611,7 @@ class Client:
         if header.topic == WELCOME:
             welcome = _welcome_decoder.decode(body)
             self.name, self.node, self._proof = welcome.name, welcome.node, welcome.proof
-            self.read_only = bool(welcome.read_only)
+            self.read_only, self._features = bool(welcome.read_only), welcome.features or ()
             if isinstance(self._outbox.connection, IpcConnection):
                 self._outbox.connection.channel = welcome.channel or b""
             self._dispatcher.cluster_id = welcome.node.cluster_id
@@ -539,10 +621,14 @@ class Client:
                 self._is_reregistering = False
                 self._subscriptions.resubscribe(self._loop.time() - self._last_message_at + RESUBSCRIBE_MARGIN_SECONDS)
                 self._outbox.republish_retained()
+                self._registrar.start_restoring()
             if not self._is_registered:
                 self._is_registered = True
                 self._read_messages = self._read_bytes = self._acked_messages = self._acked_bytes = 0
             self._complete_hello(None)
+        elif header.topic == CANCEL:
+            for call_id in header.ids:
+                self._dispatcher.cancel(header.source, call_id)
         elif header.topic == RESOLVE:
             self._subscriptions.handle_resolved(msgspec.msgpack.decode(body, type=Resolve))
         elif header.topic == SUBSCRIBED:
@@ -557,6 +643,7 @@ class Client:
 
     def _reregister(self) -> None:
         """Register with a broker that does not know this client."""
+        self._registrar.connection_ended()
         self._is_registered = False  # The broker's welcome sets it again.
         self._subscriptions.loss_totals = (0, 0, 0)
         self._reported_losses = (0, 0, 0)
@@ -570,7 +657,11 @@ class Client:
     def _complete_hello(self, error: CoveyError | None) -> None:
         waiter = self._pending_hellos.popleft() if self._pending_hellos else None
         if waiter is None or waiter.done():
-            if error and not self._closed:
+            if self._is_reregistering and isinstance(error, NameTaken) and self._registrar.suspend_all(error):
+                self._calls.fail_all("the broker refused the reconnection")
+                self._send_hello()
+                self._outbox.flush()  # Later calls must not join a batch that precedes this hello.
+            elif error and not self._closed:
                 log.error("the broker refused this client, retrying: %s", error)
                 if self._hello_retry is None:
                     self._hello_retry = self._loop.call_later(HELLO_RETRY_SECONDS, self._retry_hello)
@@ -586,6 +677,7 @@ class Client:
 
     def _on_disconnect(self) -> None:
         self._disconnected = True
+        self._registrar.connection_ended()
         self._outbox.discard()
         self._calls.fail_all("the broker disconnected")
 

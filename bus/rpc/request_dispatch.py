@@ -11,16 +11,34 @@ import asyncio
 import errno
 import itertools
 import logging
+import math
 import traceback
 from collections.abc import Awaitable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
-from ...errors import CoveyError, InternalError, NoService, Overloaded, ServiceDied, Timeout, TooLarge
+from ...errors import (
+    BadArguments,
+    Cancelled,
+    CoveyError,
+    Denied,
+    InternalError,
+    NoDaemon,
+    NoService,
+    NoVerb,
+    Overloaded,
+    ServiceDied,
+    Timeout,
+    TooLarge,
+    Unreachable,
+    UpstreamError,
+    WrongCluster,
+)
 from .. import codec
 from ..messages import Header, Kind, Role
 from .batching import Outbox
 from .deadlines import Deadlines
+from .execution import Execution, executions
 from .service import Request, Requests, Service, Verb, current_cause, request_factory, role_of
 
 log = logging.getLogger(__name__)
@@ -37,6 +55,19 @@ _CONCURRENCY_SHARES = {Role.LOOK: 0.5, Role.OPERATOR: 1.0, Role.ADMIN: 1.0, Role
 CANCELLED = "the handler was cancelled"
 """Reported to the caller when a handler is cancelled by its own code."""
 
+NOT_EXECUTED_ERRORS = (
+    BadArguments,
+    Denied,
+    NoDaemon,
+    NoService,
+    NoVerb,
+    Overloaded,
+    TooLarge,
+    Unreachable,
+    WrongCluster,
+)
+"""The errors with which the bus rejects a request. They invite a retry, so those of a nested call are not passed on."""
+
 REPLY = Kind.REPLY  # Looking up an enum member costs as much as a function call.
 
 _PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
@@ -50,7 +81,11 @@ Position = int | Sequence[int]
 class RequestDispatcher:
     """Runs the requests for the services of one client."""
 
-    def __init__(self, outbox: Outbox) -> None:
+    def __init__(self, outbox: Outbox, is_component: bool = False) -> None:
+        """The handlers of a component set the timeouts of their calls themselves."""
+        self.relays_errors = is_component
+        """Whether handlers pass on the errors of their calls unchanged."""
+        self._is_component = is_component
         self.services: dict[str, Service] = {}
         self.cluster_id = ""
         """The local cluster. Requests for another are rejected."""
@@ -107,11 +142,23 @@ class RequestDispatcher:
         for index in range(header.count):
             self._respond(header, index, error)
 
+    def cancel(self, source: str, call_id: int) -> None:
+        """Cancel the handler of one request, unless it handles a whole batch."""
+        for number, (_, header, position) in self._running.items():
+            if isinstance(position, int) and header.ids and (header.source, header.ids[position]) == (source, call_id):
+                self._abort(number, Cancelled("the caller cancelled the request", "it may have taken effect"))
+                return
+
+    async def wait_until_idle(self, name: str) -> None:
+        """Wait until no handler of a service is running."""
+        while futures := [future for future, header, _ in self._running.values() if _service_of(header) == name]:
+            await asyncio.wait(futures)
+
     def remove_service(self, name: str) -> None:
         """Remove a service, cancel its running handlers and fail their requests."""
         del self.services[name]
         for number, (future, header, position) in list(self._running.items()):
-            if header.destination.partition("@")[0] == name:
+            if _service_of(header) == name:
                 self._stop_tracking(number)
                 future.cancel()
                 error = ServiceDied(
@@ -125,6 +172,7 @@ class RequestDispatcher:
         futures = [future for future, _, _ in self._running.values()]
         self._running.clear()
         for future in futures:
+            executions.pop(future, None)
             future.cancel()
         await asyncio.gather(*futures, return_exceptions=True)
 
@@ -169,7 +217,10 @@ class RequestDispatcher:
             elif not isinstance(result, Awaitable):
                 self._respond(header, position, result)
             elif self._running_count < limit:
-                self._respond_when_done(header, position, asyncio.ensure_future(result))
+                task = asyncio.ensure_future(result)
+                if not self._is_component:
+                    executions[task] = Execution(self._loop.time() + header.budget if header.budget > 0 else math.inf)
+                self._respond_when_done(header, position, task)
             else:  # The handler has not started, so the caller can retry safely.
                 self._respond(header, position, _overloaded_error(header, limit))
                 if isinstance(result, Coroutine):
@@ -179,20 +230,26 @@ class RequestDispatcher:
         """Stop tracking a running handler, and return its entry unless that was done before."""
         entry = self._running.pop(number, None)
         if entry:
+            executions.pop(entry[0], None)  # The calls with which a cancelled handler cleans up have no deadline.
             self._running_count -= 1 if isinstance(entry[2], int) else len(entry[2])
         return entry
 
     def _respond_when_done(self, header: Header, position: Position, future: asyncio.Future[Any]) -> None:
         """Respond with a future's result, now or when it completes."""
         if future.done():
+            executions.pop(future, None)  # A task can start eagerly.
             self._respond(header, position, _result_or_error(header, future))
             return
+        number = self._track(header, position, future)
+        if header.budget > 0:
+            self._deadlines.add(number, header.budget)
+
+    def _track(self, header: Header, position: Position, future: asyncio.Future[Any]) -> int:
         number = next(self._numbers)
         self._running[number] = future, header, position
         self._running_count += 1 if isinstance(position, int) else len(position)
         future.add_done_callback(partial(self._on_done, number, header, position))
-        if header.budget > 0:
-            self._deadlines.add(number, header.budget)
+        return number
 
     def _on_done(self, number: int, header: Header, position: Position, future: asyncio.Future[Any]) -> None:
         if self._stop_tracking(number):
@@ -204,13 +261,22 @@ class RequestDispatcher:
             _result_or_error(header, future)
 
     def _on_expired(self, number: int) -> None:
-        entry = self._stop_tracking(number)
-        assert entry is not None
-        future, header, position = entry
+        header = self._running[number][1]
+        message = f"'{header.topic}' did not finish within {header.budget:.3g} s"
+        self._abort(number, Timeout(message, "the request may still take effect"))
+
+    def _abort(self, number: int, error: CoveyError) -> None:
+        """Cancel a running handler whose caller has given up, and respond with an error."""
+        future, header, position = self._running[number]
+        execution = executions.get(future)
+        self._stop_tracking(number)
         future.cancel()
-        error = Timeout(
-            f"'{header.topic}' did not finish within {header.budget:.3g} s", "the request may still take effect"
-        )
+        if execution and (job := execution.thread_job):
+            execution.deadline = -math.inf  # A thread cannot be interrupted, but its further calls fail.
+            if not (job.cancel() or job.done()) and self.services[_service_of(header)].shared:
+                # The response frees a slot in the broker, so it has to wait for the thread.
+                self._track(header, position, asyncio.wrap_future(job))
+                return
         self._respond(header, position, error)
 
     def _respond(self, header: Header, position: Position, result: Any) -> None:
@@ -227,12 +293,12 @@ class RequestDispatcher:
         number = header.ids[position] if header.ids else 0
         if not number:
             if isinstance(result, CoveyError):  # A one-way request has no response, but the broker counts its errors.
-                self._outbox.add(Kind.ERROR, "", header.topic, codec.encode_error(result))
+                self._outbox.add(Kind.ERROR, "", header.topic, self._encode_error(header, result))
             return
         kind = REPLY
         try:
             if isinstance(result, CoveyError):
-                kind, item = Kind.ERROR, codec.encode_error(result)
+                kind, item = Kind.ERROR, self._encode_error(header, result)
             else:
                 item = codec.encode_item(result)
         except (CoveyError, TypeError, ValueError) as encoding_error:
@@ -244,6 +310,26 @@ class RequestDispatcher:
             kind, item = Kind.ERROR, codec.encode_error(error)
         cause = header.causes[position if len(header.causes) > 1 else 0] if header.causes else ""
         self._outbox.add(kind, header.source, header.topic, item, number, cause)
+
+    def _encode_error(self, header: Header, error: CoveyError) -> bytes:
+        """Encode a handler's error. That of a nested call must not read as if this request had not been executed."""
+        if error.failed_call and isinstance(error, NOT_EXECUTED_ERRORS) and not self.relays_errors:
+            upstream = UpstreamError(
+                f"'{header.topic}' ran, but its call of '{error.failed_call}' failed: {error.message}",
+                "the request may have partly taken effect; check before retrying",
+            )
+            upstream.details = {
+                "call": error.failed_call,
+                "code": error.code,
+                "message": error.message,
+                "hint": error.hint,
+            }
+            error = upstream
+        return codec.encode_error(error)
+
+
+def _service_of(header: Header) -> str:
+    return header.destination.partition("@")[0]
 
 
 def _overloaded_error(header: Header, limit: int) -> Overloaded:

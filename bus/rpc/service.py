@@ -6,26 +6,30 @@ service also has `ping` and `describe`.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import typing
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from functools import cache, cached_property, partial
 from types import FunctionType, MethodType
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from ...errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, WrongCluster
+from ...errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
 from .. import models
 from ..codec import check_body, split_items
-from ..messages import Header, Role, split_address
+from ..messages import MAX_CONCURRENT_REQUESTS, Header, Role, split_address
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 Arguments = TypeVar("Arguments", bound=msgspec.Struct)
 
 Seconds = Annotated[float, msgspec.Meta(ge=0.0)]
 """A duration argument. Rejects negative numbers and NaN."""
+
+Sharing = bool | Literal["cluster"]
+"""Whether several clients may provide a service, and whether its requests are also balanced across nodes."""
 
 current_cause: ContextVar[str] = ContextVar("current_cause", default="")
 """The trace id of the request being handled. Calls made by its handler inherit it."""
@@ -53,10 +57,6 @@ class Request(msgspec.Struct, frozen=True):
     def source(self) -> str:
         """The caller as `service@node`."""
         return f"{self.service}@{self.node}"
-
-
-MAX_CONCURRENT_REQUESTS = 1000
-"""Default limit of concurrent requests per client. More are rejected with `bus.overloaded`."""
 
 
 def verb(
@@ -280,14 +280,28 @@ class Offloaded(NamedTuple):
     run: Callable[..., Awaitable[Any]]
 
 
-class _OffloadedVerb(Verb):
-    def __init__(self, plain: Verb, run: Callable[..., Awaitable[Any]]) -> None:
-        super().__init__(plain.name, plain.function, plain.role)
+class _WrappedVerb(Verb):
+    """A method that is called through `await wrapper(function, *arguments)`."""
+
+    def __init__(self, inner: Verb, wrapper: Callable[..., Awaitable[Any]]) -> None:
+        super().__init__(inner.name, inner.function, inner.role)
         self.is_async = True
-        self._offload = run
+        self._inner, self._wrapper = inner, wrapper
 
     def run(self, request: Request | None, arguments: Any) -> Any:
-        return self._offload(super().run, request, arguments)
+        return self._wrapper(self._inner.run, request, arguments)
+
+
+async def _run_limited(slots: asyncio.Semaphore, function: Callable[..., Any], *arguments: Any) -> Any:
+    async with slots:
+        result = function(*arguments)
+        return await result if inspect.isawaitable(result) else result
+
+
+def check_concurrency(concurrency: int | None) -> None:
+    """Raise UsageError unless this is a valid number of handlers to run at once."""
+    if not (concurrency is None or (type(concurrency) is int and 1 <= concurrency <= MAX_CONCURRENT_REQUESTS)):
+        raise UsageError(f"concurrency must be an integer from 1 to {MAX_CONCURRENT_REQUESTS}, not {concurrency!r}")
 
 
 @cache
@@ -311,13 +325,24 @@ class Service:
     """A named set of RPC methods.
 
     `verbs` is an object with `@verb` methods or a dict of functions. Either may be wrapped in `Offloaded`, so that its
-    blocking handlers do not run in the event loop. If `shared`, several clients may serve this name, and the broker
-    passes requests to them in turn.
+    blocking handlers do not run in the event loop. `Client.serve` describes `shared` and `concurrency`.
     """
 
-    def __init__(self, name: str, verbs: Mapping[str, Callable[..., Any]] | object, shared: bool = False) -> None:
+    def __init__(
+        self,
+        name: str,
+        verbs: Mapping[str, Callable[..., Any]] | object,
+        shared: Sharing = False,
+        concurrency: int | None = None,
+    ) -> None:
+        if isinstance(shared, str) and shared != "cluster":
+            raise UsageError(f'shared must be True, False or "cluster", not {shared!r}')
+        check_concurrency(concurrency)
         self.name = name
         self.shared = shared
+        self.is_draining = False
+        self.error: CoveyError | None = None
+        """Why the broker does not accept this service after a reconnection. The client keeps trying."""
         self.cluster_id = ""
         """The cluster that the service belongs to, if it can differ from the node's."""
         self.on_denied: Callable[[Header, str], None] | None = None
@@ -329,9 +354,15 @@ class Service:
         handlers.setdefault("ping", (self.ping, Role.LOOK))
         handlers.setdefault("describe", (self.describe, Role.LOOK))
         self.verbs = {key: Verb(key, function, role) for key, (function, role) in sorted(handlers.items())}
-        for key, method in self.verbs.items():
-            if offload and not method.is_async and method.function not in (self.ping, self.describe):
-                self.verbs[key] = _OffloadedVerb(method, offload)
+        own = {key: method for key, method in self.verbs.items() if method.function not in (self.ping, self.describe)}
+        has_one_thread = offload is not None and not any(method.is_async for method in own.values())
+        self.concurrency = concurrency or (1 if has_one_thread else None)
+        """How many handlers can run at once, if that is limited."""
+        if offload:
+            self.verbs |= {key: _WrappedVerb(method, offload) for key, method in own.items() if not method.is_async}
+        if concurrency:
+            limited = partial(_run_limited, asyncio.Semaphore(concurrency))
+            self.verbs |= {key: _WrappedVerb(self.verbs[key], limited) for key in own}
         if isinstance(source, Mapping):
             # Report unsupported annotations now. `@verb` methods are analysed on first use.
             for method in self.verbs.values():

@@ -95,6 +95,7 @@ class Broker:
         self.settings = settings
         self._roles: Mapping[int, Role] = settings.roles
         self.router = Router(settings.reserved)
+        self.router.exchange.clock = time.monotonic
         self.router.exchange.on_error = self._capture_error
         self.router.on_own_event = partial(self.show_to_taps, "out")
         self.taps = Taps(Redaction(settings.secret, settings.hidden))
@@ -219,6 +220,14 @@ class Broker:
     def publish(self, topic: str, body: dict[str, Any]) -> None:
         """Publish an event from the broker itself."""
         self._send(self.router.publish_own(topic, body))
+
+    def cancel(self, source: str, number: int) -> None:
+        """Pass on another node's cancellation of a call."""
+        self._send(self.router.exchange.cancel(source, number))
+
+    def set_capacities(self, node: int, capacities: Mapping[str, int]) -> None:
+        """Record the capacity of each balanced service on another node."""
+        self._send(self.router.exchange.set_capacities(node, capacities, time.monotonic()))
 
     def replay(self, name: str, topic: str, body: bytes, cause: str = "") -> None:
         """Publish an event on behalf of a source that is not connected."""

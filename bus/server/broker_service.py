@@ -72,6 +72,16 @@ class BrokerService:
         """Return messages and bytes exchanged with other brokers since startup, by network and service."""
         return self._broker.traffic.state()
 
+    @verb()
+    def cancel(self, request: Request, *, id: int) -> None:
+        """Cancel one of the caller's own requests. Brokers send this to the node that has the request."""
+        self._broker.cancel(request.source, id)
+
+    @verb(Role.COMPONENT)
+    def set_capacities(self, request: Request, *, capacities: dict[str, int]) -> None:
+        """Record the capacity of each balanced service on the calling node. Called by its broker."""
+        self._broker.set_capacities(request.node, capacities)
+
     @verb(Role.ADMIN)
     def cut(self, *, out: tuple[str, ...], into: tuple[str, ...]) -> None:
         """Lab nodes only: drop traffic to and from these hosts, in addition to earlier cuts."""
@@ -272,6 +282,7 @@ def _build_status(broker: Broker) -> dict[str, Any]:
             for client in clients
         ],
         # The SUB sockets connected to `events.sock`.
+        "pools": router.exchange.pools.state(),
         "plain_subscribers": broker.plain_subscribers,
         # The outbound connections to other nodes.
         "links": broker.links.state(),

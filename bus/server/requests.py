@@ -7,14 +7,15 @@ reachable under the old name too.
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from ...errors import (
+    Cancelled,
     CoveyError,
     Malformed,
     NoService,
@@ -28,15 +29,19 @@ from ...errors import (
 from .. import codec
 from ..messages import (
     ANY_NODE,
+    CANCEL,
+    FIRST_RECEIPT_ID,
     MAX_NAME_LENGTH,
     MAX_TIMEOUT_SECONDS,
     ROLE_SHARES,
     Header,
+    Hello,
     ItemVariant,
     Kind,
     NodeInfo,
     Peer,
     Role,
+    WorkerOptions,
     split_address,
 )
 from ..peers.endpoints import (
@@ -54,8 +59,10 @@ from ..peers.endpoints import (
 )
 from ..transport.compression import compress
 from ..transport.traffic import BULK, service_of
+from .jobs import Job, JobKey, clamp_timeout, expiry_of, split_into_jobs, with_remaining_timeout
 from .latencies import Latencies
 from .locator import Locator, Unrouted
+from .pools import Pools
 
 MAX_IN_FLIGHT = 10_000
 """Maximum requests in flight per client or peer. Lower roles get a share of it."""
@@ -84,13 +91,16 @@ REQUEST, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a
 class Exchange:
     """Forward requests to services and responses to callers."""
 
-    def __init__(self, counters: Counter[str]) -> None:
+    def __init__(self, counters: Counter[str], find_client: Callable[[Hashable], LocalClient | None]) -> None:
         self.node = NodeInfo()
         self.peers: dict[int, Peer] = {}
         self.services: dict[str, LocalClient] = {}  # For a shared service, one of its workers.
-        self.locator = Locator(self._send_located, self._reject)
+        self.clock: Callable[[], float] = lambda: 0.0
+        """Returns the monotonic time, for the inputs that do not carry it."""
+        self.locator = Locator(self.send_own, self._send_located, self._reject, self.set_capacities)
+        self.pools: Pools = Pools(self, self.locator.is_surveying)
+        self._find_client = find_client
         self.node_numbers: dict[str, int] = {}  # By node name.
-        self._workers: dict[str, deque[LocalClient]] = {}  # Those of each shared service, in round-robin order.
         self.pending: dict[str, dict[int, Pending]] = {}
         self.counters = counters
         self._error_codes: set[str] = set()  # The codes that have their own counter.
@@ -108,26 +118,39 @@ class Exchange:
             client.sources.append(client.source)
         self.pending[client.source] = client.pending
 
-    def set_services(self, client: LocalClient, services: tuple[str, ...], shared: tuple[str, ...] = ()) -> None:
-        """Replace the services of a client."""
+    def set_services(self, client: LocalClient, hello: Hello, now: float) -> list[Output]:
+        """Replace the services of a client by those in its hello."""
+        if not (hello.services or client.services):
+            return []
+        options = hello.workers or {}
+        workers = {name: options.get(name, WorkerOptions()) for name in hello.shared or () if name in hello.services}
+        outputs = self.pools.set_workers(client, workers, now)
+        client.cancellable = bool(hello.cancellable)
+        return outputs + self._update_providers(client, hello.services, tuple(workers), now)
+
+    def _update_providers(
+        self, client: LocalClient, services: tuple[str, ...], shared: tuple[str, ...], now: float
+    ) -> list[Output]:
         for service in client.services:
-            self.services.pop(service, None)
-        for service in client.shared:
-            workers = self._workers[service]
-            workers.remove(client)
-            if workers:
-                self.services[service] = workers[0]
+            if self.pools.has_workers(service):
+                self.services[service] = self.pools.by_service[service].workers[0].client
             else:
-                del self._workers[service]
-        client.services, client.shared = services, tuple(set(shared).intersection(services))
-        for service in client.shared:
-            self._workers.setdefault(service, deque()).append(client)
-        client.served = client.served or bool(services)
+                self.services.pop(service, None)
+        client.services, client.shared, client.served = services, shared, True
         self.services |= dict.fromkeys(services, client)
         self._routes.clear()
+        return self.pools.dispatch_all(now)
+
+    def set_capacities(self, node: int, capacities: Mapping[str, int], now: float) -> list[Output]:
+        """Record the capacity of each balanced service on another node."""
+        if node in self.peers and node != self.node.number:
+            self.pools.set_capacities(node, capacities)
+        return self.pools.dispatch_all(now)
 
     def configure(self, node: NodeInfo, peers: dict[int, Peer]) -> None:
         """Apply a new node identity and peer table."""
+        for number in self.peers.keys() - (peers.keys() if node.cluster_id == self.node.cluster_id else set()):
+            self.pools.set_capacities(number, {})
         self.node, self.peers = node, peers
         self.node_numbers = {peer.name: number for number, peer in peers.items()} | {node.name: node.number}
         self.locator.reset(sorted(peers.keys() - {node.number}))
@@ -146,10 +169,11 @@ class Exchange:
         return self._lanes.get((node, service), node)
 
     def remove_endpoint(self, endpoint: Endpoint) -> list[Output]:
-        """Drop the requests from a closed connection, and fail the requests to it."""
+        """Drop the calls from a closed connection, and fail the requests to it."""
+        outputs: list[Output] = []
+        endpoint.is_closed = True
         if isinstance(endpoint, LocalClient):
-            self.set_services(endpoint, ())
-            self.locator.remove_client(endpoint)
+            self.pools.remove_client(endpoint)
             for source in endpoint.sources:
                 if self._local_sources.get(source) is endpoint:
                     del self._local_sources[source]
@@ -157,10 +181,11 @@ class Exchange:
             endpoint.pending.clear()
             if not endpoint.served:
                 return []  # It cannot have pending requests. Skipping the search keeps a mass disconnect cheap.
+            outputs = self._update_providers(endpoint, (), (), self.clock())
         else:
             for source, number in self._select(lambda pending: pending.origin is endpoint):
                 self._pop_pending(source, number)
-        return self.fail(
+        return outputs + self.fail(
             self._select(lambda pending: pending.target == endpoint.connection),
             lambda pending: ServiceDied(
                 f"{pending.destination} died before it responded to '{pending.topic}'",
@@ -177,23 +202,35 @@ class Exchange:
             hint = f"the request may have taken effect, check before retrying; {hint}"
         self.locator.node_down(node_of(key))
         connection = Connection("link", key)
-        return self.fail(
+        self.pools.handle_failed_sends(connection, None, reached)
+        if (node := node_of(key)) is not None:
+            self.pools.set_capacities(node, {})
+        outputs = self.fail(
             self._select(lambda pending: pending.target == connection),
             lambda pending: Unreachable(f"{pending.destination} cannot be reached: {reason}", hint),
         )
+        return outputs + self.pools.dispatch_all(self.clock())
 
     def busy_links(self) -> set[LinkKey]:
         """Return the links with requests in flight."""
         targets = {pending.target for table in self.pending.values() for pending in table.values()}
+        targets |= {node.link for _, node in self.pools.remote_jobs.values() if node.link}
         return {target.key for target in targets if target.port == "link"}
 
-    def expire(self, now: float) -> None:
-        """Drop requests that have timed out. The caller reports the timeout itself."""
+    def sweep(self, now: float) -> list[Output]:
+        """Drop requests that have timed out, which their callers report themselves, and retry those that wait."""
         for source, number in self._select(lambda entry: entry.expires_at < now):
             pending = self._pop_pending(source, number)
             pending.origin.in_flight -= 1
             self.counters["expired"] += 1
             self.latencies.record_unanswered(pending.topic, 1)
+        for job in self.pools.expire(now):
+            self.counters["expired"] += 1
+            self.latencies.record_unanswered(job.header.topic, 1)
+        outputs = self.locator.sweep(now)
+        if any(pool.balanced_queue for pool in self.pools.by_service.values()):
+            outputs += self.locator.survey(now)
+        return outputs + self.pools.dispatch_all(now)
 
     # --- messages -------------------------------------------------------------------------------------------
 
@@ -205,12 +242,22 @@ class Exchange:
         return self._forward(origin, source, role, uid, header, body, now, key)
 
     def _forward(
-        self, origin: Endpoint, source: str, role: int, uid: int, header: Header, body: Any, now: float, key: str = ""
+        self,
+        origin: Endpoint,
+        source: str,
+        role: int,
+        uid: int,
+        header: Header,
+        body: Any,
+        now: float,
+        key: str = "",
+        assigned: Endpoint | None = None,
+        receipt: int = 0,
     ) -> list[Output]:
         """Send a request message on to its target and track it, or respond with an error.
 
         `source`, `role`, `uid` and `key` are the sender's identity as this broker determined it. They replace what the
-        header claims.
+        header claims. A pool passes the target that it has `assigned`, and the `receipt` id of a one-way request.
         """
         ids, destination, count = header.ids, header.destination, header.count
         if header.abouts:  # In a mixed batch, id 0 marks a one-way request, which is not tracked.
@@ -222,7 +269,9 @@ class Exchange:
             return []
         try:
             target = self._routes.get(destination) if source in self._local_sources else None
-            if (
+            if assigned is not None:
+                target = assigned
+            elif (
                 target is None
                 or len(header.topic) > MAX_NAME_LENGTH
                 or (self._lanes and service_of(header.topic) == BULK)
@@ -230,16 +279,12 @@ class Exchange:
                 service, node = _split_destination(header)
                 if isinstance(origin, LocalClient) and node and not node.isdecimal() and ":" not in node:
                     return self._route_by_name(origin, service, node, header, body, now)
-                target = self._find_target(origin, header)
-                if isinstance(target, LocalClient) and service in self._workers:
-                    if count > 1:  # Spread the batch over the workers.
-                        return [
-                            output
-                            for item_header, item in codec.split_message(header, body)
-                            for output in self._forward(origin, source, role, uid, item_header, bytes(item), now, key)
-                        ]
-                    target = self._workers[service][0]
-                    self._workers[service].rotate(-1)
+                # A peer uses `any` to offer a balanced request.
+                target = None if node == ANY_NODE else self._find_target(origin, header)
+                if target is None or (isinstance(target, LocalClient) and service in target.shared):
+                    accept = self.pools.submit if target else self.pools.offer
+                    jobs = split_into_jobs(origin, source, role, uid, key, header, body, now)
+                    return [output for job in jobs for output in accept(service, job, now)]
             if origin.in_flight + len(ids) > MAX_IN_FLIGHT * ROLE_SHARES[min(role, Role.COMPONENT)]:
                 raise Overloaded(f"{origin.in_flight} requests are already in flight", "reduce concurrency")
             window, cluster, compressed = target.window, header.cluster, header.compressed
@@ -250,7 +295,7 @@ class Exchange:
             frame = codec.encode_header(
                 Header(
                     REQUEST,
-                    header.ids,
+                    (receipt,) if receipt else header.ids,
                     source,
                     destination,
                     header.topic,
@@ -288,12 +333,12 @@ class Exchange:
         table = self.pending.setdefault(source, {})
         timeout = header.budget
         earliest_expiry = now + EXPIRY_GRACE_SECONDS
-        expires_at = earliest_expiry + (timeout if 0 < timeout < MAX_TIMEOUT_SECONDS else _clamp_timeout(timeout))
+        expires_at = earliest_expiry + (timeout if 0 < timeout < MAX_TIMEOUT_SECONDS else clamp_timeout(timeout))
         causes = header.causes if len(header.causes) == 1 and len(header.causes[0]) <= MAX_TRACE_ID_LENGTH else ()
         pending = Pending(origin, target.connection, source, header.destination, header.topic, causes, now, expires_at)
         if header.abouts:  # In a mixed batch, each item has its own topic and timeout.
             by_variant = [
-                msgspec.structs.replace(pending, topic=topic, expires_at=earliest_expiry + _clamp_timeout(timeout))
+                msgspec.structs.replace(pending, topic=topic, expires_at=earliest_expiry + clamp_timeout(timeout))
                 for _, topic, _, timeout in header.abouts
             ]
             table |= {
@@ -310,20 +355,107 @@ class Exchange:
     def _route_by_name(
         self, origin: LocalClient, service: str, node: str, header: Header, body: Any, now: float
     ) -> list[Output]:
-        """Route a request for `service@name` or `service@any`. Peers only ever see node numbers."""
+        """Route a request for `service@name` or `service@any`."""
+        if node == ANY_NODE and self._is_balanced(service):
+            return self._balance(origin, service, header, body, now)
         if node == ANY_NODE and service not in self.services:
-            expires_at = now + (_clamp_timeout(header.budget) or MAX_TIMEOUT_SECONDS)
-            return self.locator.route(Unrouted(origin, service, header, bytes(body), expires_at), now)
+            return self.locator.route(Unrouted(origin, service, header, bytes(body), expiry_of(header, now)), now)
         number = self.node.number if node == ANY_NODE else self.node_numbers.get(node)
         if number is None:
             raise UnknownNode(f"unknown node '{node}'", "`covey node ls` lists the nodes")
-        return self._send_located(origin, msgspec.structs.replace(header, destination=f"{service}@{number}"), body, now)
+        return self._send_to_number(origin, service, number, header, body, now)
 
-    def _send_located(self, origin: Endpoint, header: Header, body: Any, now: float) -> list[Output]:
-        if isinstance(origin, LocalClient):
-            return self._forward(origin, origin.source, origin.role, origin.uid, header, body, now)
+    def _send_to_number(
+        self, origin: LocalClient, service: str, node: int, header: Header, body: Any, now: float
+    ) -> list[Output]:
+        header = msgspec.structs.replace(header, destination=f"{service}@{node}")
+        return self._forward(origin, origin.source, origin.role, origin.uid, header, body, now)
+
+    def _send_located(self, request: Unrouted, node: int, now: float) -> list[Output]:
+        """Send a request for `service@any` whose service was found on `node`."""
+        origin, service = request.origin, request.service
+        header = with_remaining_timeout(request.header, request.expires_at, now)
+        if not self._is_balanced(service):
+            return self._send_to_number(origin, service, node, header, request.body, now)
+        try:
+            return self._balance(origin, service, header, request.body, now)
+        except Malformed as error:
+            return self._reject(origin, origin.source, header, error)
+
+    def send_own(self, header: Header, body: bytes, now: float, role: Role = Role.LOOK) -> list[Output]:
+        """Send a request of this broker to another one. The locator gets the response."""
         source = f"bus/locator@{self.node.number}"  # No client can have this name.
-        return self.request(origin, source, Role.LOOK, -1, header, body, now)
+        return self.request(self.locator.endpoint, source, role, -1, header, body, now)
+
+    # --- shared services ------------------------------------------------------------------------------------
+
+    def _is_balanced(self, service: str) -> bool:
+        """Whether requests for `service@any` are spread over the nodes. An unshared local provider gets them all."""
+        return self.pools.is_balanced(service) and (service not in self.services or self.pools.has_workers(service))
+
+    def _balance(self, origin: LocalClient, service: str, header: Header, body: Any, now: float) -> list[Output]:
+        jobs = split_into_jobs(origin, origin.source, origin.role, origin.uid, "", header, body, now)
+        outputs = self.locator.survey(now)
+        for job in jobs:
+            outputs += self.pools.submit(service, job, now, is_balanced=True)
+        return outputs
+
+    def send_job(
+        self, job: Job, header: Header, now: float, target: Endpoint | None = None, receipt: int = 0
+    ) -> list[Output]:
+        """Send a request to `target`, or route it anew. `receipt` is an id for a one-way request. May reject it."""
+        sender = job.origin, job.source, job.role, job.uid
+        return self._forward(*sender, header, job.body, now, job.public_key, target, receipt)
+
+    def withdraw(self, key: JobKey) -> None:
+        """Stop tracking a request that was sent but reached no handler."""
+        source, number = key
+        if number in self.pending.get(source, ()):
+            self._pop_pending(source, number).origin.in_flight -= 1
+
+    def reject_job(self, job: Job, error: CoveyError) -> list[Output]:
+        """Fail a request that was not sent."""
+        if error.details.get("busy"):  # Declining an offer is normal traffic, and not counted as a loss.
+            header = job.header
+            return self.make_error(job.origin, header.ids, job.source, header.topic, header.causes, error)
+        return self._reject(job.origin, job.source, job.header, error)
+
+    def cancel(self, source: str, number: int) -> list[Output]:
+        """Drop a call that is still waiting, or tell its provider that the caller has given up."""
+        if job := self.pools.cancel((source, number)):
+            error = Cancelled("the caller cancelled the request before it started")
+            return self.make_error(job.origin, (number,), source, job.header.topic, job.header.causes, error)
+        pending = self.pending.get(source, {}).get(number)
+        if pending is None:
+            self.locator.cancel((source, number), self.clock())
+            return []
+        target, node = pending.target, node_of(pending.target.key) if pending.target.port == "link" else None
+        if node is not None:
+            # This is a request, because an older broker would count an unknown control message as a fault.
+            header = Header(REQUEST, (), source, f"bus@{node}", "bus.cancel", cluster=self.node.cluster_id)
+            return broker_message(Endpoint(target), header, codec.encode({"id": number}))
+        provider = self._find_client(target.key) if target.port == "local" else None
+        if provider and provider.cancellable:
+            return broker_message(provider, Header(Kind.CONTROL, (number,), source, topic=CANCEL))
+        return []
+
+    # --- responses ------------------------------------------------------------------------------------------
+
+    def reply_from_link(self, connection: Connection, header: Header, body: Any, now: float) -> list[Output]:
+        """Forward a response from another node, unless it declines a balanced request."""
+        if not self.pools.remote_jobs:
+            return self.reply(connection, header.source, header, body, now)
+        is_for_caller = self.pools.handle_node_response(connection, header, body, now)
+        outputs = self.reply(connection, header.source, header, body, now) if is_for_caller else []
+        return outputs + self.pools.dispatch_all(now)
+
+    def _count_unrouted(self, header: Header, body: Any) -> None:
+        """Count responses for which no caller waits. The errors and receipts of one-way requests are expected."""
+        is_receipt = [number >= FIRST_RECEIPT_ID for number in header.ids]
+        if header.kind is ERROR and (not header.destination or any(is_receipt)):
+            self._count_errors(header, body)
+        elif orphans := header.count - sum(is_receipt):
+            self.counters["orphan_reply"] += orphans
 
     def _count_errors(self, header: Header, body: Any) -> None:
         """Count error responses by code. These are the only bodies that the broker decodes, and they are rare."""
@@ -346,10 +478,7 @@ class Exchange:
         table = self.pending.get(header.destination)
         ids, count = header.ids, header.count
         if not table or not ids:
-            if header.kind is ERROR and not header.destination:  # These are the errors of one-way requests.
-                self._count_errors(header, body)
-            else:
-                self.counters["orphan_reply"] += count
+            self._count_unrouted(header, body)
             return []
         pending = table.get(ids[0])
         entries = [pending] if count == 1 else list(map(table.get, ids))
@@ -360,7 +489,7 @@ class Exchange:
         ):
             if count > 1:
                 return self._reply_individually(connection, source, header, body, table, now)
-            self.counters["orphan_reply"] += 1
+            self._count_unrouted(header, body)
             return []
         for number in ids:
             del table[number]
@@ -535,7 +664,7 @@ class Exchange:
             target = Endpoint(Connection("link", key))
             if is_bulk:
                 return target  # It is not cached, because other requests to this destination use another link.
-        if isinstance(origin, LocalClient) and service not in self._workers:
+        if isinstance(origin, LocalClient) and not self.pools.has_workers(service):
             if len(self._routes) >= MAX_ROUTES:
                 self._routes.clear()
             self._routes[destination] = target
@@ -590,11 +719,6 @@ def _split_destination(header: Header) -> tuple[str, str]:
         raise UsageError(f"service and method names are limited to {MAX_NAME_LENGTH} characters")
     service, _, node = header.destination.partition("@")
     return service, node
-
-
-def _clamp_timeout(timeout: float) -> float:
-    """Return the seconds for which a request with this timeout is tracked."""
-    return min(timeout, MAX_TIMEOUT_SECONDS) if timeout > 0 else 0.0
 
 
 def _have_same_endpoints(entries: Iterable[Pending | None], first: Pending) -> bool:

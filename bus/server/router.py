@@ -20,8 +20,10 @@ from ...errors import CoveyError, Denied, Malformed, TooLarge, UnknownNode, Usag
 from .. import codec
 from ..messages import (
     ALL_NODES,
+    CANCEL,
     CLIENT_TOPIC,
     COUNTERS_TOPIC,
+    FEATURES,
     GOODBYE,
     HELLO,
     HELLO_WANTED,
@@ -56,6 +58,7 @@ from ..peers.endpoints import (
 )
 from ..transport.traffic import service_of
 from .fanout import MAX_PEER_SUBSCRIPTIONS, MAX_SUBSCRIPTIONS, Fanout
+from .locator import SEARCH_SECONDS
 from .names import Names, check_names
 from .requests import MAX_IN_FLIGHT, Exchange
 
@@ -81,7 +84,7 @@ class Router:
         self.inbound_peers: dict[Hashable, InboundPeer] = {}  # Brokers that have connected to the peer port.
         self.join_peers: dict[Hashable, InboundPeer] = {}  # Callers on the join port.
         self.counters: Counter[str] = Counter()
-        self.exchange = Exchange(self.counters)
+        self.exchange = Exchange(self.counters, self.clients.get)
         self.fanout = Fanout(self.counters, self.is_reserved_topic)
         self._reserved = frozenset(reserved)
         self._open_links: set[LinkKey] = set()
@@ -94,6 +97,7 @@ class Router:
         self.names = Names()
         # The run and last sequence number, by name and topic.
         self._sequences: dict[tuple[str, str], tuple[int, int]] = {}
+        self._announced_capacities: dict[str, int] = {}
         self._published_counters: Counter[str] = Counter()
         self.on_own_event: Callable[[Header, bytes], None] = lambda header, body: None
         """Called with each event that the broker itself publishes."""
@@ -122,8 +126,8 @@ class Router:
         except CoveyError as error:
             return outputs + self.reject_hello(key, error)
         if client is not None:
-            self.exchange.set_services(client, hello.services, hello.shared or ())
-            return self._make_welcome(client)
+            # The welcome comes last: it tells a draining worker that it has been sent all of its requests.
+            return self._set_services(client, hello) + self._make_welcome(client)
         name = hello.name
         if is_returning:
             name = "" if any(other.name == hello.before for other in self.clients.values()) else hello.before
@@ -132,9 +136,26 @@ class Router:
         client.channel = channel
         client.read_only = bool(hello.read_only)
         self.exchange.register_client(client)
-        self.exchange.set_services(client, hello.services, hello.shared or ())
+        outputs += self._make_welcome(client) + self._set_services(client, hello)
         event = {"party": name, "state": "joined", "reason": "", "pid": pid}
-        return outputs + self._make_welcome(client) + self.publish_own(CLIENT_TOPIC, event)
+        return outputs + self.publish_own(CLIENT_TOPIC, event)
+
+    def _set_services(self, client: LocalClient, hello: Hello) -> list[Output]:
+        return self.exchange.set_services(client, hello, self.exchange.clock()) + self._announce_capacities()
+
+    def _announce_capacities(self) -> list[Output]:
+        """Tell the nodes that call this one about a change of its balanced workers, ahead of their next survey."""
+        capacities = self.exchange.pools.capacities()
+        if capacities == self._announced_capacities:
+            return []
+        self._announced_capacities = capacities
+        outputs: list[Output] = []
+        body = codec.encode({"capacities": capacities})
+        for node in sorted({peer.node.number for peer in self.inbound_peers.values()} & self.peers.keys()):
+            ids = (next(self.exchange.locator.ids),)
+            header = Header(REQUEST, ids, "", f"bus@{node}", "bus.set_capacities", budget=SEARCH_SECONDS)
+            outputs += self.exchange.send_own(header, body, self.exchange.clock(), Role.COMPONENT)
+        return outputs
 
     def remove_client(self, key: Hashable, reason: str) -> list[Output]:
         """Remove a client with its subscriptions, and fail the requests that it was handling."""
@@ -144,7 +165,7 @@ class Router:
         if client.published:
             self.fanout.retained.mark_disconnected(client.name)
         event = {"party": client.name, "state": "gone", "reason": reason, "pid": client.pid}
-        return [*self._remove_endpoint(client), *self.publish_own(CLIENT_TOPIC, event)]
+        return [*self._remove_endpoint(client), *self._announce_capacities(), *self.publish_own(CLIENT_TOPIC, event)]
 
     def add_inbound_peer(self, key: Hashable, node: NodeInfo) -> None:
         """Register the node of an inbound connection."""
@@ -211,8 +232,7 @@ class Router:
     def sweep(self, now: float) -> list[Output]:
         """Run once a second: expire requests, retry subscriptions and deliveries, and publish loss counters."""
         self._swept_at.append(time.monotonic())
-        self.exchange.expire(now)
-        outputs = self.exchange.locator.sweep(now)
+        outputs = self.exchange.sweep(now)
         for node, topic in self.fanout.unconfirmed():
             if self._link_for(node, topic) in self._open_links:
                 outputs += self._renew_subscription(node, topic)
@@ -244,7 +264,10 @@ class Router:
         if kind is REQUEST:
             return self.exchange.request(client, client.source, client.role, client.uid, header, body, now)
         if kind is REPLY or kind is ERROR:
-            return self.exchange.reply(client.connection, client.source, header, body, now)
+            outputs = self.exchange.reply(client.connection, client.source, header, body, now)
+            if client.shared:
+                outputs += self.exchange.pools.handle_worker_response(client, header, now)
+            return outputs
         if kind is EVENT:
             return self._publish(client, header, body)
         if header.topic == READ:
@@ -253,6 +276,8 @@ class Router:
             return self._handle_subscription(client, header, body)
         if header.topic == RESOLVE:
             return self._resolve_name(client, body)
+        if header.topic == CANCEL:
+            return [output for number in header.ids for output in self.exchange.cancel(client.source, number)]
         if header.topic == GOODBYE:
             return self.remove_client(key, "goodbye")
         self.counters["unexpected"] += 1
@@ -312,7 +337,7 @@ class Router:
         if not codec.is_valid_header(header):
             count_malformed(self.counters, "header")
         elif header.kind is Kind.REPLY or (header.kind is Kind.ERROR and header.ids):
-            return self.exchange.reply(Connection("link", key), header.source, header, body, now)
+            return self.exchange.reply_from_link(Connection("link", key), header, body, now)
         elif node is not None and header.kind is Kind.EVENT:
             if not 0 < len(header.topic) <= MAX_NAME_LENGTH:
                 count_malformed(self.counters, "header")
@@ -337,6 +362,8 @@ class Router:
         """Handle a failed send: fail a request, record an event as missed, or count the loss."""
         header = codec.decode_header(output.frame)
         if output.kind is Kind.REQUEST:
+            pools = self.exchange.pools
+            pools.handle_failed_sends(output.connection, [(header.source, number) for number in header.ids], False)
             table = self.exchange.pending.get(header.source, {})
             requests = [
                 (header.source, call_id)
@@ -345,7 +372,7 @@ class Router:
             ]
             if not header.ids:
                 self.counters["notes_dropped"] += header.count
-            return self.exchange.fail(requests, lambda _: error)
+            return self.exchange.fail(requests, lambda _: error) + pools.dispatch_all(self.exchange.clock())
         endpoints: dict[str, Any] = {"local": self.clients, "peer": self.inbound_peers, "join": self.join_peers}
         endpoint: Endpoint | None = endpoints.get(output.connection.port, {}).get(output.connection.key)
         if output.kind is Kind.EVENT and endpoint:
@@ -422,7 +449,7 @@ class Router:
     def _make_welcome(self, client: LocalClient) -> list[Output]:
         proof = self.names.proof(client.name)
         welcome = Welcome(
-            client.name, self.node, proof, client.channel or msgspec.UNSET, client.read_only or msgspec.UNSET
+            client.name, self.node, proof, client.channel or msgspec.UNSET, client.read_only or msgspec.UNSET, FEATURES
         )
         body = msgspec.msgpack.encode(welcome)
         return broker_message(client, Header(Kind.CONTROL, topic=WELCOME), body)

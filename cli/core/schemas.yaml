@@ -235,6 +235,8 @@ answers:
     last_events_bytes: int, (plain_subscribers): int, counters: {<what>: int}, losses: {<what>: int},
     parties: [{name: text, services: [text], role: text, uid: int, pid: int, waiting: int, queue: int, queue_bytes: int,
       subscriptions: int, events_dropped: int}],
+    (pools): [{service: text, balanced: bool, capacity: int, queued: int,
+      workers: [{party: text, concurrency~: int, active: int, requests: int}]}],
     sessions: [&session {peer: text, up: bool, waiting: int, messages_out: int, bytes_out: int, messages_in: int,
       bytes_in: int, resent: int, duplicates: int, gaps: int, refused: int, lost: int, resumed: int, downs: int,
       malformed: int, last_reason: text, rtt: number}],

@@ -33,6 +33,7 @@ async def main(context: covey.ComponentContext) -> None:
                 await manager.run()
                 wake.set()
 
+    context.bus.relays_errors = True  # The commands report the errors of the registry and of other nodes as they are.
     async with context.bus.serve("failover", FailoverService(context)), FailoverSection(context.bus).serve(context):
         await context.ready("failover", "doctor.failover")
         tasks = [asyncio.create_task(manage()), asyncio.create_task(mirror.follow(changed))]

@@ -232,7 +232,8 @@ class Group(GroupEvents):
         if self._me is None:
             return
         try:
-            await self._bus.call("groups", "leave", group=self.name, timeout=LEAVE_TIMEOUT_SECONDS)
+            # In a task of its own, the call does not inherit the deadline of a handler, which may have passed.
+            await asyncio.create_task(self._bus.call("groups", "leave", group=self.name, timeout=LEAVE_TIMEOUT_SECONDS))
         except NotMember:
             pass
         except CoveyError as error:

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from datetime import date
 from functools import partial
 from pathlib import Path
@@ -16,29 +16,11 @@ from typing import Any
 import covey
 import pytest
 from covey import errors
-from covey.bus.messages import NodeInfo, Peer
 from covey.bus.server import locator
-from covey.bus.server.broker import BrokerSettings
-from covey.bus.server.broker_service import run_broker
 from pydantic import BaseModel, Field, SecretStr, field_validator
-from support.nodes.with_fake_dcm import free_port
+from support.bus.brokers import cluster
 
 Bus = covey.Connection
-
-
-@asynccontextmanager
-async def cluster(folder: Path, running: int = 3) -> AsyncIterator[list[Bus]]:
-    """Configure nodes n1 to n3, run the first `running` of them, and yield a connection to each."""
-    port, buses = free_port(), []
-    async with AsyncExitStack() as stack:
-        for number in range(1, running + 1):
-            settings = BrokerSettings(f"{folder}/{number}/run", (f"127.1.0.{number}/16",), port)
-            broker, _ = await stack.enter_async_context(run_broker(settings))
-            peers = {n: Peer(f"n{n}", (f"127.1.0.{n}:{port}",)) for n in (1, 2, 3) if n != number}
-            broker.configure(NodeInfo(number, f"n{number}", f"id{number}", "c1", "lab", "boot"), peers)
-            stack.callback(broker.router.check_invariants)
-            buses.append(await stack.enter_async_context(covey.connect(folder / str(number))))
-        yield buses
 
 
 @pytest.fixture
@@ -133,7 +115,7 @@ async def test_any_never_repeats_a_request_that_reached_a_handler(bus: Bus, seco
     async with second.serve("jobs", {"run": run}):
         await bus.call("jobs", "ping", node="any")
         async with third.serve("jobs", {"run": run}):
-            with pytest.raises(errors.NoService, match="missing"):
+            with pytest.raises(errors.UpstreamError, match="missing"):
                 await bus.call("jobs", "run", hang=False, node="any")
             call = asyncio.create_task(bus.call("jobs", "run", hang=True, node="any"))
             assert [await started.get(), await started.get()] == [False, True]

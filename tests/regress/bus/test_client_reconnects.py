@@ -11,6 +11,7 @@ from covey.bus.messages import NodeInfo, Peer
 from covey.bus.rpc.client import Client, connect, opened
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
+from covey.errors import NameTaken
 from support.bus.local_broker import break_connection, delay_reconnect
 from support.nodes.with_fake_dcm import free_port
 from support.waiting import wait_until
@@ -180,3 +181,22 @@ async def test_events_lost_with_the_old_broker_are_reported_as_missed(folder: Pa
         async with run_broker(settings(folder)):
             event = await anext(events)
             assert (event.body, event.missed, event.welcome) == (4, 4, False)
+
+
+async def test_a_name_that_was_taken_during_a_restart_fails_only_its_service(folder: Path) -> None:
+    first_broker = run_broker(settings(folder))
+    await first_broker.__aenter__()
+    async with (
+        connect(folder) as old,
+        old.serve("lost", {"get": lambda: "old"}) as lost,
+        old.serve("kept", {"get": lambda: "old"}) as kept,
+    ):
+        connection = old._outbox.connection
+        reconnect, connection._connect = connection._connect, lambda: None
+        await first_broker.__aexit__(None, None, None)
+        await wait_until(lambda: old._disconnected)
+        async with run_broker(settings(folder)), connect(folder) as new, new.serve("lost", {"get": lambda: "new"}):
+            reconnect()
+            await new.wait_for_service("kept")
+            assert [await old.call(name, "get") for name in ("lost", "kept")] == ["new", "old"]
+            assert (type(lost.error), kept.error) == (NameTaken, None)

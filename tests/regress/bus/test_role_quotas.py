@@ -7,9 +7,9 @@ from typing import Any
 
 from covey import errors
 from covey.bus import codec
-from covey.bus.messages import Header, Hello, Kind, Role
+from covey.bus.messages import MAX_CONCURRENT_REQUESTS, Header, Hello, Kind, Role
 from covey.bus.rpc.request_dispatch import RequestDispatcher
-from covey.bus.rpc.service import MAX_CONCURRENT_REQUESTS, Service, verb
+from covey.bus.rpc.service import Service, verb
 from covey.bus.server.requests import MAX_QUEUE_FOR_READ_ONLY
 from covey.bus.server.router import Router
 

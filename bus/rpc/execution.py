@@ -1,0 +1,54 @@
+"""The deadlines of running handlers, which the calls that they await inherit.
+
+A deadline belongs to the handler's task rather than to its context, so a task that the handler starts in the background
+has none. Tasks that it waits for are cancelled with it, and so are their calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+
+@dataclass(slots=True)
+class Execution:
+    """One run of a handler. `deadline` is on the loop's clock. `thread_job` is set for a blocking handler."""
+
+    deadline: float
+    thread_job: Future[Any] | None = None
+
+
+executions: dict[asyncio.Future[Any] | None, Execution] = {}
+"""The execution of each task that runs a handler, or a call of a blocking one."""
+
+thread_execution: ContextVar[Execution | None] = ContextVar("thread_execution", default=None)
+"""Set on the thread of a blocking handler."""
+
+
+def remaining_seconds() -> float:
+    """Return the time until the deadline of the current task's handler, which is infinite outside a handler."""
+    execution = executions.get(asyncio.current_task())
+    return execution.deadline - asyncio.get_running_loop().time() if execution else math.inf
+
+
+def with_thread_deadline(function: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap a function that this thread submits to a loop, so that its calls inherit its handler's deadline."""
+    execution = thread_execution.get()
+    return function if execution is None else partial(_run_as, execution, function)
+
+
+async def _run_as(execution: Execution, function: Callable[[], Any]) -> Any:
+    task = asyncio.current_task()
+    executions[task] = execution
+    try:
+        result = function()
+        return await result if inspect.isawaitable(result) else result
+    finally:
+        del executions[task]

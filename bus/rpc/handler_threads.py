@@ -1,0 +1,52 @@
+"""Threads for handlers that block."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import queue
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+from .execution import executions, thread_execution
+
+
+class HandlerThreads:
+    """Daemon threads that run blocking functions in order. A ThreadPoolExecutor would be joined at exit."""
+
+    def __init__(self, name: str, count: int = 1) -> None:
+        self._jobs: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
+        self._count = count
+        for _ in range(count):
+            threading.Thread(target=self._main, name=f"covey-{name}", daemon=True).start()
+
+    def _main(self) -> None:
+        while job := self._jobs.get():
+            future, function = job
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function())
+                except (SystemExit, KeyboardInterrupt, StopIteration) as error:  # These would break the event loop.
+                    future.set_exception(RuntimeError(f"the handler raised {error!r}"))
+                except BaseException as error:
+                    future.set_exception(error)
+
+    async def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function on a thread. If this is cancelled before the function has started, it never does."""
+        future: Future[Any] = Future()
+        context = contextvars.copy_context()
+        if execution := executions.get(asyncio.current_task()):
+            execution.thread_job = future
+        context.run(thread_execution.set, execution)
+        self._jobs.put((future, partial(context.run, function, *arguments)))
+        result = await asyncio.wrap_future(future)
+        return await result if inspect.isawaitable(result) else result
+
+    def close(self) -> None:
+        """End the threads after the functions that were already submitted."""
+        for _ in range(self._count):
+            self._jobs.put(None)

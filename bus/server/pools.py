@@ -1,0 +1,439 @@
+"""Assignment of requests to the workers of shared services, by free capacity. Pure: no I/O.
+
+A worker is a local client that serves a shared name. Each request that it was given occupies one of its slots until it
+responds. Requests for which there is no free slot wait here, oldest first.
+
+A *balanced* request is one for `service@any` whose workers have opted in. It may also go to another node. This broker
+knows that node's capacity and what it has sent there itself, but not what others have sent. It therefore only *offers*
+the request: a node without a free slot rejects it, which proves that no handler saw it, and it returns to the queue. So
+that busier callers cannot starve it, a request that has waited long is sent to join the other node's queue instead.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+import msgspec
+
+from ...errors import CoveyError, Malformed, NoService, Overloaded
+from .. import codec
+from ..messages import (
+    ANY_NODE,
+    FIRST_RECEIPT_ID,
+    MAX_CONCURRENT_REQUESTS,
+    ROLE_SHARES,
+    Header,
+    Kind,
+    Role,
+    WorkerOptions,
+)
+from ..peers.endpoints import Connection, Endpoint, LinkKey, LocalClient, Output
+from .jobs import Job, JobKey
+
+MAX_QUEUED_REQUESTS = 10_000
+"""Requests that may wait for the workers of one service."""
+
+MAX_HELD_BYTES = 64 * 1024 * 1024
+"""Size of all requests that are waiting, or that are kept in case another node rejects them."""
+
+BUSY_SECONDS = 0.05
+"""How long a node that had no free slot gets no further offer."""
+
+PATIENCE_SECONDS = 1.0
+"""How long a balanced request waits for a free slot before it joins the queue of a busy node."""
+
+MAX_FAILED_SENDS = 2
+"""How often a balanced request is sent elsewhere because its node could not be reached."""
+
+_BUILTIN_METHODS = (".ping", ".describe")
+"""These need no slot, because a client answers them even while its handlers are busy."""
+
+
+@dataclass(eq=False, slots=True)
+class Worker:
+    """A local provider of a shared service. `active` has the expiry time of each request that it has not answered."""
+
+    client: LocalClient
+    options: WorkerOptions
+    active: dict[JobKey, float] = field(default_factory=dict)
+    requests: int = 0
+    last_turn: int = 0
+
+    @property
+    def capacity(self) -> int:
+        """The number of slots."""
+        return self.options.concurrency or MAX_CONCURRENT_REQUESTS
+
+
+@dataclass(eq=False, slots=True)
+class RemoteNode:
+    """The balanced workers of one service on another node. `active` has the requests that this broker sent there."""
+
+    number: int
+    capacity: int
+    active: dict[JobKey, Job] = field(default_factory=dict)
+    link: Connection | None = None
+    busy_until: float = 0.0
+    last_turn: int = 0
+
+
+@dataclass(eq=False, slots=True)
+class Pool:
+    """The workers and the waiting requests of one service."""
+
+    service: str
+    workers: list[Worker] = field(default_factory=list)
+    nodes: dict[int, RemoteNode] = field(default_factory=dict)
+    local_queue: deque[Job] = field(default_factory=deque)
+    balanced_queue: deque[Job] = field(default_factory=deque)
+
+    @property
+    def queued(self) -> int:
+        """The number of waiting requests."""
+        return len(self.local_queue) + len(self.balanced_queue)
+
+    @property
+    def balanced_capacity(self) -> int:
+        """The slots of the local workers if any of them has opted in to balancing, or else 0."""
+        is_balanced = any(worker.options.balanced for worker in self.workers)
+        return sum(worker.capacity for worker in self.workers) if is_balanced else 0
+
+    @property
+    def available_nodes(self) -> list[RemoteNode]:
+        """The other nodes that have workers."""
+        return [node for node in self.nodes.values() if node.capacity]
+
+    def oldest_queue(self) -> deque[Job]:
+        """Return the queue whose first request has waited longest. One of them must not be empty."""
+        return min(filter(None, (self.local_queue, self.balanced_queue)), key=lambda queue: queue[0].arrived_at)
+
+
+class Carrier(Protocol):
+    """What pools need from the exchange."""
+
+    def send_job(
+        self, job: Job, header: Header, now: float, target: Endpoint | None = None, receipt: int = 0
+    ) -> list[Output]:
+        """Send a request to `target`, or route it anew. `receipt` is an id for a one-way request. May reject it."""
+
+    def link_for(self, node: int, service: str) -> LinkKey:
+        """Return the link that carries a service's traffic to another node."""
+
+    def withdraw(self, key: JobKey) -> None:
+        """Stop tracking a request that was sent but reached no handler."""
+
+    def reject_job(self, job: Job, error: CoveyError) -> list[Output]:
+        """Fail a request that was not sent."""
+
+
+class Pools:
+    """The pools of all shared services. `is_surveying(now)` tells that other nodes are about to report capacities."""
+
+    def __init__(self, carrier: Carrier, is_surveying: Callable[[float], bool]) -> None:
+        self.by_service: dict[str, Pool] = {}
+        self.remote_jobs: dict[JobKey, tuple[Pool, RemoteNode]] = {}
+        self._carrier = carrier
+        self._is_surveying = is_surveying
+        self._workers: dict[LocalClient, dict[str, Worker]] = {}
+        self._held_calls: dict[JobKey, Job] = {}
+        self._held_bytes = 0
+        self._turns = itertools.count(1)
+
+    # --- workers and nodes ----------------------------------------------------------------------------------
+
+    def set_workers(self, client: LocalClient, services: Mapping[str, WorkerOptions], now: float) -> list[Output]:
+        """Replace the shared services of a connected client. Call `dispatch_all` once the routes are up to date."""
+        outputs: list[Output] = []
+        workers = self._workers.setdefault(client, {})
+        for service in workers.keys() - services.keys():
+            pool, worker = self.by_service[service], workers.pop(service)
+            pool.workers.remove(worker)
+            if not pool.workers:  # The last worker drains the requests that nobody else can take.
+                for job in self._take_stranded(pool):
+                    outputs += self._assign_locally(job, worker, now)
+        for service, options in services.items():
+            if service not in workers:
+                workers[service] = Worker(client, options)
+                self._pool(service).workers.append(workers[service])
+            workers[service].options = options
+        if not workers:
+            del self._workers[client]
+        return outputs
+
+    def remove_client(self, client: LocalClient) -> None:
+        """Drop the workers of a closed connection."""
+        for service, worker in self._workers.pop(client, {}).items():
+            self.by_service[service].workers.remove(worker)
+
+    def set_capacities(self, number: int, capacities: Mapping[str, int]) -> None:
+        """Record the capacity of each balanced service on another node."""
+        for pool in self.by_service.values():
+            if number in pool.nodes:
+                pool.nodes[number].capacity = 0
+        for service, capacity in capacities.items():
+            self._pool(service).nodes.setdefault(number, RemoteNode(number, 0)).capacity = max(capacity, 0)
+
+    def capacities(self) -> dict[str, int]:
+        """Return the capacity of each balanced service on this node."""
+        return {name: capacity for name, pool in self.by_service.items() if (capacity := pool.balanced_capacity)}
+
+    def has_workers(self, service: str) -> bool:
+        """Whether a service is shared on this node."""
+        return service in self.by_service and bool(self.by_service[service].workers)
+
+    def is_balanced(self, service: str) -> bool:
+        """Whether requests for `service@any` are balanced. The local workers decide, if there are any."""
+        pool = self.by_service.get(service)
+        return pool is not None and bool(pool.balanced_capacity if pool.workers else pool.available_nodes)
+
+    def state(self) -> list[dict[str, Any]]:
+        """Return the pools that have workers on this node, for `bus.status`."""
+        return [
+            {
+                "service": service,
+                "balanced": bool(pool.balanced_capacity),
+                "capacity": sum(worker.capacity for worker in pool.workers),
+                "queued": pool.queued,
+                "workers": [
+                    {
+                        "party": worker.client.name,
+                        "concurrency": worker.options.concurrency or None,
+                        "active": len(worker.active),
+                        "requests": worker.requests,
+                    }
+                    for worker in pool.workers
+                ],
+            }
+            for service, pool in sorted(self.by_service.items())
+            if pool.workers
+        ]
+
+    # --- requests -------------------------------------------------------------------------------------------
+
+    def submit(self, service: str, job: Job, now: float, is_balanced: bool = False) -> list[Output]:
+        """Give a request to a worker, or queue it. The service must have local workers or be balanced."""
+        pool = self.by_service[service]
+        if job.header.topic.endswith(_BUILTIN_METHODS):
+            if pool.workers:
+                return self._assign_locally(job, min(pool.workers, key=_load), now)
+            return self._assign_remotely(job, pool, min(pool.available_nodes, key=_load), False, now)
+        share = ROLE_SHARES[min(job.role, Role.COMPONENT)]
+        if pool.queued >= MAX_QUEUED_REQUESTS * share or self._held_bytes + job.size > MAX_HELD_BYTES * share:
+            error = Overloaded(f"too many requests are waiting for a worker of '{service}'", "try again later")
+            return self._carrier.reject_job(job, error)
+        self._hold(job)
+        (pool.balanced_queue if is_balanced else pool.local_queue).append(job)
+        return self._dispatch(pool, now)
+
+    def offer(self, service: str, job: Job, now: float) -> list[Output]:
+        """Accept another node's request if a worker can start it now."""
+        pool = self.by_service.get(service)
+        if pool is None or not pool.balanced_capacity:
+            return self._carrier.reject_job(job, NoService(f"no balanced workers of '{service}' on this node"))
+        if not any(len(worker.active) < worker.capacity for worker in pool.workers):
+            return self._carrier.reject_job(job, NoService(f"all workers of '{service}' are busy", busy=True))
+        return self._assign_locally(job, min(pool.workers, key=_load), now)
+
+    def handle_worker_response(self, client: LocalClient, header: Header, now: float) -> list[Output]:
+        """Free the slots of the requests that a client has answered."""
+        outputs: list[Output] = []
+        for service, worker in self._workers.get(client, {}).items():
+            for number in header.ids:
+                worker.active.pop((header.destination, number), None)
+            outputs += self._dispatch(self.by_service[service], now)
+        return outputs
+
+    def handle_node_response(self, link: Connection, header: Header, body: Any, now: float) -> bool:
+        """Free the slots of the requests that another node has answered. Call `dispatch_all` next.
+
+        Returns False if the response is a rejection and not for the caller, because the request is waiting again.
+        """
+        for number in header.ids:
+            key = header.destination, number
+            pool, node = self.remote_jobs.get(key, (None, None))
+            if pool is None or node is None or node.link != link:
+                continue
+            job = self._release(key)
+            rejection = _decode_rejection(header, body)
+            if rejection is None:
+                node.busy_until = 0.0
+                continue
+            if rejection.details.get("busy"):
+                node.busy_until = now + BUSY_SECONDS
+            else:
+                node.capacity = 0
+            self._requeue(pool, key, job)
+            return False
+        return True
+
+    def handle_failed_sends(self, link: Connection, keys: Iterable[JobKey] | None, reached: bool) -> None:
+        """Stop using a node after sending these requests (None: all) failed. Requeue those that cannot have arrived."""
+        for key in list(self.remote_jobs if keys is None else keys):
+            pool, node = self.remote_jobs.get(key, (None, None))
+            if pool is None or node is None or node.link != link:
+                continue
+            node.capacity = 0
+            job = self._release(key)
+            if not reached and job.failed_sends < MAX_FAILED_SENDS and (pool.workers or pool.available_nodes):
+                job.failed_sends += 1
+                self._requeue(pool, key, job)
+
+    def cancel(self, key: JobKey) -> Job | None:
+        """Ensure that a call is not sent again. Return it if it was waiting here."""
+        job = self._held_calls.get(key)
+        if job is None or job.is_cancelled:
+            return None
+        job.is_cancelled = True
+        return None if key in self.remote_jobs else job
+
+    def expire(self, now: float) -> list[Job]:
+        """Drop what is no longer wanted, and return the requests that have timed out while waiting."""
+        dropped: list[Job] = []
+        for pool in self.by_service.values():
+            for queue in (pool.local_queue, pool.balanced_queue):
+                for _ in range(len(queue)):
+                    (queue if queue[0].is_wanted(now) else dropped).append(queue.popleft())
+        for job in dropped:
+            self._let_go(job)
+        for key in [key for key, (_, node) in self.remote_jobs.items() if node.active[key].expires_at < now]:
+            self._release(key)
+        for service, pool in list(self.by_service.items()):
+            for worker in pool.workers:
+                if not worker.options.concurrency:  # Only a worker that states a limit promises to answer everything.
+                    worker.active = {key: expiry for key, expiry in worker.active.items() if expiry >= now}
+            pool.nodes = {number: node for number, node in pool.nodes.items() if node.capacity or node.active}
+            if not (pool.workers or pool.nodes or pool.queued):
+                del self.by_service[service]
+        return [job for job in dropped if not job.is_abandoned]
+
+    def dispatch_all(self, now: float) -> list[Output]:
+        """Assign as many waiting requests as possible."""
+        return [output for pool in list(self.by_service.values()) for output in self._dispatch(pool, now)]
+
+    # --- helpers --------------------------------------------------------------------------------------------
+
+    def _pool(self, service: str) -> Pool:
+        return self.by_service.get(service) or self.by_service.setdefault(service, Pool(service))
+
+    def _dispatch(self, pool: Pool, now: float) -> list[Output]:
+        """Assign a pool's waiting requests while there are free slots."""
+        outputs: list[Output] = []
+        if not pool.workers and pool.queued:
+            for job in self._take_stranded(pool):
+                outputs += self._carrier.send_job(job, job.header_at(now), now) if job.is_wanted(now) else []
+        while pool.queued:
+            queue = pool.oldest_queue()
+            # Until the other nodes have reported, a burst must not all go to the workers that are already known.
+            limit = 1 if queue is pool.balanced_queue and self._is_surveying(now) else None
+            targets: list[Worker | RemoteNode] = [worker for worker in pool.workers if _is_free(worker, limit)]
+            nodes = [node for node in pool.nodes.values() if _is_free(node, limit)] if pool.balanced_queue else []
+            if not targets:
+                queue = pool.balanced_queue
+            if queue is pool.balanced_queue:
+                targets += [node for node in nodes if node.busy_until <= now]
+            has_free_slot = bool(targets)
+            if not (has_free_slot or nodes):
+                break
+            is_overdue = now - queue[0].arrived_at > PATIENCE_SECONDS
+            # Without local workers or requests elsewhere, no response will prompt another attempt.
+            is_stuck = not (pool.workers or any(node.active for node in pool.nodes.values()))
+            if not (has_free_slot or is_overdue or is_stuck):
+                break
+            job = self._let_go(queue.popleft())
+            target = min(targets or nodes, key=_load)
+            if isinstance(target, Worker):
+                outputs += self._assign_locally(job, target, now)
+            else:
+                outputs += self._assign_remotely(job, pool, target, has_free_slot, now)
+        return outputs
+
+    def _assign_locally(self, job: Job, worker: Worker, now: float) -> list[Output]:
+        if not job.is_wanted(now):
+            return []
+        worker.last_turn = next(self._turns)
+        # Receipts for workers are even and those for nodes odd, so that two brokers never choose the same one.
+        receipt = FIRST_RECEIPT_ID + 2 * worker.last_turn if worker.options.concurrency and not job.header.ids else 0
+        outputs = self._carrier.send_job(job, job.header_at(now), now, worker.client, receipt)
+        if _was_sent(outputs) and not job.header.topic.endswith(_BUILTIN_METHODS):
+            worker.requests += 1
+            if receipt or job.header.ids:
+                worker.active[job.source, receipt or job.header.ids[0]] = job.expires_at
+        return outputs
+
+    def _assign_remotely(self, job: Job, pool: Pool, node: RemoteNode, is_offer: bool, now: float) -> list[Output]:
+        if not job.is_wanted(now):
+            return []
+        node.last_turn = next(self._turns)
+        receipt = 0 if job.header.ids else FIRST_RECEIPT_ID + 2 * node.last_turn + 1
+        # A one-way request gets a timeout too, so that the other broker waits for its receipt.
+        header = msgspec.structs.replace(
+            job.header,
+            destination=f"{pool.service}@{ANY_NODE if is_offer else node.number}",
+            budget=job.expires_at - now,
+        )
+        link = Connection("link", self._carrier.link_for(node.number, pool.service))
+        outputs = self._carrier.send_job(job, header, now, Endpoint(link), receipt)
+        if _was_sent(outputs):
+            key = job.source, receipt or job.header.ids[0]
+            if key in self.remote_jobs:  # The caller has reconnected and reused an id.
+                self._release(key)
+            node.link, node.active[key], self.remote_jobs[key] = link, job, (pool, node)
+            self._hold(job)
+        return outputs
+
+    def _hold(self, job: Job) -> None:
+        self._held_bytes += job.size
+        if job.header.ids:
+            self._held_calls[job.source, job.header.ids[0]] = job
+
+    def _let_go(self, job: Job) -> Job:
+        self._held_bytes -= job.size
+        if job.header.ids:
+            self._held_calls.pop((job.source, job.header.ids[0]), None)
+        return job
+
+    def _release(self, key: JobKey) -> Job:
+        """Free the slot of a request that was sent to another node."""
+        _, node = self.remote_jobs.pop(key)
+        return self._let_go(node.active.pop(key))
+
+    def _requeue(self, pool: Pool, key: JobKey, job: Job) -> None:
+        self._carrier.withdraw(key)
+        self._hold(job)
+        pool.balanced_queue.appendleft(job)
+
+    def _take_stranded(self, pool: Pool) -> list[Job]:
+        """Remove and return the waiting requests that no other node can take, oldest first."""
+        jobs: list[Job] = []
+        for queue in [pool.local_queue] if pool.available_nodes else [pool.local_queue, pool.balanced_queue]:
+            jobs += map(self._let_go, queue)
+            queue.clear()
+        return sorted(jobs, key=lambda job: job.arrived_at)
+
+
+def _is_free(target: Worker | RemoteNode, limit: int | None) -> bool:
+    return len(target.active) < min(target.capacity, limit or target.capacity)
+
+
+def _load(target: Worker | RemoteNode) -> tuple[float, int]:
+    """Order by the fraction of occupied slots. Equally loaded targets take turns."""
+    return len(target.active) / target.capacity, target.last_turn
+
+
+def _was_sent(outputs: list[Output]) -> bool:
+    return bool(outputs) and outputs[0].kind is Kind.REQUEST
+
+
+def _decode_rejection(header: Header, body: Any) -> CoveyError | None:
+    """Return the error if a broker has answered with NoService. A handler's own NoService proves nothing."""
+    if header.kind is not Kind.ERROR or header.count != 1 or not header.source.startswith("bus@"):
+        return None
+    try:
+        error = codec.decode_error(codec.unpack_body(body, header.compressed))
+    except Malformed:
+        return None
+    return error if isinstance(error, NoService) else None
