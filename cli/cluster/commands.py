@@ -14,7 +14,7 @@ from ..core.output import Block, Fields, Table
 from ..core.session import NOT_IN_CLUSTER_HINT, Session, run_query
 from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
 from ..registry.commands import render_registry_status
-from . import history, secret
+from . import drift, history, secret
 from .balance import parse_local_time, run_balance
 from .settings_file import apply_file, dump_file
 
@@ -25,7 +25,7 @@ command = CommandGroup(
     "on a numbered sequence of membership lists, called views. Changing the view requires a quorum.",
 )
 
-for subcommand in (history.history, history.diff, history.rollback, secret.command):
+for subcommand in (drift.command, history.history, history.diff, history.rollback, secret.command):
     command.add_command(subcommand)
 
 NODE_COLUMNS = ("number", "name", "state", "addresses", "id")

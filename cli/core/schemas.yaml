@@ -53,6 +53,8 @@ answers:
     changes: &changes [{section: text, name: text, action: create|update|delete, before: any, after: any}]}
   cluster.history: [{version: int, at: time, by: text, command: text, count: int,
     changes: [{section: text, name: text, action: create|update|delete}]}]
+  cluster.drift: {clean: bool, nodes: int, corrected: [{node: int, node_name: text, name: text, at: time, message: text}],
+    differences: [{node: int, node_name: text, kind: text, name: text, state: differs|unknown, message: text, hint: text}]}
   cluster.diff: {from: int, to~: int, changes: *changes}
   cluster.rollback: {<<: *applied, version: int}
   cluster.dump: {<section>: any}

@@ -19,7 +19,8 @@ def command() -> int:
     """Diagnose problems on this node, the other nodes and the network between them.
 
     Checks each node's identity, state, local files, disk space, crashes, plugins, clock, version, listening addresses
-    and connectivity. Each finding has a code (see `covey explain CODE`), a severity and a suggested fix.
+    and connectivity, and includes `covey cluster drift`. Each finding has a code (see `covey explain CODE`), a severity
+    and a suggested fix.
 
     Makes no changes, and also works on an offline or stopped node. Exits with code 3 on errors, and 0 if there are only
     warnings.

@@ -15,6 +15,8 @@ from ...plugins.discovery import CORE
 from ...plugins.hookspecs import Component
 from ...plugins.manager import PluginManager
 from .apply.network_sections import NetworkSections
+from .drift.handlers import DriftHandlers
+from .drift.local_report import LocalReporter
 from .enrolment.driver import Enroller
 from .enrolment.local_state import LocalState
 from .enrolment.sponsor import SponsorHandlers
@@ -100,7 +102,9 @@ async def main(context: DcmContext) -> None:
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock)
     features = FeatureHandlers(rpc)
+    drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins))
     methods = rpc_methods(
+        drift,
         features,
         nodes,
         networks,
@@ -112,7 +116,9 @@ async def main(context: DcmContext) -> None:
         HistoryHandlers(rpc, history, files),
         ClusterHandlers(rpc, undefiner),
         ComponentHandlers(rpc, plugins, host),
-        DoctorHandlers(rpc, plugins, nodes.cluster_status, networks.network_measure, lambda: host.machine.functions),
+        DoctorHandlers(
+            rpc, plugins, nodes.cluster_status, networks.network_measure, lambda: host.machine.functions, drift.findings
+        ),
         LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
         ServerHandlers(rpc),

@@ -32,6 +32,7 @@ TESTED_ELSEWHERE = {
     "node.move": "cluster/test_cluster_move.py",
     **dict.fromkeys(("cluster.apply", "cluster.dump"), "cluster/test_cluster_apply.py"),
     **{f"cluster.{verb}": "cluster/test_cluster_apply.py" for verb in ("history", "diff", "rollback")},
+    "cluster.drift": "cluster/test_cluster_drift.py",
     "node.readmit": "cluster/test_cluster_enrolment.py",
     **{f"cluster.secret.{verb}": "cluster/test_cluster_enrolment.py" for verb in ("new", "rotate", "retire")},
     "registry.locks": "cluster/test_cluster_locks.py",

@@ -14,7 +14,7 @@ ROLES = {
         stop_extensions
         address_ls called cluster_ls cluster_places cluster_status components definition_gone describe doctor
         enrol join_message local network_explain network_ls network_traffic node_boot_log node_ls node_moving node_show
-        cluster_history
+        cluster_drift cluster_history
         component_wake components_settled node_verdict ping plugin_why plugins subnet_ls verdict whereabouts
     """,
     "operator": """
@@ -30,7 +30,7 @@ ROLES = {
     """,
     "component": """
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
-        locate step extend_stop component_assignment component_raised component_started settings_commit
+        locate step extend_stop component_assignment component_raised component_started drift_report settings_commit
     """,
 }
 

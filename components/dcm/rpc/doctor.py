@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Any
 
@@ -32,7 +32,7 @@ RESOURCES_TIMEOUT_SECONDS = 10.0
 
 
 class DoctorHandlers:
-    """Runs health checks. `status` returns the cluster status and `measure` the measured hop counts."""
+    """Runs health checks. `status` returns the cluster status, `measure` the hop counts, and `drift` more findings."""
 
     def __init__(
         self,
@@ -41,6 +41,7 @@ class DoctorHandlers:
         status: Callable[[], Awaitable[dict[str, Any]]],
         measure: Callable[[], Awaitable[list[dict[str, Any]]]],
         functions: Callable[[], set[str]],
+        drift: Callable[[Collection[int], Collection[int]], Awaitable[list[checks.Finding]]],
     ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
@@ -49,6 +50,7 @@ class DoctorHandlers:
         self._status = status
         self._measure = measure
         self._functions = functions
+        self._drift = drift
 
     @verb(Role.COMPONENT)
     async def health(self) -> dict[str, Any]:
@@ -66,6 +68,8 @@ class DoctorHandlers:
             self._plugin_findings(),
         )
         findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey), *resource_findings]
+        online = [each.number for each in survey.health if each.state == "online" and survey.status["quorate"]]
+        findings += await self._drift([each.number for each in survey.health], online)
         errors = [finding for finding in plugin_findings if finding.severity == "error"]
         findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
         result: list[dict[str, Any]] = msgspec.to_builtins(findings)

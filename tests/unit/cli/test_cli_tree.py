@@ -16,7 +16,7 @@ GROUPS = {
     "node": "init start prepare define undefine readmit forget modify ls show online offline move verdict "
     "boot-log install",
     "cluster": "define undefine modify ls status online offline wait-for views balance apply dump "
-    "history diff rollback",
+    "history diff rollback drift",
     "cluster secret": "new rotate retire",
     "registry": "status get put delete ls txn watch define-server undefine-server online offline export import backup "
     "restore force accept-rollback locks",

@@ -1,0 +1,45 @@
+"""`covey cluster drift`: what differs between nodes, or between a node's file and what it runs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+from ..core.command_types import standalone_command
+from ..core.output import Block
+from ..core.session import run_query
+
+DRIFT_EXIT_CODE = 3
+
+
+@standalone_command("drift", examples=["covey cluster drift", "covey cluster drift -o json"])
+def command() -> int:
+    """Show what differs between nodes, or between a node's file and what it runs.
+
+    Compares the versions of covey and its plugins, the shared secret, the liveness interval, `cluster.servers` with the
+    registry servers, and each node with the cluster's controller settings and declared resources. Also reports a node
+    file that has changed since it was loaded, or with which the node could not start again.
+
+    Exits with code 3 if anything differs or is unknown, as for a node that does not respond.
+    """
+    return run_query(
+        lambda session: session.call("dcm", "cluster_drift"),
+        _render,
+        timeout=30,
+        code=lambda data: 0 if data["clean"] else DRIFT_EXIT_CODE,
+    )
+
+
+def _render(data: dict[str, Any]) -> Iterator[Block]:
+    for row in data["corrected"]:
+        yield f"corrected: {row['node_name']}: resources/{row['name']}: {row['message']} (at {row['at']})"
+    for row in data["differences"]:
+        yield f"{row['state']}: {row['node_name']}: {row['message']}"
+        if row["hint"]:
+            yield f"    = {row['hint']}"
+    counts = Counter(row["state"] for row in data["differences"])
+    if counts:
+        yield f"{counts['differs']} different, {counts['unknown']} unknown"
+    else:
+        yield f"no drift on {data['nodes']} node{'s' * (data['nodes'] > 1)}"

@@ -1,0 +1,100 @@
+"""RPC methods for `covey cluster drift`, and its findings for `covey doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Collection
+from typing import Any
+
+import msgspec
+
+from ....bus.messages import Role
+from ....bus.rpc.service import verb
+from ....errors import CoveyError, NoVerb
+from ..health.checks import Finding
+from ..model.join_token import NONCE_BYTES
+from ..node.state import LocalNode
+from .comparison import Difference, Report, compare_reports
+from .local_report import CHECK_TIMEOUT_SECONDS, LocalReporter
+
+REPORT_TIMEOUT_SECONDS = CHECK_TIMEOUT_SECONDS + 3.0
+
+
+class DriftHandlers:
+    """Collects and compares the nodes' reports."""
+
+    def __init__(self, local_node: LocalNode, reporter: LocalReporter) -> None:
+        self._local_node = local_node
+        self._reporter = reporter
+
+    @verb(Role.COMPONENT)
+    async def drift_report(self, *, nonce: bytes, rediscover: bool = False) -> Any:
+        """Return what this node runs, and how that differs from its file and from the cluster's settings."""
+        return msgspec.to_builtins(await self._reporter.report(nonce, rediscover), builtin_types=(bytes,))
+
+    @verb()
+    async def cluster_drift(self) -> dict[str, Any]:
+        """Compare all nodes. Returns `{clean, nodes, differences, corrected}`; a silent node counts as a difference."""
+        self._local_node.require_replica()
+        names = self._node_names()
+        differences, reports = await self._compare(names, rediscover=True)
+        return {
+            "clean": not differences,
+            "nodes": len(names),
+            "differences": [
+                {"node": number, "node_name": names[number], **msgspec.structs.asdict(difference)}
+                for number, difference in differences
+            ],
+            "corrected": [
+                {"node": number, "node_name": names[number], **msgspec.structs.asdict(correction)}
+                for number, report in reports.items()
+                for correction in report.corrected
+            ],
+        }
+
+    async def findings(self, numbers: Collection[int], with_resources: Collection[int]) -> list[Finding]:
+        """Return the drift among some nodes as warnings, except for what `covey doctor` reports by itself.
+
+        Only the nodes in `with_resources` are expected to know their declared resources. A plugin that only some nodes
+        have is no fault.
+        """
+        names = {number: name for number, name in self._node_names().items() if number in numbers}
+        differences, _ = await self._compare(names, rediscover=False)
+        return [
+            Finding("doctor.drift", "warning", number or None, f"{names[number]}: {each.message}", each.hint)
+            for number, each in differences
+            if each.kind not in ("version", "missing_plugin") and (each.kind != "resource" or number in with_resources)
+        ]
+
+    def _node_names(self) -> dict[int, str]:
+        replica = self._local_node.replica
+        if replica is None:
+            return {0: self._local_node.name}
+        return {number: node.name for number, node in sorted(replica.nodes.nodes.items())}
+
+    async def _compare(
+        self, names: dict[int, str], rediscover: bool
+    ) -> tuple[list[tuple[int, Difference]], dict[int, Report]]:
+        """Return the differences in the order of the nodes, and the reports of the nodes that responded."""
+        nonce = os.urandom(NONCE_BYTES)
+        responses = await asyncio.gather(*(self._request_report(number, nonce, rediscover) for number in names))
+        results = dict(zip(names, responses, strict=True))
+        reports = {number: result for number, result in results.items() if isinstance(result, Report)}
+        differences = [(number, result) for number, result in results.items() if isinstance(result, Difference)]
+        return sorted([*differences, *compare_reports(reports, names)], key=lambda pair: pair[0]), reports
+
+    async def _request_report(self, number: int, nonce: bytes, rediscover: bool) -> Report | Difference:
+        replica = self._local_node.replica
+        if replica is None or number == replica.node.number:
+            return await self._reporter.report(nonce, rediscover)
+        try:
+            response = await self._local_node.bus.call(
+                "dcm", "drift_report", node=number, nonce=nonce, rediscover=rediscover, timeout=REPORT_TIMEOUT_SECONDS
+            )
+            return msgspec.convert(response, Report)
+        except NoVerb:
+            reason, hint = "it runs an older release", "upgrade it"
+        except (CoveyError, msgspec.ValidationError) as error:
+            reason, hint = getattr(error, "message", str(error)), "see `covey doctor`"
+        return Difference("node", f"the node could not be compared: {reason}", hint, state="unknown")

@@ -1,0 +1,175 @@
+"""Builds this node's report for `covey cluster drift`.
+
+Every local user may read the differences, so they name settings but never quote the node file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections.abc import Awaitable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from ....bus.transport.keys import load_keys
+from ....config.cluster import Server
+from ....errors import CoveyError, InvalidFile, NoVerb, Refused, SecretFileError
+from ..definitions import endpoint
+from ..enrolment.local_state import LocalState
+from ..health.probes import installed_version
+from ..network.resolver import lookup_host
+from ..node.plugin_status import PluginList
+from ..node.state import LocalNode
+from .comparison import Correction, Difference, Report, compare_servers, enumerate_some
+
+CHECK_TIMEOUT_SECONDS = 12.0
+"""Seconds for each check of a node. They run concurrently."""
+
+LOOKUP_TIMEOUT_SECONDS = 3.0
+
+MAX_RESOURCES = 100
+"""Declared resources that a node's report lists."""
+
+
+class LocalReporter:
+    """Checks this node's file, server list, controller settings and declared resources."""
+
+    def __init__(self, local_node: LocalNode, enrolment: LocalState, plugins: PluginList) -> None:
+        self._local_node = local_node
+        self._enrolment = enrolment
+        self._plugins = plugins
+
+    async def report(self, nonce: bytes, rediscover: bool) -> Report:
+        """Return the report. With `rediscover`, declared resources are read again first."""
+        corrected: list[Correction] = []
+        results = await asyncio.gather(
+            _unknown_on_error("file", "the node file", self._check_file()),
+            _unknown_on_error("servers", "cluster.servers", self._check_servers()),
+            _unknown_on_error("controllers", "the controller settings", self._check_controllers()),
+            _unknown_on_error("resource", "the declared resources", self._check_resources(rediscover, corrected)),
+        )
+        differences = [difference for result in results for difference in result]
+        try:
+            secrets = await asyncio.to_thread(self._enrolment.load_secrets)
+        except SecretFileError as error:
+            secrets = ()
+            differences.append(Difference("secret", error.message, error.hint))
+        return Report(
+            installed_version(),
+            self._local_node.config.liveness.interval,
+            {each.name: each.version for each in self._plugins.installed() if not (each.shipped or each.shadowed)},
+            frozenset(hmac.digest(secret.encode(), b"covey drift 1" + nonce, "sha256") for secret in secrets),
+            tuple(differences),
+            tuple(corrected),
+        )
+
+    async def _check_file(self) -> list[Difference]:
+        file = self._local_node.config.file
+        if file is None:
+            return []
+        differences = await asyncio.to_thread(lambda: list(self._check_key()))
+        try:
+            plan = await self._call("dcm", "reload", plan=True)
+        except (InvalidFile, Refused) as error:
+            errors = [each for each in error.details.get("findings", ()) if each["severity"] == "error"]
+            places = enumerate_some(f"{each['file']}:{each['line']} ({each['code']})" for each in errors)
+            message = f"the node could not start again, because its file is invalid: {places or file}"
+            return [*differences, Difference("invalid_file", message, f"run `covey config check {file}` there")]
+        if plan["changed"]:
+            message = f"{file} differs from what runs: {enumerate_some(each['setting'] for each in plan['changed'])}"
+            is_reloadable = all(each["at_once"] for each in plan["changed"])
+            hint = "run `covey reload` there" if is_reloadable else "see `covey reload --plan` there"
+            differences.append(Difference("file", message, hint))
+        for name, change in {each["name"]: each["change"] for each in plan["plugins"]}.items():
+            message = f"the plugin {name} has been {change} since it was last loaded"
+            differences.append(Difference("plugin", message, "run `covey reload` there", name))
+        return differences
+
+    def _check_key(self) -> Iterator[Difference]:
+        """Report a key file that no longer has the key by which the cluster knows this node. Blocks."""
+        local_node = self._local_node
+        if not local_node.curve or local_node.replica is None:
+            return
+        file = local_node.config.security.key.file
+        with suppress(CoveyError):
+            if load_keys(file).public == local_node.key:
+                return
+        message = f"the node could not join again, because {file} is unusable or has another key"
+        yield Difference("invalid_file", message, "restore the key file before the node restarts", "key")
+
+    async def _check_servers(self) -> list[Difference]:
+        section, replica = self._enrolment.section, self._local_node.replica
+        if section is None or replica is None or self._enrolment.snapshot(section).defined != replica.cluster.id:
+            return []
+        nodes = self._local_node.nodes
+
+        async def node_at(server: Server) -> int | None:
+            hosts: list[str] = []
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
+                    hosts = await lookup_host(server.host)
+            if self._enrolment.local_host().is_server(server, hosts):
+                return replica.node.number
+            targets = {endpoint(host, server.port) for host in hosts}
+            matches = [number for number, node in nodes.items() if not targets.isdisjoint(node.endpoints())]
+            return None if not hosts else matches[0] if matches else 0
+
+        numbers = await asyncio.gather(*map(node_at, section.endpoints(self._local_node.port)))
+        servers = {number: nodes[number].name for number in sorted(replica.servers.all) if number in nodes}
+        return list(compare_servers(dict(zip(section.servers, numbers, strict=True)), servers))
+
+    async def _check_controllers(self) -> list[Difference]:
+        if self._local_node.replica is None:
+            return []
+        try:
+            status = await self._call("dcm", "settings_status")
+        except NoVerb:
+            return []
+        hint = "remove it from the node file, and run `covey reload`"
+        differences = [
+            Difference("override", f"the node file overrides the cluster's {name}", hint, name)
+            for name in status["overrides"]
+        ]
+        for name in status["not_installed"]:
+            message = f"the cluster has settings for the controller {name}, which is not installed"
+            differences.append(Difference("controllers", message, "install it, and run `covey reload`", name))
+        if status["pending"]:
+            message = f"the cluster's newest controller settings are not in effect: {status['pending']}"
+            differences.append(Difference("controllers", message, "see `covey log show` there"))
+        return differences
+
+    async def _check_resources(self, rediscover: bool, corrected: list[Correction]) -> list[Difference]:
+        if self._local_node.replica is None:
+            return []
+        try:
+            response = await self._call("resources", "declared", fresh=rediscover)
+        except NoVerb:
+            return []
+        corrected += msgspec.convert(response["corrected"], list[Correction])
+        items = sorted(response["items"], key=lambda item: item["state"] == "unknown")
+        differences = [
+            Difference(
+                "resource",
+                f"resources/{item['name']}: {item['message']}",
+                item["hint"],
+                item["name"],
+                "unknown" if item["state"] == "unknown" else "differs",
+            )
+            for item in items
+        ]
+        if omitted := differences[MAX_RESOURCES:]:
+            message = f"{len(omitted)} more declared resources differ or are unknown"
+            differences[MAX_RESOURCES:] = [Difference("resource", message, state=omitted[0].state)]
+        return differences
+
+    async def _call(self, service: str, method: str, **arguments: Any) -> Any:
+        return await self._local_node.bus.call(service, method, timeout=CHECK_TIMEOUT_SECONDS, **arguments)
+
+
+async def _unknown_on_error(kind: str, subject: str, check: Awaitable[list[Difference]]) -> list[Difference]:
+    try:
+        return await check
+    except CoveyError as error:
+        return [Difference(kind, f"{subject} could not be checked: {error.message}", error.hint, state="unknown")]
