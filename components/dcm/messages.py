@@ -1,4 +1,4 @@
-"""Messages of the define protocol (steps d1 to d14).
+"""Messages of the define protocol (steps d1 to d14, which `node/crash_points.py` describes).
 
 All carry the member's transaction id and are idempotent. The member resends unanswered requests, and a new node that
 loses contact sends `Resolve`.

@@ -553,7 +553,7 @@ class Coordinator:
         return min(times)
 
     def tick(self, now: float) -> None:
-        """Retry unanswered requests and send heartbeats."""
+        """Retry unanswered requests, end expired ballots, abandon hung nodes, draft decisions and send heartbeats."""
         if self._takeover_request is not None and now >= self._takeover_sent_at + self._settings.retry_interval:
             self._send_takeover_request(now, self._takeover_request)
         for pending in self._appends.values():

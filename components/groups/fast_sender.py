@@ -82,12 +82,15 @@ class FastSender:
                 count += 1
             self._send(name, queue, after=0, items=queue.items[:count])
 
-    def handle_outdated(self, now: float, group: str, session: int) -> None:
-        """Renumber the queue in a session above the one that the coordinator knows."""
+    def handle_outdated(self, now: float, group: str, known_session: int) -> None:
+        """Move a group's queue to a session above `known_session`, number it from 1 and send it again.
+
+        The coordinator rejected the messages because an earlier run of this process had a higher session.
+        """
         queue = self._queues.get(group)
-        if queue is None or queue.session >= session:
+        if queue is None or queue.session >= known_session:
             return
-        queue.session = session + 1
+        queue.session = known_session + 1
         queue.last_number = len(queue.items)
         for number, item in enumerate(queue.items, 1):
             item.number = number

@@ -249,7 +249,10 @@ class Propose(Message, frozen=True):
 
 
 class Outdated(Message, frozen=True):
-    """Coordinator to node, for each `Propose` with an old session: renumber in a session above `session`."""
+    """Coordinator to node, for a `Propose` or `FastSend` with an old session: renumber in a session above `session`.
+
+    Sessions come from the clock, so a new run starts below its predecessor if the clock was set back.
+    """
 
     group: str
     session: int

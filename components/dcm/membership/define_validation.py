@@ -46,7 +46,10 @@ class RegistryState(msgspec.Struct, frozen=True):
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The definition to write, and the same host's older definitions to erase."""
+    """The definition to write, and the same host's older definitions to erase.
+
+    `written` means that an earlier attempt of this request has written it already.
+    """
 
     node: NodeDefinition
     erase: tuple[NodeEntry, ...] = ()

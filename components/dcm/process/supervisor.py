@@ -163,7 +163,7 @@ class Supervisor:
         reason_read, reason_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         pid = fork()
         if pid == 0:
-            code = 70
+            code = os.EX_SOFTWARE
             try:
                 pipes = (reason_read, *self._reason_pipes.values())
                 # The exit unwinds through run(), which must not kill the siblings.
