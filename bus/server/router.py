@@ -69,6 +69,15 @@ REQUEST, REPLY, ERROR, EVENT, CONTROL = Kind  # Looking up an enum member costs 
 _subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
 
 
+class _SubscriptionRequest(msgspec.Struct):
+    """A `Subscribe` in which the node may be a name."""
+
+    topic: str
+    node: int | str | None = None
+    since: float = 0.0
+    reader: str = ""
+
+
 class Router:
     """Route messages between clients and peers.
 
@@ -583,10 +592,10 @@ class Router:
                 self._deferred_subscriptions.append((endpoint, header, body))
             return []
         try:
-            spec = _subscribe_decoder.decode(bytes(body))
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            count_malformed(self.counters, "body")
-            return []
+            spec = self._decode_subscription(body)
+        except CoveyError as error:
+            is_answered = isinstance(endpoint, LocalClient) and header.topic == SUBSCRIBE
+            return self._reject_subscription(endpoint, header, error) if is_answered else []
         node = 0 if spec.node == self.node.number or isinstance(endpoint, InboundPeer) else spec.node
         if spec.reader and (isinstance(endpoint, LocalClient) or len(spec.reader) > MAX_NAME_LENGTH):
             spec = msgspec.structs.replace(spec, reader="")
@@ -605,15 +614,33 @@ class Router:
                 endpoint, normalized, MAX_PEER_SUBSCRIPTIONS if isinstance(endpoint, InboundPeer) else MAX_SUBSCRIPTIONS
             )
         except CoveyError as rejection:
-            self.counters["subscribe_refused"] += 1
             rejection.details = {"topic": spec.topic[: 2 * MAX_NAME_LENGTH], "node": spec.node}
-            error_header = Header(Kind.ERROR, header.ids, f"bus@{self.node.number}", topic=SUBSCRIBE)
-            return broker_message(endpoint, error_header, codec.encode_error(rejection))
+            return self._reject_subscription(endpoint, header, rejection)
         if not node:
             return self._make_confirmation(endpoint, spec) + self.fanout.initial_events(
                 endpoint, msgspec.structs.replace(spec, node=0)
             )
         return self._subscribe_remotely(endpoint, spec, is_first)
+
+    def _decode_subscription(self, body: Any) -> Subscribe:
+        """Return a subscription with the number of its node; raises UsageError, UnknownNode."""
+        try:
+            request = msgspec.msgpack.decode(bytes(body), type=_SubscriptionRequest)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            count_malformed(self.counters, "body")
+            raise UsageError(f"invalid subscription: {error}") from None
+        node = request.node or 0
+        if isinstance(node, str):
+            if node not in self.exchange.node_numbers:
+                topic, node = request.topic[: 2 * MAX_NAME_LENGTH], node[:MAX_NAME_LENGTH]
+                raise UnknownNode(f"unknown node '{node}'", "`covey node ls` lists the nodes", topic=topic, node=node)
+            node = self.exchange.node_numbers[node]
+        return Subscribe(request.topic, node, request.since, request.reader)
+
+    def _reject_subscription(self, endpoint: Endpoint, header: Header, error: CoveyError) -> list[Output]:
+        self.counters["subscribe_refused"] += 1
+        error_header = Header(Kind.ERROR, header.ids, f"bus@{self.node.number}", topic=SUBSCRIBE)
+        return broker_message(endpoint, error_header, codec.encode_error(error))
 
     def _subscribe_remotely(self, endpoint: LocalClient | InboundPeer, spec: Subscribe, is_first: bool) -> list[Output]:
         """Forward a subscription to its node. `is_first` means that no other client here has it."""

@@ -129,8 +129,9 @@ def test_an_invalid_topic_is_rejected_with_its_name(router: Router, topic: str) 
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x91\1", msgpack.encode({"topic": 3})])
-def test_a_subscription_that_does_not_decode_is_counted(router: Router, body: bytes) -> None:
-    assert router.from_client("x", Header(Kind.CONTROL, topic="subscribe"), body, 0.0) == []
+def test_a_subscription_that_does_not_decode_is_counted_and_rejected(router: Router, body: bytes) -> None:
+    (rejection,) = router.from_client("x", Header(Kind.CONTROL, topic="subscribe"), body, 0.0)
+    assert isinstance(codec.decode_error(rejection.body), errors.UsageError)
     assert router.counters["malformed"] == 1
 
 

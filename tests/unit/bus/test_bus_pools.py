@@ -1,0 +1,161 @@
+"""Queues, limits and failures of shared services, and balancing across nodes."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from covey import errors
+from covey.bus import codec
+from covey.bus.messages import CANCEL, Header, Hello, Kind, Role, WorkerOptions
+from covey.bus.peers.endpoints import Output
+from covey.bus.server import locator, pools
+from covey.bus.server.router import Router
+from support.bus.router import errors_in, header_of, make_router, reply, request
+
+CALLER = "client-1@1"
+
+
+def add_worker(router: Router, key: str, options: WorkerOptions | None) -> None:
+    """Without options, the worker is one of a release that has none."""
+    hello = Hello(services=("jobs",), shared=("jobs",), workers={"jobs": options} if options else msgspec.UNSET)
+    router.hello(key, hello, Role.ADMIN, 0, 200)
+
+
+def call(router: Router, number: int, now: float = 0.0, destination: str = "jobs@any") -> list[Output]:
+    outputs = router.from_client("a", request(destination, number), b"\x80", now)
+    router.check_invariants()
+    return outputs
+
+
+def routes(outputs: list[Output]) -> list[tuple[object, str, int]]:
+    """Return the receiver, destination and id of each request except the broker's own."""
+    requests = [(output.connection.key, header_of(output)) for output in outputs if output.kind is Kind.REQUEST]
+    return [(key, header.destination, header.ids[0]) for key, header in requests if header.source == CALLER]
+
+
+def report(router: Router, probes: list[Output], capacity: int) -> list[Output]:
+    """Answer the probes among the outputs. Each node has balanced workers."""
+    pool = {"service": "jobs", "balanced": True, "capacity": capacity}
+    status = codec.encode({"parties": [{"services": ["jobs"]}], "pools": [pool]})
+    outputs = []
+    for probe in probes:
+        if (header := header_of(probe)).topic == "bus.status":
+            outputs += router.from_link(probe.connection.key, reply(header.source, *header.ids), status, 0.0)
+    return outputs
+
+
+def decline(
+    router: Router, node: int, number: int, now: float = 0.0, source: str = "bus", **details: bool
+) -> list[Output]:
+    header = Header(Kind.ERROR, (number,), f"{source}@{node}", CALLER)
+    outputs = router.from_link(node, header, codec.encode_error(errors.NoService("no", **details)), now)
+    router.check_invariants()
+    return outputs
+
+
+@pytest.fixture
+def router() -> Router:
+    return make_router()
+
+
+@pytest.fixture
+def balancing(router: Router) -> Router:
+    """A router without workers that has offered request 1 to node 2. Nodes 2 and 3 have one slot each."""
+    outputs = report(router, call(router, 1), 1)
+    report(router, outputs, 1)
+    assert routes(outputs) == [(2, "jobs@any", 1)]
+    return router
+
+
+def test_a_waiting_request_gets_the_timeout_that_remains_or_expires(router: Router) -> None:
+    add_worker(router, "w", WorkerOptions(1))
+    assert [len(routes(call(router, number))) for number in (1, 2, 3)] == [1, 0, 0]
+    _, second = router.from_client("w", reply(CALLER, 1), b"\xc0", 2.0)
+    assert (header_of(second).ids, header_of(second).budget) == ((2,), 3.0)
+    router.sweep(5.5)
+    assert routes(router.from_client("w", reply(CALLER, 2), b"\xc0", 5.5)) == []
+    assert router.counters["expired"] == 1
+
+
+def test_workers_that_state_no_limit_are_chosen_by_their_load(router: Router) -> None:
+    add_worker(router, "slow", None)
+    add_worker(router, "fast", None)
+    assert routes(call(router, 1))[0][0] == "slow"
+    for number in range(2, 6):
+        assert routes(call(router, number))[0][0] == "fast"
+        router.from_client("fast", reply(CALLER, number), b"\xc0", 0.0)
+
+
+def test_waiting_calls_end_with_a_cancellation_or_with_their_caller(router: Router) -> None:
+    add_worker(router, "w", WorkerOptions(1))
+    for number in (1, 2, 3):
+        call(router, number)
+    router.from_client("a", msgspec.structs.replace(request("jobs"), ids=()), b"one-way", 0.0)
+    (cancelled,) = router.from_client("a", Header(Kind.CONTROL, (2,), topic=CANCEL), b"", 0.0)
+    assert isinstance(errors_in(cancelled)[0], errors.Cancelled)
+    assert router.from_client("a", Header(Kind.CONTROL, (1,), topic=CANCEL), b"", 0.0) == [], "it is not cancellable"
+    router.remove_client("a", "goodbye")
+    assert [output.body for output in router.from_client("w", reply(CALLER, 1), b"\xc0", 0.0)] == [b"one-way"]
+
+
+def test_only_the_caller_can_cancel_a_request(router: Router) -> None:
+    router.hello("w", Hello(services=("jobs",), cancellable=True), Role.ADMIN, 0, 200)
+    call(router, 1)
+    assert router.from_client("s", Header(Kind.CONTROL, (1,), CALLER, topic=CANCEL), b"", 0.0) == []
+    (notice,) = router.from_client("a", Header(Kind.CONTROL, (1,), topic=CANCEL), b"", 0.0)
+    assert (notice.connection.key, header_of(notice).source, header_of(notice).ids) == ("w", CALLER, (1,))
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_QUEUED_REQUESTS", 1), ("MAX_HELD_BYTES", 2000)])
+def test_requests_beyond_a_queue_limit_are_rejected(
+    router: Router, limit: str, value: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pools, limit, value)
+    add_worker(router, "w", WorkerOptions(1))
+    call(router, 1)
+    assert call(router, 2) == []
+    assert isinstance(errors_in(call(router, 3)[0])[0], errors.Overloaded)
+    router.from_client("w", reply(CALLER, 1), b"\xc0", 0.0)
+    assert call(router, 4) == []
+
+
+def test_a_burst_waits_briefly_for_the_capacities_of_other_nodes(router: Router) -> None:
+    add_worker(router, "w", WorkerOptions(0, balanced=True))
+    assert [len(routes(call(router, number))) for number in (1, 2, 3)] == [1, 0, 0]
+    assert [key for key, _, _ in routes(router.sweep(locator.SURVEY_WAIT_SECONDS))] == ["w", "w"]
+
+
+def test_requests_wait_at_their_own_node_for_the_first_free_slot(balancing: Router) -> None:
+    assert [routes(call(balancing, number)) for number in (2, 3)] == [[(3, "jobs@any", 2)], []]
+    assert routes(balancing.from_link(3, reply(CALLER, 2), b"\xc0", 0.0)) == [(3, "jobs@any", 3)]
+
+
+def test_a_request_that_every_node_declines_joins_the_queue_of_one(balancing: Router) -> None:
+    assert routes(decline(balancing, 2, 1, busy=True)) == [(3, "jobs@any", 1)]
+    assert routes(decline(balancing, 3, 1, busy=True)) == [(2, "jobs@2", 1)]
+
+
+def test_a_request_that_has_waited_long_joins_the_queue_of_a_busy_node(balancing: Router) -> None:
+    call(balancing, 2)
+    assert decline(balancing, 3, 2, busy=True) == []
+    now = pools.PATIENCE_SECONDS + 0.1
+    assert routes(balancing.sweep(now)) == [(3, "jobs@any", 2)]
+    assert routes(decline(balancing, 3, 2, now, busy=True)) == [(3, "jobs@3", 2)]
+
+
+def test_a_handlers_own_error_is_not_taken_for_a_declined_offer(balancing: Router) -> None:
+    (output,) = decline(balancing, 2, 1, source="client-5", busy=True)
+    assert (output.connection.key, type(errors_in(output)[0])) == ("a", errors.NoService)
+
+
+def test_a_request_goes_elsewhere_only_if_it_cannot_have_reached_a_failed_node(balancing: Router) -> None:
+    assert routes(balancing.link_down(2, "refused", reached=False)) == [(3, "jobs@any", 1)]
+    add_worker(balancing, "w", WorkerOptions(1, balanced=True))
+    (output,) = balancing.link_down(3, "reset", reached=True)
+    assert isinstance(errors_in(output)[0], errors.Unreachable)
+    balancing.check_invariants()
+
+
+def test_the_service_is_searched_again_when_all_known_workers_have_left(balancing: Router) -> None:
+    decline(balancing, 2, 1)
+    assert [header_of(output).topic for output in decline(balancing, 3, 1)] == ["bus.status"] * 2
