@@ -13,7 +13,7 @@ from .fields.names import id_problem, name_problem
 from .loading.findings import Finding, render_findings
 
 if TYPE_CHECKING:
-    from .node import ComponentModels, HostCheck, KeyCheck, NodeConfig, OptionsOf
+    from .node import ClusterControllers, ComponentModels, HostCheck, KeyCheck, NodeConfig, OptionsOf
 
 __all__ = ["Finding", "check_node", "id_problem", "load_node", "name_problem", "node_schema", "render_findings"]
 
@@ -26,6 +26,7 @@ def load_node(
     identity_sources: Collection[str] | None = None,
     check_key: KeyCheck | None = None,
     options_of: OptionsOf | None = None,
+    cluster_controllers: ClusterControllers | None = None,
     env: Mapping[str, str] | None = None,
 ) -> NodeConfig:
     """Load a node configuration. Raises `InvalidFile` with all findings. See `node.load_node`."""
@@ -38,6 +39,7 @@ def load_node(
         identity_sources=identity_sources,
         check_key=check_key,
         options_of=options_of,
+        cluster_controllers=cluster_controllers,
         env=env,
     )
 
@@ -50,6 +52,7 @@ def check_node(
     identity_sources: Collection[str] | None = None,
     check_key: KeyCheck | None = None,
     options_of: OptionsOf | None = None,
+    cluster_controllers: ClusterControllers | None = None,
     env: Mapping[str, str] | None = None,
     host_check: HostCheck | None = None,
 ) -> list[Finding]:
@@ -63,6 +66,7 @@ def check_node(
         identity_sources=identity_sources,
         check_key=check_key,
         options_of=options_of,
+        cluster_controllers=cluster_controllers,
         env=env,
         host_check=host_check,
     )

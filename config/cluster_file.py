@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
 from .fields.field_types import Name
 from .loading.error_locator import Problem
 from .loading.findings import Finding
-from .loading.loader import read_bytes
+from .loading.loader import Check, read_bytes
 from .loading.yaml_tree import Limits
 
 CLUSTER_FILE_LIMITS = Limits(bytes=1024 * 1024, nodes=200_000)
@@ -42,12 +42,21 @@ class Sections:
     """Some sections of a file, validated against the models of their entries.
 
     `written` has each section that is present, with its entries as plain data. `entries` has the valid ones as models,
-    even if others are invalid, so that one run finds all errors.
+    even if others are invalid, so that one run finds all errors. `check` and `context` are as for `read_bytes`.
     """
 
     def __init__(
-        self, text: str, file: str, models: Mapping[str, type[BaseModel]], prefix: str = CODE_PREFIX, key: Any = Name
+        self,
+        text: str,
+        file: str,
+        models: Mapping[str, type[BaseModel]],
+        prefix: str = CODE_PREFIX,
+        key: Any = Name,
+        *,
+        check: Check | None = None,
+        context: Mapping[str, Any] | None = None,
     ) -> None:
+        self._check, self._context = check, context
         self._data, self._file, self._prefix = text.encode(), file, prefix
         fields: dict[str, Any] = {
             f"section_{index}": (dict[key, model], Field(default={}, alias=name))  # type: ignore[valid-type]
@@ -67,16 +76,17 @@ class Sections:
         return self._read(problems)[1] if problems else self._findings
 
     def _read(self, problems: Iterable[Problem]) -> tuple[BaseModel | None, list[Finding]]:
-        def collect(values: Any, _: Mapping[str, Any]) -> Iterable[Problem]:
+        def collect(values: Any, context: Mapping[str, Any]) -> Iterable[Any]:
             present = [name for name in self._names if isinstance(values, Mapping) and name in values]
             self.written = {name: values[name] if isinstance(values[name], dict) else {} for name in present}
-            return problems
+            return [*problems, *(self._check(values, context) if self._check else ())]
 
         return read_bytes(
             self._data,
             self._model,
             file=self._file,
             prefix=self._prefix,
+            context=self._context,
             check=collect,
             literal=True,
             limits=CLUSTER_FILE_LIMITS,

@@ -18,6 +18,7 @@ from pydantic import (
     ConfigDict,
     Field,
     PrivateAttr,
+    ValidationError,
     ValidationInfo,
     WithJsonSchema,
     model_validator,
@@ -33,7 +34,15 @@ from .cluster import (
     generated_key_path,
     with_cluster_defaults,
 )
-from .fields.field_types import Adapter, Name, ResolvedPath, StateDirectory, identity_fields, resolve_path
+from .fields.field_types import (
+    SECRET_FILE_HINT,
+    Adapter,
+    Name,
+    ResolvedPath,
+    StateDirectory,
+    identity_fields,
+    resolve_path,
+)
 from .fields.quantities import Duration, Size, between
 from .host.local_users import known_names, uids_of
 from .loading.error_locator import Part, Problem
@@ -53,6 +62,9 @@ KeyCheck = Callable[[Path], CoveyError | None]
 
 OptionsOf = Callable[[str], type[BaseModel] | None]
 """Returns the options model of the named controller, if it has one."""
+
+ClusterControllers = Callable[[Path], Collection[str]]
+"""Returns the controllers that have settings in the cluster of the node with this state directory."""
 
 ComponentModels = Mapping[str, type[BaseModel] | None]
 """The options model, if any, of each installed plugin component."""
@@ -258,7 +270,8 @@ class NodeConfig(Settings, ConditionalDefaults):
     liveness: Liveness = Field(default_factory=Liveness, description="Failure detection.")
     controllers: dict[str, ControllerSettings] = Field(
         default_factory=dict,
-        description="Resource controller settings, by name. Unlisted controllers run with their defaults.",
+        description="Resource controller settings, by name. They override those of the cluster file, key by key. "
+        "Unlisted controllers run with the cluster's settings or their defaults.",
     )
     components: dict[str, ComponentSettings] = Field(
         default_factory=dict,
@@ -304,10 +317,12 @@ def load_node(
     identity_sources: Collection[str] | None = None,
     check_key: KeyCheck | None = None,
     options_of: OptionsOf | None = None,
+    cluster_controllers: ClusterControllers | None = None,
     env: Mapping[str, str] | None = None,
 ) -> NodeConfig:
     """Like `check_node`, but return the configuration or raise `InvalidFile`."""
     context = _validation_context(controllers, components, identity_sources, check_key, options_of)
+    context["cluster_controllers"] = cluster_controllers
     return load(path, NodeConfig, env=env, context=context, check=cross_field_problems, drop_ins=True)
 
 
@@ -319,6 +334,7 @@ def check_node(
     identity_sources: Collection[str] | None = None,
     check_key: KeyCheck | None = None,
     options_of: OptionsOf | None = None,
+    cluster_controllers: ClusterControllers | None = None,
     env: Mapping[str, str] | None = None,
     host_check: HostCheck | None = None,
 ) -> list[Finding]:
@@ -326,9 +342,11 @@ def check_node(
 
     `controllers`, `components` and `identity_sources` list what is installed, `check_key` validates the key file,
     `options_of` supplies controller option models, and `host_check` checks a valid file against the host. Passing None
-    skips that check. `env` supplies `${env:…}` and defaults to the process environment.
+    skips that check. `env` supplies `${env:…}` and defaults to the process environment. The options of the
+    `cluster_controllers` may be incomplete, because they only override those of the cluster.
     """
     context = _validation_context(controllers, components, identity_sources, check_key, options_of)
+    context["cluster_controllers"] = cluster_controllers
     config, findings = read(path, NodeConfig, env=env, context=context, check=cross_field_problems, drop_ins=True)
     if config is None or host_check is None:
         return findings
@@ -374,12 +392,11 @@ def cross_field_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Prob
     if context.get("controllers") is not None:
         yield from _uninstalled_plugins("controller", _get_nested(data, "controllers"), context["controllers"])
     if context.get("options_of") is not None:
-        yield from _plugin_options("controller", _get_nested(data, "controllers"), context["options_of"])
+        yield from _controller_options(data, context)
     if (models := context.get("components")) is not None:
         yield from _uninstalled_plugins("component", _get_nested(data, "components"), models)
-        yield from _plugin_options(
-            "component", _get_nested(data, "components"), lambda name: models.get(name, AnyOptions)
-        )
+        for name, options in _plugin_options(_get_nested(data, "components")):
+            yield from option_checks("component", name, options, lambda name: models.get(name, AnyOptions))
 
 
 def _duplicate_addresses(adapters: Any) -> Iterator[Problem]:
@@ -453,17 +470,59 @@ def _uninstalled_plugins(kind: str, settings: Any, installed: Collection[str]) -
             yield Problem(path, code, message, hint, at_key=True, repair=repair)
 
 
-def _plugin_options(kind: str, settings: Any, options_of: OptionsOf) -> Iterator[Problem | Part]:
-    for name in settings if isinstance(settings, dict) else ():
-        options = _get_nested(settings, name, "options")
-        if not options or not isinstance(options, dict):
-            continue  # The model reports options that are not a mapping.
-        path, model = (f"{kind}s", name, "options"), options_of(name)
-        if model is None:
-            message = f"the {kind} {quoted(name)} has no options"
-            yield Problem(path, "no_options", message, "remove it", at_key=True, repair=DROP)
-        else:
-            yield Part(path, model)
+def _plugin_options(settings: Any) -> list[tuple[str, Any]]:
+    return [(name, _get_nested(settings, name, "options")) for name in settings] if isinstance(settings, dict) else []
+
+
+def _controller_options(data: Any, context: Mapping[str, Any]) -> Iterator[Any]:
+    """Check the options of controllers, which may be partial if they can override those of a cluster."""
+    configured = [entry for entry in _plugin_options(_get_nested(data, "controllers")) if entry[1]]
+    state_dir, lookup = _get_nested(data, "node", "state_dir") or DEFAULT_STATE_DIR, context.get("cluster_controllers")
+    in_cluster: Collection[str] = ()
+    if configured and lookup is not None and isinstance(state_dir, str) and "\0" not in state_dir:
+        in_cluster = lookup(resolve_path(state_dir, context.get("folder", Path.cwd())))
+    for name, options in configured:
+        partial = name in in_cluster
+        if not partial and _get_nested(data, "cluster") is not None:
+            # A new host must be able to start with an override, to get the cluster's settings at its first join.
+            missing = _first_missing_option(options, context["options_of"](name), context)
+            if partial := bool(missing):
+                message = f"{quoted(missing)} is missing, so the controller works only if the cluster file sets it"
+                path = ("controllers", name, "options")
+                yield Problem(path, "missing", message, "add it here or there", "warning", at_key=True)
+        yield from option_checks("controller", name, options, context["options_of"], partial=partial)
+
+
+def _first_missing_option(options: Any, model: type[BaseModel] | None, context: Mapping[str, Any]) -> str:
+    try:
+        (model or AnyOptions).model_validate(options, context=dict(context))
+    except ValidationError as error:
+        return next((".".join(map(str, each["loc"])) for each in error.errors() if each["type"] == "missing"), "")
+    return ""
+
+
+def option_checks(
+    kind: str, name: str, options: Any, options_of: OptionsOf, *, partial: bool = False, shared: bool = False
+) -> Iterator[Any]:
+    """Yield what the loader must check in a plugin's options. `shared` ones are stored where every user can read them.
+
+    A model can add to that with the class methods `cross_field_checks` and `literal_secrets`, which take plain data.
+    """
+    if not options or not isinstance(options, dict):
+        return  # The model reports options that are not a mapping.
+    path, model = (f"{kind}s", name, "options"), options_of(name)
+    if model is None:
+        message = f"the {kind} {quoted(name)} has no options"
+        yield Problem(path, "no_options", message, "remove it", at_key=True, repair=DROP)
+        return
+    yield Part(path, model, partial)
+    for result in getattr(model, "cross_field_checks", lambda _: ())(options):
+        if not (partial and isinstance(result, Problem)):
+            located = result._replace(path=(*path, *result.path))
+            yield located._replace(partial=partial) if isinstance(result, Part) else located
+    for secret in getattr(model, "literal_secrets", lambda _: ())(options) if shared else ():
+        message = f"{quoted(str(secret[-1]))} is sensitive, and every local user can read the cluster's settings"
+        yield Problem((*path, *secret), "cluster.literal_secret", message, f"{SECRET_FILE_HINT} on each node")
 
 
 def _parse_addresses(adapters: Any) -> Iterator[tuple[int, Address]]:

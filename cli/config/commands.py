@@ -114,32 +114,37 @@ def _host_check(deep: bool) -> Any:
 def show(file: str, origin: bool) -> int:
     """Print the effective configuration, with variables expanded, defaults applied and absolute paths.
 
-    --origin adds each setting's file position and the variables it uses, or `default`. Exits with code 10 if the file
-    is invalid.
-    """
-    from ...config.fields.quantities import AS_WRITTEN
+    It includes the `controllers` section of the cluster file, as the node last received it, if the state directory is
+    readable.
 
-    data = load_or_fail(file).model_dump(mode="json", context=AS_WRITTEN)
+    --origin adds each setting's file position and the variables it uses, or `cluster` or `default`, and marks the
+    settings that override the cluster. Exits with code 10 if the file is invalid.
+    """
+    from ...components.dcm.node import cluster_controllers
+    from ...config.fields.quantities import AS_WRITTEN
+    from ...config.overrides import leaf_settings
+
+    config = load_or_fail(file)
+    shared = cluster_controllers.cached_controllers(config.node.state_dir)
+    data = cluster_controllers.with_cluster_controllers(config, shared).model_dump(mode="json", context=AS_WRITTEN)
     if not origin:
-        return print_local_result(data, lambda values: [Fields(list(_flatten("", values)))])
+        return print_local_result(
+            data, lambda values: [Fields([(".".join(keys), value) for keys, value in leaf_settings(values)])]
+        )
     from ...config.loading.origins import origin_of, origins
 
-    origins_by_keys = origins(file)
-    settings = [
-        {"setting": path, "value": value, "origin": origin_of(tuple(path.split(".")), origins_by_keys)}
-        for path, value in _flatten("", data)
-    ]
+    from_cluster = [keys for keys, _ in leaf_settings(shared, ("controllers",)) if len(keys) > 2]
+    origins_by_keys = dict.fromkeys(from_cluster, "cluster") | origins(file)
+    overriding = cluster_controllers.overrides(config, shared)
+    settings = []
+    for keys, value in leaf_settings(data):
+        suffix = ", overrides the cluster" if any(keys[: len(path)] == path for path in overriding) else ""
+        settings.append(
+            {"setting": ".".join(keys), "value": value, "origin": origin_of(keys, origins_by_keys) + suffix}
+        )
     return print_local_result(
         settings, lambda rows: [Table(("setting", "value", "origin"), [tuple(row.values()) for row in rows])]
     )
-
-
-def _flatten(path: str, value: Any) -> Any:
-    if isinstance(value, dict) and value:
-        for name, item in value.items():
-            yield from _flatten(f"{path}.{name}" if path else name, item)
-    else:
-        yield path, value
 
 
 @command.subcommand("schema", examples=["covey config schema > covey-node.schema.json"])
@@ -156,5 +161,6 @@ def schema() -> int:
     from ...config import node_schema
     from ..core.output import to_json
 
-    installed = {name: value for name, value in installed_plugins().items() if name != "check_key"}
+    host_checks = ("check_key", "cluster_controllers")
+    installed = {name: value for name, value in installed_plugins().items() if name not in host_checks}
     return print_local_result(node_schema(**installed), lambda data: [to_json(data, indent=2)])

@@ -13,6 +13,7 @@ from typing import Any
 
 from ...components.dcm.health.probes import lock_holder
 from ...components.dcm.identity.sources import installed_sources, read_original_id
+from ...components.dcm.node.cluster_controllers import cached_controllers, with_cluster_controllers
 from ...components.dcm.node.defined_name import ignored_name_warning
 from ...components.dcm.storage.layout import Layout
 from ...components.dcm.storage.store import Store
@@ -22,7 +23,7 @@ from ...config.loading.error_locator import Problem
 from ...config.node import NodeConfig
 from ...controllers.builtin.ocf import Ocf
 from ...controllers.runtime.options import create_controller
-from ...errors import CoveyError, IdentityUnreadable
+from ...errors import CoveyError, IdentityUnreadable, PluginError
 from ...plugins.manager import PluginManager
 
 
@@ -31,11 +32,7 @@ def check_host(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     config = context["config"]
     yield from check_node_name(values, context)
     yield from _check_identity(config)
-    if (ocf := config.controllers.get("ocf")) is not None and ocf.enabled:
-        controller = create_controller(Ocf, ocf.options, config.directory)
-        assert isinstance(controller, Ocf)
-        for problem in controller.problems():
-            yield problem._replace(path=("controllers", "ocf", "options", *problem.path))
+    yield from _check_agents(with_cluster_controllers(config, cached_controllers(config.node.state_dir)))
     directory = Path(config.node.state_dir).absolute()
     existing = next(path for path in (directory, *directory.parents) if path.exists())
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
@@ -55,6 +52,22 @@ def check_node_name(_values: Any, context: Mapping[str, Any]) -> Iterator[Proble
         defined = store.node(current) if current else None
         if defined is not None and defined.name != node.name:
             yield Problem(("node", "name"), "doctor.name", *ignored_name_warning(node.name, defined), "warning")
+
+
+def _check_agents(config: NodeConfig) -> Iterator[Problem]:
+    ocf = config.controllers.get("ocf")
+    if ocf is None or not ocf.enabled:
+        return
+    path = ("controllers", "ocf", "options")
+    try:
+        controller = create_controller(Ocf, ocf.options, config.directory)
+    except PluginError as error:  # The file only overrides settings, and the cluster lacks the rest.
+        yield Problem(path, "missing", error.message, severity="warning", at_key=True)
+        return
+    assert isinstance(controller, Ocf)
+    controller.describe()
+    for problem in controller.option_problems():
+        yield problem._replace(path=(*path, *problem.path))
 
 
 def _check_identity(config: NodeConfig) -> Iterator[Problem]:

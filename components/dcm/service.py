@@ -41,6 +41,8 @@ from .rpc.cluster_file import ClusterFileHandlers
 from .rpc.clusters import ClusterHandlers
 from .rpc.components import ComponentHandlers
 from .rpc.context import RpcContext
+from .rpc.controller_section import ControllerSection
+from .rpc.controller_settings import ControllerSettingsHandlers
 from .rpc.denial_audit import DenialAuditor
 from .rpc.doctor import DoctorHandlers
 from .rpc.features import FeatureHandlers
@@ -83,6 +85,9 @@ async def main(context: DcmContext) -> None:
     definer = DefineDriver(local_node, daemon)
     plugins = PluginList(context.plugins, local_node.settings["controllers"], local_node.settings["components"])
     plugins.blocked = local_node.blocked
+    local_node.on_configured = lambda: plugins.configure(
+        local_node.settings["controllers"], local_node.settings["components"]
+    )
     daemon.hosted = host = ComponentHost(local_node, daemon, plugins, core)
     daemon.is_retired = lambda process: process not in order and process not in plugins.processes()
     controllers = ControllerProcesses(local_node, daemon, plugins)
@@ -96,14 +101,20 @@ async def main(context: DcmContext) -> None:
     nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover)
     history = SettingsHistory(local_node, lambda wait: files.read_settings(wait))  # noqa: PLW0108
     networks = NetworkHandlers(rpc, watcher, host.graphs, history)
-    files: ClusterFileHandlers = ClusterFileHandlers(
-        rpc, host, NetworkSections(local_node, watcher, networks.services), history
-    )
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock)
     features = FeatureHandlers(rpc)
     drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins))
+    shared = ControllerSettingsHandlers(rpc, plugins, reload)
+    files: ClusterFileHandlers = ClusterFileHandlers(
+        rpc,
+        host,
+        ControllerSection(local_node, plugins, shared),
+        NetworkSections(local_node, watcher, networks.services),
+        history,
+    )
     methods = rpc_methods(
+        shared,
         drift,
         features,
         nodes,
@@ -139,6 +150,7 @@ async def main(context: DcmContext) -> None:
             mover.run(),
             relocator.run(),
             adapters.run(),
+            shared.follow_cluster(),
             features.advertise_at_each_join(),
             reload.reload_on_request(context.spawner.reload),
             Enroller(rpc, enrolment, definer).run(),

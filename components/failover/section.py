@@ -51,6 +51,7 @@ class FailoverSection(covey.Section):
         await self._bus.call("registry", "lease_revoke", lease=await self._trial_lease())
         definitions = {name: msgspec.convert(value, Definition) for name, value in draft.after.items()}
         classes = [entry["class"] for entry in (await self._bus.call("resources", "classes"))["items"]]
+        classes += draft.classes
         owners = {ref.identity: name for name in definitions.keys() - changed for ref in definitions[name].resources}
         mirror = await Mirror(self._bus).load()
         await mirror.load_cluster()
@@ -102,7 +103,8 @@ class FailoverSection(covey.Section):
         if ref.cls not in classes:
             draft.error((*path, "class"), f"no node has a class '{ref.cls}'", _suggestion(ref.cls, classes))
             return
-        described = await self._bus.call("resources", "class", cls=ref.cls)
+        planned = draft.classes.get(ref.cls)
+        described = planned.description if planned else await self._bus.call("resources", "class", cls=ref.cls)
         if managed:
             _check_actions(draft, path, ref, described)
         if ref.running:
@@ -113,7 +115,11 @@ class FailoverSection(covey.Section):
                 draft.warn(f"{ref} is neither probed nor monitored, and its stop cannot be verified: {hint}")
             else:
                 draft.error(path, f"nothing tells whether {ref} runs", hint)
-        await self._check_key(draft, path, ref, ref.stop if managed else "")
+        if planned is None:
+            await self._check_key(draft, path, ref, ref.stop if managed else "")
+        elif planned.has_key(ref.key) is False:
+            message = f"the section `controllers` has no {ref.cls} '{ref.key}'"
+            draft.error((*path, "key"), message, _suggestion(ref.key, planned.key_texts()))
 
     async def _trial_lease(self) -> str:
         """Raises LeasesUnavailable until all registry servers are upgraded."""

@@ -29,9 +29,11 @@ from .messages import (
     ControllerGone,
     ControllerRemoved,
     ControllersListed,
+    IntervalsConfigured,
     RegistryOpened,
 )
 from .rpc.cluster_queries import ClusterQueries
+from .settings import settings_from_node_config
 
 log = logging.getLogger(__name__)
 
@@ -91,6 +93,9 @@ class Boot:
         context = self._context
         await context.step(17, f"read the local configuration of node {context.local.node}")
         await context.need("registry.writes")
+        # The identity check precedes that function, and has brought the cluster's controller settings.
+        settings = settings_from_node_config((await context.refresh()).settings)
+        self._feed(IntervalsConfigured(settings.poll_intervals, settings.discovery_intervals))
         self._feed(RegistryOpened())
         await self._registry_loaded.wait()
         await context.step(18, "loaded this node's resources from the registry")

@@ -13,6 +13,8 @@ from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
+import msgspec
+
 from ...bus.machine import Address, Asked, Effect, Notify, Received, Reply, Send
 from ...controllers.schema.catalog import Catalog, Versions
 from ...controllers.schema.classes import to_wire
@@ -42,6 +44,7 @@ from .messages import (
     Described,
     DiscoverAll,
     Discovered,
+    IntervalsConfigured,
     ListClasses,
     ListControllers,
     LocalDeadline,
@@ -179,6 +182,10 @@ class ResourcesMachine:
         match event:
             case RegistryOpened():
                 self.writer.reload(now)
+            case IntervalsConfigured(poll, discovery):
+                self.settings = msgspec.structs.replace(
+                    self.settings, poll_intervals=poll, discovery_intervals=discovery
+                )
             case BuiltinClassesLoaded(classes):
                 self._builtin_versions = classes
                 self.catalog.reserve(classes)

@@ -6,6 +6,7 @@ Calls to controllers and the registry are modelled as messages, so that both can
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Literal
 
 import msgspec
@@ -207,6 +208,13 @@ class RegistryOpened(msgspec.Struct, frozen=True):
     """The registry accepts writes (step 18)."""
 
 
+class IntervalsConfigured(msgspec.Struct, frozen=True):
+    """The poll and discovery intervals by controller, once the join has brought the cluster's settings."""
+
+    poll: Mapping[str, float]
+    discovery: Mapping[str, float]
+
+
 class BuiltinClassesLoaded(msgspec.Struct, frozen=True):
     """The classes in the built-in description files, known before controllers start (step 19)."""
 
@@ -267,6 +275,7 @@ class Withdrawn(msgspec.Struct, frozen=True):
 
 LocalEvent = (
     RegistryOpened
+    | IntervalsConfigured
     | BuiltinClassesLoaded
     | ControllersListed
     | ControllerAppeared

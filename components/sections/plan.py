@@ -9,6 +9,7 @@ import msgspec
 
 from ...bus.messages import Role
 from ...config.loading.findings import Finding
+from ...controllers.schema.key_notation import key_text, names_resource
 
 FUNCTION = "section."
 """A component that offers the function `section.NAME` owns the section NAME."""
@@ -30,6 +31,14 @@ class PlannedClass(msgspec.Struct, frozen=True):
     description: dict[str, Any]
     nodes: tuple[str, ...] = ()
     keys: tuple[dict[str, Any], ...] | None = None
+
+    def has_key(self, text: str) -> bool | None:
+        """Whether a resource will have this key, as users write it. None means unknown."""
+        return None if self.keys is None else any(names_resource(text, "", key) for key in self.keys)
+
+    def key_texts(self) -> list[str]:
+        """Return the known keys as users write them."""
+        return [key_text(key) for key in self.keys or ()]
 
 
 class ClusterFile(msgspec.Struct, frozen=True):

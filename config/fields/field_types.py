@@ -16,7 +16,7 @@ from pydantic import AfterValidator, BeforeValidator, SecretStr, ValidationInfo,
 
 from ..file_modes import is_exposed
 from ..host.adapter_selection import AUTO
-from ..known_secrets import remember_secret
+from ..known_secrets import REDACTED, remember_secret
 from ..loading.error_messages import as_yaml, closest_repair, suggestion_hint, validation_error
 from ..loading.findings import quoted
 from ..loading.fixes import DROP, Repair
@@ -33,6 +33,11 @@ BUILT_IN_SOURCES = {
     "value": "TEXT",
 }
 """The built-in identity sources and the argument that each takes."""
+
+SECRET_FILE_HINT = "write {file: PATH} and store the secret in that file with mode 0600"
+
+ANY_HOST = "any_host"
+"""A key of the validation context. If it is set, the settings are for other hosts too, so no file is opened."""
 
 _LIKE_ADDRESS = re.compile(r"[0-9.]+|[0-9A-Fa-f]*:[0-9A-Fa-f.]*:[0-9A-Fa-f.:]*(%.*)?")
 _INTERFACE_OR_HOST = re.compile(r"(?![0-9.]+$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}")
@@ -86,8 +91,8 @@ def _validate_path(path: Path, info: ValidationInfo) -> Path:
     return resolved
 
 
-def _require_file(path: Path) -> Path:
-    if not path.is_file():
+def _require_file(path: Path, info: ValidationInfo) -> Path:
+    if not (info.context or {}).get(ANY_HOST) and not path.is_file():
         raise validation_error(
             "bad_value", f"there is no file {quoted(os.fspath(path), 4096)}", "paths are relative to this file"
         )
@@ -99,10 +104,19 @@ def _read_secret(value: Any, info: ValidationInfo) -> Any:
     if isinstance(value, SecretStr):
         remember_secret(value.get_secret_value(), "option")
         return value
-    if not (isinstance(value, dict) and list(value) == ["file"] and value["file"]):
-        hint = "write {file: PATH} and store the secret in that file with mode 0600"
-        raise validation_error("wrong_type", "a secret must be stored in a separate file", hint)
+    if not is_file_reference(value):
+        raise validation_error("wrong_type", "a secret must be stored in a separate file", SECRET_FILE_HINT)
     path = _validate_path(Path(str(value["file"])), info)
+    return REDACTED if (info.context or {}).get(ANY_HOST) else read_secret_file(path)
+
+
+def is_file_reference(value: Any) -> bool:
+    """Whether a value has the form `{file: PATH}`."""
+    return isinstance(value, dict) and list(value) == ["file"] and bool(value["file"])
+
+
+def read_secret_file(path: Path) -> str:
+    """Return the secret in a private file. Raises ValueError."""
     name = quoted(os.fspath(path), 4096)
     try:
         status = path.stat()

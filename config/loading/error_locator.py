@@ -35,10 +35,11 @@ class Problem(NamedTuple):
 
 
 class Part(NamedTuple):
-    """A subtree to validate against its own model."""
+    """A subtree to validate against its own model. A `partial` one may omit required keys."""
 
     path: error_messages.Path
     model: type[BaseModel]
+    partial: bool = False
 
 
 class _LocatedError(NamedTuple):

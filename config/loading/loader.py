@@ -188,7 +188,8 @@ def _validate_part(part: Part, values: Any, context: Mapping[str, Any]) -> list[
     try:
         part.model.model_validate_json(json.dumps(values), strict=True, context=dict(context))
     except ValidationError as error:
-        return error.errors(include_url=False, include_input=False)
+        found = error.errors(include_url=False, include_input=False)
+        return [details for details in found if not (part.partial and details["type"] == "missing")]
     return []
 
 

@@ -10,7 +10,7 @@ from covey.testing import running_cluster
 
 ROLES = {
     "look": """
-        features
+        features settings_status
         stop_extensions
         address_ls called cluster_ls cluster_places cluster_status components definition_gone describe doctor
         enrol join_message local network_explain network_ls network_traffic node_boot_log node_ls node_moving node_show
@@ -31,6 +31,7 @@ ROLES = {
     "component": """
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
         locate step extend_stop component_assignment component_raised component_started drift_report settings_commit
+        controllers_try controllers_wait
     """,
 }
 

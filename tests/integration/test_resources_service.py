@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from covey import errors
 from covey.bus.messages import NodeInfo, Peer, Role
@@ -120,6 +121,7 @@ class Dcm:
 
     def __init__(self, processes: list[str]) -> None:
         self.processes = processes
+        self.local_config: dict[str, Any] = {}
         self.steps: list[int] = []
         self.offered: list[str] = []
         self.plugins: dict[str, tuple[str, str]] = {}
@@ -132,6 +134,10 @@ class Dcm:
         self.updated.set()
 
     @verb()
+    def local(self) -> Any:
+        return self.local_config
+
+    @verb(Role.COMPONENT)
     def function_wait(self, *, function: str, component: str, wait: float) -> dict[str, Any]:
         return {"ready": True}
 
@@ -291,6 +297,7 @@ async def running_nodes(
                 servers=(1,),
                 settings={"controllers": {name: {"enabled": False} for name in ("host", "adapter", "filesystem")}},
             )
+            node.dcm.local_config = msgspec.to_builtins(local, enc_hook=str)
             task = asyncio.ensure_future(main(ComponentContext("resources", manager_bus, local)))
             stack.push_async_callback(_cancel, task)
             await node.dcm.wait_for(lambda dcm: 24 in dcm.steps)

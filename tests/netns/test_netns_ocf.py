@@ -58,7 +58,7 @@ def test_every_agent_becomes_a_class() -> None:
 checked = [check_reported(classes.get(entry.class_name), entry.attributes) for entry in discovered.values()]
 print(json.dumps({
     "complaints": [finding.message for _, findings in checked for finding in findings],
-    "problems": {finding.path[1]: finding.code for finding in controller.problems()},
+    "problems": {finding.path[1]: finding.code for finding in controller.option_problems()},
     "actions": {
         name: [action.name for action in classes.get(entry.class_name).actions] for name, entry in discovered.items()
     },

@@ -1,4 +1,4 @@
-"""Inspects a plugin component where its code cannot harm the DCM: in a short-lived interpreter, or on a thread.
+"""Inspects a plugin where its code cannot harm the DCM: in a short-lived interpreter, or on a thread.
 
 Run as a module, this is that interpreter. It reads a request on standard input and writes one line of JSON.
 """
@@ -13,22 +13,33 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TypeVar
+from pkgutil import resolve_name
+from typing import TypeVar, get_type_hints
 
 import msgspec
 
 from ....bus.threads import thread_policy
+from ....errors import PluginError
 from ..settings import INSPECT_TIMEOUT_SECONDS
 from .declaration import Inspection
 from .loading import InspectionRequest, inspect_plugin
 
 T = TypeVar("T")
+Request = TypeVar("Request")
 
 _TIMED_OUT = Inspection(problem=f"import: it did not finish within {INSPECT_TIMEOUT_SECONDS:g} s")
 
 
 async def inspect_in_new_process(request: InspectionRequest) -> Inspection:
     """Inspect the code that is on disk now."""
+    try:
+        return await call_in_new_process(inspect_plugin, request)
+    except PluginError as error:
+        return Inspection(problem=error.message)
+
+
+async def call_in_new_process(function: Callable[[Request], T], request: Request) -> T:
+    """Call a module's function whose annotated argument and result can be JSON. Raises PluginError or OSError."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-B", "-P", "-m", __name__, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
         limit=2**20,
@@ -36,17 +47,26 @@ async def inspect_in_new_process(request: InspectionRequest) -> Inspection:
     assert process.stdin is not None and process.stdout is not None
     try:
         async with asyncio.timeout(INSPECT_TIMEOUT_SECONDS):
-            process.stdin.write(msgspec.json.encode((sys.path, request)))
+            process.stdin.write(msgspec.json.encode((sys.path, f"{function.__module__}:{function.__name__}", request)))
             process.stdin.close()
             if line := await process.stdout.readline():
-                return msgspec.json.decode(line, type=Inspection)
-            return Inspection(problem=f"import: it ended the process with status {await process.wait()}")
+                result: T = msgspec.json.decode(line, type=get_type_hints(function)["return"])
+                return result
+            raise PluginError(f"import: it ended the process with status {await process.wait()}")
     except TimeoutError:
-        return _TIMED_OUT
+        raise PluginError(_TIMED_OUT.problem) from None
     finally:
         with suppress(ProcessLookupError):
             process.kill()
         await process.wait()
+
+
+async def call_on_thread(function: Callable[[Request], T], request: Request) -> T:
+    """Like `call_in_new_process`, in this process. A function that hangs keeps its thread."""
+    result = run_on_daemon_thread(lambda: function(request), function.__name__)
+    with suppress(TimeoutError), thread_policy.get().waiting():
+        return await asyncio.wait_for(asyncio.wrap_future(result), INSPECT_TIMEOUT_SECONDS)
+    raise PluginError(_TIMED_OUT.problem)
 
 
 class ThreadInspector:
@@ -83,11 +103,13 @@ def run_on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
 def _main() -> None:
     # End this process even if the DCM dies meanwhile.
     signal.alarm(int(2 * INSPECT_TIMEOUT_SECONDS))
-    sys.path[:], request = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[list[str], InspectionRequest])
+    sys.path[:], target, data = msgspec.json.decode(sys.stdin.buffer.read())
+    function = resolve_name(target)
+    request = msgspec.convert(data, get_type_hints(function)["request"])
     with os.fdopen(os.dup(1), "wb") as output:
         # Keep anything that the plugin prints out of the result.
         os.dup2(2, 1)
-        output.write(msgspec.json.encode(inspect_plugin(request)) + b"\n")
+        output.write(msgspec.json.encode(function(request)) + b"\n")
 
 
 if __name__ == "__main__":

@@ -461,6 +461,8 @@ class Daemon:
             return lifecycle_events.GlobalRead(original, local, None, global_known=False, failure=str(error))
         self._slow_registry.reset()
         self._global_config = config
+        if self.machine.state == "checking":
+            await local_node.adopt_controllers(config.controllers)
         owner = config.node_with_id(original)
         is_other_node = owner is not None and owner.number != node.number
         clone_endpoint = ""

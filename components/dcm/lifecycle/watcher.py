@@ -100,6 +100,9 @@ class Watcher:
         if entry is None or entry.definition.definition_id != node.definition_id:
             log.warning("the cluster no longer lists this node's definition; the next join will check it")
         elif self._daemon.machine.state in JOINED_STATES:
+            if config.controllers != self._local_node.newest_controllers:
+                self._local_node.newest_controllers = config.controllers
+                self._daemon.wake()
             await self._local_node.refresh(config.updated_replica)
 
     async def catch_up(self) -> None:

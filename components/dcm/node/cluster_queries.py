@@ -16,12 +16,14 @@ from ....bus.rpc.client import Client
 from ....bus.transport.trust import MAX_REVOKED_KEYS
 from ....errors import BadArguments, CoveyError, KeyNotFound, Malformed
 from ...registry.watch import RegistryBatch
+from ...sections.plan import Stored
 from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
 from ..messages import DefineMessage, Resolve, Resolved
 from ..model.endpoints import is_join_port, peer_endpoints
 from ..model.node_transactions import NODES_PREFIX, REVOKED_PREFIX, DefinitionState, NodeEntry, parse_entry
 from ..network.transactions import NETWORKS_PREFIX, SUBNETS_PREFIX, parse_table
 from ..settings import PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS
+from .cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries
 from .state import parse_server_list
 
 log = logging.getLogger(__name__)
@@ -42,6 +44,7 @@ class GlobalConfig(msgspec.Struct, frozen=True):
     revision: int
     networks: NetworkTable = NetworkTable()
     revoked: tuple[str, ...] = ()
+    controllers: ControllerEntries = {}
 
     def node_table(self) -> NodeTable:
         nodes = {entry.definition.number: entry.definition for entry in self.entries}
@@ -104,7 +107,8 @@ class GlobalMirror:
             revoked = tuple(key.removeprefix(REVOKED_PREFIX) for _, key in revocations[-MAX_REVOKED_KEYS:])
             servers = parse_server_list(others["/cluster/servers"]["value"], revision)
             networks = parse_table([others[key] for key in sorted(others)], revision)
-            return GlobalConfig(cluster, servers, tuple(entries), revision, networks, revoked)
+            controllers = Stored(CONTROLLERS_PREFIX, others.values()).values
+            return GlobalConfig(cluster, servers, tuple(entries), revision, networks, revoked, controllers)
 
     def _put(self, item: Mapping[str, Any]) -> None:
         with _malformed_on_error():

@@ -6,6 +6,7 @@ import hashlib
 import logging
 import os
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +19,11 @@ from ....config.host.local_users import uids_of
 from ....config.loading.findings import Finding
 from ....config.node import AnyOptions, ComponentSettings, ControllerSettings, Roles
 from ....controllers.runtime.options import check_referenced_files, known_options
-from ....errors import InvalidFile
+from ....errors import InvalidFile, PluginError
 from ....plugins.discovery import CORE
 from ....plugins.manager import PluginManager
 from ..identity.sources import installed_sources
+from .cluster_controllers import cached_controllers, own_entries
 from .plugin_status import COMPONENTS, CONTROLLERS
 
 log = logging.getLogger(__name__)
@@ -38,6 +40,7 @@ def validation_inputs(plugins: PluginManager, sources: Collection[str] | None = 
         "identity_sources": sorted(installed_sources(plugins) if sources is None else sources),
         "check_key": key_file_problem,
         "options_of": known_options(plugins),
+        "cluster_controllers": cached_controllers,
     }
 
 
@@ -59,14 +62,16 @@ def check_option_files(config: Any, options_of: Any) -> list[Finding]:
     findings = []
     for name, settings in config.controllers.items():
         model = options_of(name) if settings.options else None
-        findings += check_referenced_files(model, settings.options, config.directory) if model is not None else []
+        with suppress(PluginError):  # Options that only override those of the cluster may be incomplete.
+            findings += check_referenced_files(model, settings.options, config.directory) if model is not None else []
     return findings
 
 
-def flatten_settings(config: Any) -> dict[str, Any]:
+def flatten_settings(config: Any, section: str = "") -> dict[str, Any]:
     """Flatten the settings by dotted name, adding a digest of each file that plugin options refer to.
 
-    Controller defaults are omitted. Values may be secrets: use them only for comparison.
+    Controller defaults are omitted. Values may be secrets: use them only for comparison. `section` limits
+    the result to one section.
     """
     defaults = ControllerSettings().model_dump(mode="json")
     flat: dict[str, Any] = {}
@@ -83,15 +88,16 @@ def flatten_settings(config: Any) -> dict[str, Any]:
                 if digest := _file_digest(config.directory / text):
                     flat[f"{path} ({text})"] = digest
 
-    walk("", config.model_dump(mode="json"))
+    walk("", config.model_dump(mode="json", include={section} if section else None))
     return flat
 
 
 def reloadable_settings(config: Any) -> dict[str, Any]:
     """Return the reloadable settings as plain data."""
     data = config.model_dump(mode="json", context=AS_WRITTEN)
-    return {name: data[name] for name in ("cluster", "controllers", "components")} | {
-        "roles": data["security"]["roles"]
+    return {name: data[name] for name in ("cluster", "components")} | {
+        "controllers": own_entries(config),
+        "roles": data["security"]["roles"],
     }
 
 

@@ -44,6 +44,7 @@ from ..storage.audit_log import AuditLog
 from ..storage.boot_log import BootLog
 from ..storage.layout import ClusterLayout, Layout
 from ..storage.store import Store
+from .cluster_controllers import ControllerEntries, read_copy, with_cluster_controllers, write_copy
 from .config_file import flatten_settings, roles_by_uid
 from .node_changes import NodeChanges
 
@@ -79,6 +80,11 @@ class LocalNode:
         self.problem_code = ""
         self.original_id: str | None = None
         self.original_id_problem = ""
+        self.cluster_controllers: ControllerEntries = {}
+        """The cluster's `controllers` section, as this node runs it."""
+        self.newest_controllers: ControllerEntries = {}
+        """That section as the registry last reported it."""
+        self.on_configured: Callable[[], None] = lambda: None
         self.configure(config)
         self.curve = str(config.security.mode) == "curve"
         self.key = load_keys(config.security.key.file).public if self.curve else ""
@@ -100,10 +106,27 @@ class LocalNode:
         self._postponed = False  # whether the node table on disk lacks new nodes
 
     def configure(self, config: Any) -> None:
-        """Apply the settings of the node file."""
+        """Apply the settings of the node file. `settings` and `flat_controllers` include those of the cluster."""
         self.config = config
-        self.flat_settings = flatten_settings(config) if hasattr(config, "model_dump") else {}
-        self.settings = _component_settings(config)
+        effective, is_model = with_cluster_controllers(config, self.cluster_controllers), hasattr(config, "model_dump")
+        self.flat_settings = flatten_settings(config) if is_model else {}
+        self.flat_controllers = flatten_settings(effective, "controllers") if is_model else {}
+        self.settings = _component_settings(effective)
+        self.on_configured()
+
+    async def adopt_controllers(self, entries: ControllerEntries) -> None:
+        """Take the cluster's controller settings at a join, before any controller runs."""
+        await self.save_controllers(entries)
+        self.newest_controllers = entries
+        if entries != self.cluster_controllers:
+            self.cluster_controllers = entries
+            self.configure(self.config)
+
+    async def save_controllers(self, entries: ControllerEntries) -> None:
+        """Update the local copy of the cluster's controller settings."""
+        cluster_id = self.require_replica().cluster.id
+        if entries != await asyncio.to_thread(read_copy, self.layout, cluster_id):
+            await asyncio.to_thread(write_copy, self.layout, cluster_id, entries)
 
     # --- reading ----------------------------------------------------------------------------------------------
 

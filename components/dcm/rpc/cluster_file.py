@@ -49,10 +49,13 @@ MAX_AUDITED_CHANGES = 100
 class ClusterFileHandlers:
     """Applies and dumps cluster files."""
 
-    def __init__(self, rpc: RpcContext, host: ComponentHost, networks: Owner, history: SettingsHistory) -> None:
+    def __init__(
+        self, rpc: RpcContext, host: ComponentHost, controllers: Owner, networks: Owner, history: SettingsHistory
+    ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._host = host
+        self._controllers = controllers
         self._networks = networks
         self._history = history
         self._apply_lock = asyncio.Lock()
@@ -155,7 +158,8 @@ class ClusterFileHandlers:
 
     def _active_owners(self) -> list[Owner]:
         bus, node = self._local_node.bus, self._local_node.require_replica().node.number
-        owners: list[Owner] = [self._networks, RemoteOwner(bus, node, "conditions", "responses")]
+        # The controllers come first, because other sections may use their classes.
+        owners: list[Owner] = [self._controllers, self._networks, RemoteOwner(bus, node, "conditions", "responses")]
         taken = {"covey", *(name for owner in owners for name in owner.sections)}
         offered = {
             function.removeprefix(FUNCTION)
@@ -204,7 +208,7 @@ class ClusterFileHandlers:
             if not plan.changes:
                 return None, plan
             if request.role < plan.role:
-                hint = "networks, subnets and responses with a command need an admin; --plan lists the changes"
+                hint = "controllers, networks, subnets and responses with a command need an admin; see --plan"
                 raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
             return cast(Transaction, plan.transaction()), plan
 

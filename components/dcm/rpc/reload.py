@@ -20,6 +20,7 @@ from ....plugins.manager import PluginManager
 from ..hosting.controllers import ControllerProcesses, describe_actions
 from ..hosting.host import ComponentHost
 from ..node import config_file
+from ..node.cluster_controllers import ControllerEntries, with_cluster_controllers
 from ..node.crash_points import reach_step
 from ..node.plugin_status import COMPONENTS, CONTROLLERS, PluginList
 from ..settings import DRAIN_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS, STOP_TIMEOUT_SECONDS
@@ -72,6 +73,8 @@ class ReloadHandlers:
         self._host = host
         self._controllers = controllers
         self._lock = lock
+        self.last_failure = ""
+        """Why the last reload failed, if it did."""
 
     @verb(Role.ADMIN)
     async def reload(self, request: Request, *, plan: bool = False, force: bool = False) -> dict[str, Any]:
@@ -100,13 +103,38 @@ class ReloadHandlers:
             else:
                 await self._local_node.audit("dcm", "reload", "done", changed=_changed_names(result))
 
+    async def switch_to_cluster_settings(self) -> list[str]:
+        """Apply the cluster's newest controller settings, and return the names of those that changed. Raises Busy."""
+        local_node = self._local_node
+        async with self._lock:
+            boot_id, entries = local_node.boot_id, local_node.newest_controllers
+            changes = _Changes(await self._changed_controller_settings(local_node.config, entries), {})
+            async with self._controllers.drained(self._stopping_controllers(changes)):
+                # A join reads the settings by itself, possibly those of another cluster.
+                if local_node.boot_id == boot_id:
+                    await local_node.save_controllers(entries)
+                    await self._apply_or_roll_back(local_node.config, entries, changes, self._plugins.installed())
+        return changes.settings
+
+    async def _changed_controller_settings(self, config: Any, entries: ControllerEntries) -> list[str]:
+        effective = with_cluster_controllers(config, entries)
+        flat = await asyncio.to_thread(config_file.flatten_settings, effective, "controllers")
+        return config_file.changed_settings(self._local_node.flat_controllers, flat)
+
+    def _stopping_controllers(self, changes: _Changes) -> list[str]:
+        if changes.affects_polling:
+            return self._plugins.controller_names()
+        return self._controllers.sharing_process(changes.affected(CONTROLLERS))
+
     async def _reload(self, force: bool = False) -> dict[str, Any]:
         """Apply the changes and log the result."""
         try:
             result = await self._reread_file(force=force)
         except (CoveyError, OSError) as error:
             log.warning("reload failed, keeping the current settings: %s", error)
+            self.last_failure = str(error)
             raise
+        self.last_failure = ""
         log.info("configuration reloaded; changed: %s", ", ".join(_changed_names(result)) or "nothing")
         # After a SIGHUP there is no caller to show the warnings to.
         for warning in result["warnings"]:
@@ -127,6 +155,8 @@ class ReloadHandlers:
                 config_file.load_node_file, file, PluginManager(), self._local_node.sources
             )
             names = config_file.changed_settings(self._local_node.flat_settings, config_file.flatten_settings(new))
+            entries = self._local_node.cluster_controllers
+            names = sorted({*names, *await self._changed_controller_settings(new, entries)})
             changes = _Changes(names, _plugin_differences(self._plugins.installed(), installed))
             needs_restart = [name for name in names if not name.startswith(RELOADABLE_PREFIXES)]
             if needs_restart and not plan:
@@ -135,15 +165,15 @@ class ReloadHandlers:
                     "restart the node to apply the file; nothing was changed",
                 )
             await self._check_options(new, changes, installed)
-            stopping = (
-                self._plugins.controller_names()
-                if changes.affects_polling
-                else self._controllers.sharing_process(changes.affected(CONTROLLERS))
-            )
+            stopping = self._stopping_controllers(changes)
             actions = await self._controllers.running_actions(stopping)
             if applied := bool(names or changes.plugins) and not plan:
                 async with self._controllers.drained(stopping, force=force):
-                    await self._apply_or_roll_back(new, changes, installed)
+                    await self._apply_or_roll_back(new, entries, changes, installed)
+            elif not plan:
+                # The file may now spell out a default, which overrides what the cluster sets later.
+                self._daemon.spawner.configure(new)
+                self._local_node.configure(new)
         if applied:
             warnings += await self._start_warnings(changes)
         elif actions:
@@ -183,24 +213,28 @@ class ReloadHandlers:
                     hint = "nothing was changed; `covey config check` shows the positions"
                     raise InvalidFile(f"{config.file}: components.{plugin.name}: {inspection.problem}", hint)
 
-    async def _apply_or_roll_back(self, config: Any, changes: _Changes, installed: list[Candidate]) -> None:
-        before = self._local_node.config, changes, self._plugins.installed()
+    async def _apply_or_roll_back(
+        self, config: Any, entries: ControllerEntries, changes: _Changes, installed: list[Candidate]
+    ) -> None:
+        before = self._local_node.config, self._local_node.cluster_controllers, changes, self._plugins.installed()
         try:
-            await self._switch_to(config, changes, installed)
+            await self._switch_to(config, entries, changes, installed)
         except BaseException:
             log.error("cannot apply the new settings; rolling back")
             await self._switch_to(*before)
             raise
 
-    async def _switch_to(self, config: Any, changes: _Changes, installed: list[Candidate]) -> None:
+    async def _switch_to(
+        self, config: Any, entries: ControllerEntries, changes: _Changes, installed: list[Candidate]
+    ) -> None:
         """Switch to these settings and plugins, and restart what `changes` affects."""
         reach_step("f1", self._local_node)
         # Do this first, so that a process that restarts now gets all the new settings.
         self._daemon.spawner.configure(config)
+        self._plugins.update(installed)
+        self._local_node.cluster_controllers = entries
         self._local_node.configure(config)
         self._rpc.on_reload()
-        self._plugins.update(installed)
-        self._plugins.configure(self._local_node.settings["controllers"], self._local_node.settings["components"])
         self._host.configure(restart=changes.affected(COMPONENTS))
         reach_step("f2", self._local_node)
         if any(name.startswith("security.") for name in changes.settings):
@@ -219,9 +253,9 @@ class ReloadHandlers:
                 await self._controllers.announce(name)
         reach_step("f5", self._local_node)
 
-    async def _start_warnings(self, changes: _Changes) -> list[str]:
-        """Wait for the affected plugins to start; return a warning for each that does not."""
-        names = [name for name in changes.affected(CONTROLLERS) if name in self._plugins.controller_names()]
+    async def controller_warnings(self, names: list[str]) -> list[str]:
+        """Wait for these controllers to start; return a warning for each that does not."""
+        names = [name for name in names if name in self._plugins.controller_names()]
         names = [name for name in names if self._plugins.has_work(name) and self._daemon.machine.running]
         warnings = []
         for name, (state, reason) in zip(
@@ -231,6 +265,11 @@ class ReloadHandlers:
                 warnings.append(f"controller {name} failed: {reason}")
             elif state != "running":
                 warnings.append(f"controller {name} has not started yet; see `covey plugin why {name}`")
+        return warnings
+
+    async def _start_warnings(self, changes: _Changes) -> list[str]:
+        """Wait for the affected plugins to start; return a warning for each that does not."""
+        warnings = await self.controller_warnings(changes.affected(CONTROLLERS))
         components = changes.affected(COMPONENTS)
         await self._host.wait_for_restart(PLUGIN_RESTART_WAIT_SECONDS / 2, components)
         for name in components:

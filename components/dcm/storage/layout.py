@@ -32,6 +32,7 @@ class ClusterLayout:
         self.servers_file = self.configuration / "servers.json"
         self.nodes_file = self.configuration / "nodes.json"
         self.networks_file = self.configuration / "networks.json"
+        self.controllers_file = self.configuration / "controllers.json"
         self.replacement_file = self.configuration / "replacement.json"
 
     @property

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
+from ....controllers.schema.classes import from_wire
+from ....controllers.schema.selection import field_types
 from ...registry.client import read_all
 from ...sections.plan import Change, ClusterFile, Plan, Stored, changes_in
 from ...sections.service import revision_of
@@ -64,6 +66,10 @@ class ConditionSections:
         classes = await self._class_attributes(
             cls for entry in checked.values() if isinstance(cls := entry.get("class"), str)
         )
+        classes = {
+            **classes,
+            **{name: [field_types(from_wire(planned.description))] for name, planned in file.classes.items()},
+        }
         problems = await asyncio.to_thread(lambda: list(condition_problems(checked, classes, responses)))
         users: dict[str, list[str]] = {}
         for name, condition in after["conditions"].items():
@@ -81,7 +87,10 @@ class ConditionSections:
         if any(change.section == "responses" and "command" in (change.after or ()) for change in plan.changes):
             plan.role = Role.ADMIN
         if not plan.findings:
-            plan.warnings = await self._find_incompatibilities({name: after["conditions"][name] for name in checked})
+            conditions = {name: after["conditions"][name] for name in checked}
+            plan.warnings = await self._find_incompatibilities(
+                {name: value for name, value in conditions.items() if value["class"] not in file.classes}
+            )
         return plan
 
     async def applied(self, changes: list[Change]) -> None:

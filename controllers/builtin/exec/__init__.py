@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from pydantic import Field
+from pydantic import Field, PrivateAttr
 
-from ....config.fields.field_types import ExistingFile
+from ....config.fields.field_types import ExistingFile, is_file_reference, read_secret_file, resolve_path
 from ....errors import PluginError
 from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource
 from ...api.partial_discovery import Undiscovered
@@ -17,6 +18,7 @@ from ...runtime.lifecycle import discovery_deadline
 from ...schema.values import normalize
 
 if TYPE_CHECKING:
+    from ....config.loading.error_locator import Problem
     from ....config.loading.findings import Finding
     from ...commands.subprocesses import CommandResult
     from .description import LoadedFile
@@ -36,12 +38,46 @@ class ExecOptions(CommandOptions):
         description="Description files with an `exec` section in each class, relative to this file. Default: none.",
         examples=[["raid.yaml"]],
     )
+    classes: dict[str, Any] = Field(
+        default={},
+        description="Classes by name, as under `classes` in a description file of format 2. Their commands run in the "
+        "node file's directory. Default: none.",
+    )
+    _directory: Path = PrivateAttr(default_factory=Path.cwd)
+
+    def model_post_init(self, context: Any) -> None:
+        """Record the directory in which the commands of `classes` run."""
+        self._directory = (context or {}).get("folder", self._directory)
+
+    @classmethod
+    def cross_field_checks(cls, options: Mapping[str, Any]) -> Iterator[Any]:
+        """Yield the checks of `classes`."""
+        if options.get("classes") and isinstance(options["classes"], dict):
+            from .description import check_inline_classes
+
+            yield from check_inline_classes(options)
+
+    @classmethod
+    def literal_secrets(cls, options: Mapping[str, Any]) -> Iterator[tuple[str | int, ...]]:
+        """Yield the paths of the sensitive values in `classes` that are not read from a file."""
+        from .description import literal_secrets
+
+        return literal_secrets(options.get("classes"))
 
     def findings(self) -> list[Finding]:
         """Validate the listed files, for `covey config check`."""
         from .description import read_exec_file
 
         return [finding for path in self.files for finding in read_exec_file(path)[1]]
+
+    def read_sources(self) -> Iterator[tuple[str, LoadedFile | None, list[Finding]]]:
+        """Yield the name, content and findings of each file, and of `classes`."""
+        from .description import read_exec_file, read_inline_classes
+
+        for path in self.files:
+            yield str(path), *read_exec_file(path)
+        if self.classes:
+            yield "options", *read_inline_classes(self.classes, self._directory)
 
 
 class Exec(Controller):
@@ -58,14 +94,12 @@ class Exec(Controller):
 
     def describe(self) -> Any:
         """Return the classes of the valid files. Raises PluginError if there are only invalid ones."""
-        if not self.options.files:
+        if not self.options.files and not self.options.classes:
             return {}
         from ...schema.description import parse_generated_description
-        from .description import read_exec_file
 
         documents = []
-        for path in self.options.files:
-            file, findings = read_exec_file(path)
+        for path, file, findings in self.options.read_sources():
             errors = [finding for finding in findings if finding.severity == "error"]
             messages = [f"{error.file}:{error.line}:{error.column}: {error.message}" for error in errors]
             for name in file.classes if file is not None else ():
@@ -82,6 +116,26 @@ class Exec(Controller):
             raise PluginError("; ".join(self._file_errors), hint)
         return documents
 
+    def option_problems(self) -> Iterator[Problem]:
+        """After `describe`, yield what keeps a class from working. Paths start at the options."""
+        from ....config.loading.error_locator import Problem
+
+        for message in self._file_errors:
+            yield Problem(("files",), "bad_value", message)
+        for name in self._files:
+            try:
+                self._static_resources(name)
+            except Failed as error:
+                yield Problem(("classes", name), "bad_value", f"{name}: {error.message}", severity="warning")
+
+    def configured_keys(self) -> dict[str, list[dict[str, Any]]]:
+        """After `describe`, return the keys of the resources of each class that lists them."""
+        return {
+            name: [{part: resource[part] for part in self._classes[name].key} for resource in resources]
+            for name, file in self._files.items()
+            if (resources := file.sections[name].resources)
+        }
+
     @discovery_deadline
     def _discovery_deadline(self) -> float:
         sections = [file.sections[name] for name, file in self._files.items()]
@@ -96,12 +150,13 @@ class Exec(Controller):
             yield Undiscovered("", "; ".join(self._file_errors))
         for name, file in self._files.items():
             section, keys = file.sections[name], self._classes[name].key
-            resources = section.resources
-            if section.discover is not None:
-                try:
+            try:
+                resources = self._static_resources(name)
+                if section.discover is not None:
                     resources = self._parse_discovery(name, self._run_command(name, section.discover, section.timeout))
-                except Failed as error:
-                    yield Undiscovered(name, f"discover: {name}: {error.message}")
+            except Failed as error:
+                yield Undiscovered(name, f"discover: {name}: {error.message}")
+                continue
             for resource in resources:
                 key = {part: value for part, value in resource.items() if part in keys}
                 found = Found(name, key=key, **{part: value for part, value in resource.items() if part not in keys})
@@ -133,6 +188,21 @@ class Exec(Controller):
         if result.code != 0:
             raise Failed(f"{command[0]}: {result.reason}")
         return output.parse_result(declared, result, command[0])
+
+    def _static_resources(self, name: str) -> list[dict[str, Any]]:
+        """Return the listed resources, with their sensitive values read from files. Raises Failed."""
+        file = self._files[name]
+        sensitive = {attribute.name for attribute in self._classes[name].attributes if attribute.sensitive}
+
+        def resolve(attribute: str, value: Any) -> Any:
+            if attribute not in sensitive or not is_file_reference(value):
+                return value
+            try:
+                return read_secret_file(resolve_path(str(value["file"]), file.directory))
+            except ValueError as error:
+                raise Failed(f"{attribute}: {error}") from None
+
+        return [{part: resolve(part, value) for part, value in each.items()} for each in file.sections[name].resources]
 
     def _normalize_key(self, resource: Resource) -> Resource:
         return replace(resource, key=_normalize_values(resource.key, self._classes[resource.class_name].attribute))

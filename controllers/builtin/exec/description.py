@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import json
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, BaseModel, Field
 
+from ....config.fields.field_types import is_file_reference
 from ....config.fields.quantities import Duration, between
 from ....config.loading.error_messages import suggestion_hint, validation_error
 from ....config.loading.expected_types import BOOLEAN, Expected
 from ....config.loading.findings import Finding, quoted
-from ....config.loading.loader import Problem, read
+from ....config.loading.loader import Part, Problem, read, read_bytes
 from ....config.loading.verbatim import Verbatim, VerbatimAt
 from ...schema.description import check_description
 from ...schema.description_schema import ClassSection, DescriptionFile, Name, Section
-from ...schema.field_reader import as_list, as_mapping
+from ...schema.field_reader import as_list, as_mapping, iter_sections
 from . import placeholders
+
+INLINE_FORMAT = 2
+"""The description format of the option `classes`."""
 
 
 def _require_program(command: tuple[str, ...]) -> tuple[str, ...]:
@@ -33,7 +39,9 @@ Command = Annotated[tuple[Verbatim, ...], AfterValidator(_require_program)]
 class ExecSection(Section):
     """The commands that discover, read and act on resources."""
 
-    resources: list[dict[str, Any]] = Field(default=[], description="Static resources: key and persistent attributes.")
+    resources: list[dict[str, Any]] = Field(
+        default=[], description="Static resources: key and persistent attributes. A sensitive one may be {file: PATH}."
+    )
     discover: Command | None = Field(
         default=None,
         description="Command that lists resources instead: a JSON list of objects, or one `Name=value …` line each.",
@@ -88,23 +96,79 @@ class LoadedFile(NamedTuple):
     format: int
 
 
+class _InlineClasses(BaseModel):
+    """The option `classes`, among other options."""
+
+    classes: dict[Name, ExecClass] = {}
+
+
 def read_exec_file(path: Path) -> tuple[LoadedFile | None, list[Finding]]:
     """Return the parsed file (None on error) and its findings."""
+    return _load(partial(read, path, ExecFile, env={}, prefix="description."), path.parent)
+
+
+def read_inline_classes(classes: Mapping[str, Any], directory: Path) -> tuple[LoadedFile | None, list[Finding]]:
+    """Like `read_exec_file`, for the option `classes`."""
+    text = json.dumps({"covey": INLINE_FORMAT, "controller": "exec", "classes": classes}, ensure_ascii=False)
+    return _load(partial(read_bytes, text.encode(), ExecFile, file="options", literal=True), directory)
+
+
+def check_inline_classes(options: Mapping[str, Any]) -> Iterator[Problem | Part | VerbatimAt | Expected]:
+    """Yield the checks of the option `classes`, for the file that contains it."""
+    yield Part((), _InlineClasses)
+    for result in _check_classes({"covey": INLINE_FORMAT, "classes": options["classes"]}):
+        if isinstance(result, Problem) and "." not in result.code:
+            yield result._replace(code=f"description.{result.code}")
+        else:
+            yield result
+
+
+def literal_secrets(classes: Any) -> Iterator[tuple[str | int, ...]]:
+    """Yield the paths of the sensitive values in classes that are not read from a file."""
+    for name, section in iter_sections(classes):
+        yield from _sensitive_defaults(("classes", name), section)
+        sensitive = [key for key, body in iter_sections(section.get("attributes")) if _has_sensitive_part(body)]
+        for position, resource in enumerate(as_list(as_mapping(section.get("exec")).get("resources"))):
+            for attribute, value in as_mapping(resource).items():
+                if attribute in sensitive and value not in (None, "") and not is_file_reference(value):
+                    yield "classes", name, "exec", "resources", position, attribute
+
+
+def _has_sensitive_part(field: Any) -> bool:
+    return isinstance(field, Mapping) and (
+        field.get("sensitive") is True or any(map(_has_sensitive_part, field.values()))
+    )
+
+
+def _sensitive_defaults(path: tuple[str | int, ...], section: Mapping[str, Any]) -> Iterator[tuple[str | int, ...]]:
+    if "type" in section and section.get("default") not in (None, "") and _has_sensitive_part(section):
+        yield *path, "default"
+    for name, inner in iter_sections(section):
+        yield from _sensitive_defaults((*path, name), inner)
+
+
+def _load(
+    read_model: Callable[..., tuple[ExecFile | None, list[Finding]]], directory: Path
+) -> tuple[LoadedFile | None, list[Finding]]:
     raw_classes: dict[str, Any] = {}
 
-    def check(data: Any, context: Mapping[str, Any]) -> Iterator[Problem | VerbatimAt | Expected]:
+    def check(data: Any, _: Mapping[str, Any]) -> Iterator[Problem | VerbatimAt | Expected]:
         raw_classes.update(as_mapping(as_mapping(data).get("classes")))
-        yield from check_description(data, context)
-        for name, section in raw_classes.items():
-            yield from _check_class(("classes", name), as_mapping(section))
-            yield from _typed_values(("classes", name), as_mapping(section))
+        return _check_classes(data)
 
-    model, findings = read(path, ExecFile, env={}, prefix="description.", check=check)
+    model, findings = read_model(check=check)
     if model is None:
         return None, findings
     classes = {name: {part: body for part, body in cls.items() if part != "exec"} for name, cls in raw_classes.items()}
     sections = {name: cls.exec for name, cls in model.classes.items()}
-    return LoadedFile(path.parent, sections, classes, model.covey), findings
+    return LoadedFile(directory, sections, classes, model.covey), findings
+
+
+def _check_classes(data: Any) -> Iterator[Problem | VerbatimAt | Expected]:
+    yield from check_description(data, {})
+    for name, section in as_mapping(as_mapping(data).get("classes")).items():
+        yield from _check_class(("classes", name), as_mapping(section))
+        yield from _typed_values(("classes", name), as_mapping(section))
 
 
 def _typed_values(path: tuple[str | int, ...], section: Mapping[str, Any]) -> Iterator[VerbatimAt | Expected]:

@@ -41,7 +41,9 @@ class Ocf(Controller):
         for name, entry in self.options.agents.items():
             agent = agents[entry.agent]
             self._instances[name] = Instance(name, agent, self.options, self.node)
-            sensitive.setdefault(agent.class_name, set()).update(entry.sensitive)
+            sensitive.setdefault(agent.class_name, set()).update(
+                entry.sensitive, (name for name, value in entry.parameters.items() if not isinstance(value, str))
+            )
             if not agent.unusable or agent.class_name not in self._agents_by_class:
                 self._agents_by_class[agent.class_name] = agent
         return {name: agent.describe_class(sensitive[name]) for name, agent in self._agents_by_class.items()}
@@ -53,7 +55,8 @@ class Ocf(Controller):
         self._discovered = True
         for name, instance in self._instances.items():
             agent = self._agents_by_class[instance.agent.class_name]
-            values = agent.attributes(self.options.agents[name].parameters)
+            instance.read_parameter_files()
+            values = agent.attributes(instance.parameters)
             actions = {action: instance.deadline(action) for action in agent.actions}
             found = Found(agent.class_name, key={"Name": name}, **values)
             yield found.with_deadlines(read=actions["Monitor"], actions=actions)
@@ -73,15 +76,24 @@ class Ocf(Controller):
         instance.act(resource, action)
         return {}
 
-    def problems(self) -> Iterator[Problem]:
-        """Compare the options with the meta-data of the installed agents. Paths start at the options."""
-        from .agents import load_agents
+    def option_problems(self) -> Iterator[Problem]:
+        """After `describe`, compare the options with the agents' meta-data. Paths start at the options."""
+        from ....config.loading.error_locator import Problem
         from .parameter_checks import check_parameters
 
-        agents = load_agents(self.options, self.node)
-        for name, entry in self.options.agents.items():
-            for problem in check_parameters(entry, agents[entry.agent]):
+        for name, instance in self._instances.items():
+            for problem in check_parameters(instance.options, instance.agent):
                 yield problem._replace(path=("agents", name, *problem.path))
+            for parameter, reason in instance.read_parameter_files().items():
+                path = ("agents", name, "parameters", parameter)
+                yield Problem(path, "bad_value", reason, f"{name} fails until that is corrected", "warning")
+
+    def configured_keys(self) -> dict[str, list[dict[str, Any]]]:
+        """After `describe`, return the keys of each class's resources."""
+        keys: dict[str, list[dict[str, Any]]] = {}
+        for name, instance in self._instances.items():
+            keys.setdefault(instance.agent.class_name, []).append({"Name": name})
+        return keys
 
     def _retry_unusable(self) -> None:
         """Let the resources of an agent recover once it is installed or responds."""

@@ -11,6 +11,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
+from ....config.fields.field_types import read_secret_file
 from ....config.known_secrets import remember_secret
 from ....errors import Cancelled
 from ...api.base import MAX_DEADLINE_SECONDS, Failed, Node, Resource, Retry
@@ -50,9 +51,26 @@ class Instance:
         self._monitor: _Monitor | None = None
         self._state = ""
         """The state at the last monitor that exited, or "" until the first probe."""
-        for parameter, value in self.options.parameters.items():
+        self.parameters = {name: value for name, value in self.options.parameters.items() if isinstance(value, str)}
+        """The values for the agent, including those that were last read from files."""
+        for parameter, value in self.parameters.items():
             if is_sensitive(parameter, self.options.sensitive):
                 remember_secret(value, "option")
+
+    def read_parameter_files(self) -> dict[str, str]:
+        """Read the parameters that are kept in files, and return the reason for each one that has no value.
+
+        A parameter keeps its last value if its file becomes unreadable, so that the resource can still be stopped.
+        """
+        errors = {}
+        for name, value in self.options.parameters.items():
+            try:
+                if not isinstance(value, str):
+                    self.parameters = {**self.parameters, name: read_secret_file(value.file)}
+            except ValueError as error:
+                if name not in self.parameters:
+                    errors[name] = f"the parameter '{name}': {error}"
+        return errors
 
     def deadline(self, action: str) -> float:
         """Return how long a call may take, including the wait for its turn."""
@@ -144,7 +162,7 @@ class Instance:
             "OCF_RESOURCE_INSTANCE": self._name,
             "OCF_RESKEY_CRM_meta_on_node": self._node.name,
             "OCF_RESKEY_CRM_meta_interval": str(round(interval * 1000)),
-            **{f"OCF_RESKEY_{name}": value for name, value in self.options.parameters.items()},
+            **{f"OCF_RESKEY_{name}": value for name, value in self.parameters.items()},
         }
         if action == "start" and self._state:
             self._state = "starting"  # From now on, a probe does not excuse a failing monitor.
@@ -157,9 +175,8 @@ class Instance:
     def _configuration_errors(self) -> str:
         """Describe the errors in the configuration. With any, the agent is not run: it might act on the wrong thing."""
         errors = (problem for problem in check_parameters(self.options, self.agent) if problem.severity == "error")
-        return "; ".join(
-            f"{problem.message} ({problem.hint})" if problem.hint else problem.message for problem in errors
-        )
+        messages = [f"{problem.message} ({problem.hint})" if problem.hint else problem.message for problem in errors]
+        return "; ".join([*messages, *self.read_parameter_files().values()])
 
     def _busy_error(self) -> Retry:
         return Retry(f"an action on {self._name} is in progress")

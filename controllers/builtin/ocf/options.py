@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Literal
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
@@ -14,6 +15,7 @@ from ....config.loading.findings import quoted
 from ....config.loading.verbatim import Verbatim
 from ....config.node import Settings, as_written
 from ...commands.command_options import CommandOptions
+from ...schema.field_reader import as_list, as_mapping
 
 OcfAction = Literal["start", "stop", "monitor", "validate-all", "promote", "demote", "reload", "reload-agent"]
 
@@ -28,16 +30,22 @@ def _validate_agent_name(name: str) -> str:
     return name
 
 
+class ParameterFile(Settings):
+    """A sensitive parameter, which each node reads from a file of its own."""
+
+    file: ResolvedPath = Field(description="Path relative to the node file. Must have mode 0600.", examples=["db.pw"])
+
+
 class AgentOptions(Settings):
     """One resource: its agent and the agent's parameters."""
 
     agent: Annotated[str, AfterValidator(_validate_agent_name)] = Field(
         description="ocf:PROVIDER:TYPE, the program TYPE in resource.d/PROVIDER.", examples=["ocf:heartbeat:Dummy"]
     )
-    parameters: dict[str, Verbatim] = Field(
+    parameters: dict[str, Verbatim | ParameterFile] = Field(
         default={},
         description="Agent parameters by name, as listed by `TYPE meta-data`. Values are passed exactly as written. "
-        "Default: agent defaults.",
+        "{file: PATH} reads a sensitive value from a file before each action. Default: agent defaults.",
     )
     timeouts: dict[OcfAction, Annotated[Duration, between("100ms", "1d")]] = Field(
         default={},
@@ -61,3 +69,14 @@ class OcfOptions(CommandOptions):
     agents: dict[Annotated[str, Field(min_length=1, max_length=64)], AgentOptions] = Field(
         default={}, description="Agent and parameters, by resource name. Default: none."
     )
+
+    @classmethod
+    def literal_secrets(cls, options: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
+        """Yield the paths of the sensitive parameters that are not read from a file."""
+        from .metadata import is_sensitive
+
+        for resource, entry in as_mapping(options.get("agents")).items():
+            marked = as_list(as_mapping(entry).get("sensitive"))
+            for name, value in as_mapping(as_mapping(entry).get("parameters")).items():
+                if is_sensitive(name, marked) and value != "" and not isinstance(value, dict):
+                    yield "agents", resource, "parameters", name

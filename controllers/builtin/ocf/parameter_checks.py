@@ -23,6 +23,8 @@ def check_parameters(options: AgentOptions, agent: Agent) -> Iterator[Problem]:
         path = ("parameters", name)
         if name not in agent.parameters and not name.startswith(META_PREFIX):
             yield _unknown_parameter(path, name, options, agent)._replace(at_key=True)
+        elif not isinstance(value, str):
+            continue
         elif "\0" in value:
             yield Problem(path, "bad_value", f"the parameter {quoted(name)} contains U+0000")
         elif name in agent.parameters and value and (expected := _expected_type(agent.parameters[name], value)):

@@ -1,0 +1,100 @@
+"""The cluster's `controllers` section on one node: its local copy, and its combination with the node file.
+
+The registry holds each controller's settings as they were written. Every join reads them again, so a copy that is
+missing or corrupt is ignored. Commands that run without the daemon depend on it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from ....config.fields.quantities import AS_WRITTEN
+from ....config.node import ControllerSettings
+from ....config.overrides import Keys, leaf_settings, merge_settings, overridden_settings
+from ....errors import CoveyError
+from ..storage.layout import Layout
+from ..storage.store import Store, read_document, write_document
+
+log = logging.getLogger(__name__)
+
+CONTROLLERS_PREFIX = "/cluster/controllers/"
+"""Part of the global configuration, so that each node reads it at its join and watches it."""
+
+DOCUMENT_KIND = "controller settings"
+
+ControllerEntries = dict[str, dict[str, Any]]
+"""A `controllers` section as plain data, without defaults."""
+
+
+def read_copy(layout: Layout, cluster_id: str) -> ControllerEntries:
+    """Return the local copy of a cluster's section. Blocks."""
+    with suppress(CoveyError):
+        return read_document(layout.cluster(cluster_id).controllers_file, DOCUMENT_KIND, ControllerEntries) or {}
+    return {}
+
+
+def write_copy(layout: Layout, cluster_id: str, entries: ControllerEntries) -> None:
+    """Replace the local copy. A failure is only logged, since the node runs on what it has in memory. Blocks."""
+    try:
+        write_document(layout.cluster(cluster_id).controllers_file, DOCUMENT_KIND, entries)
+    except OSError as error:
+        log.error("cannot write the copy of the cluster's controller settings: %s", error)
+
+
+def cached_controllers(state_dir: Path) -> ControllerEntries:
+    """Return the section of the cluster that the node in a state directory joins, as far as it can be read. Blocks."""
+    layout = Layout(state_dir)
+    with suppress(CoveyError, OSError):
+        if cluster_id := Store(layout).clusters().target:
+            return read_copy(layout, cluster_id)
+    return {}
+
+
+def as_entry(settings: ControllerSettings) -> dict[str, Any]:
+    """Return the values that a file sets for a controller."""
+    return settings.model_dump(mode="json", exclude_unset=True, context=AS_WRITTEN)
+
+
+def own_entries(config: Any) -> ControllerEntries:
+    """Return the section of a node file."""
+    return {name: as_entry(settings) for name, settings in config.controllers.items()}
+
+
+def with_cluster_controllers(config: Any, entries: ControllerEntries) -> Any:
+    """Return the settings of a node file, with the cluster's section wherever the file does not override it."""
+    if not entries:
+        return config
+    controllers, own = dict(config.controllers), own_entries(config)
+    for name, entry in entries.items():
+        try:
+            controllers[name] = ControllerSettings(**merge_settings(entry, own.get(name, {})))
+        except ValidationError:
+            log.error("ignoring the cluster's settings of the controller %s, which this version cannot read", name)
+    return config.model_copy(update={"controllers": controllers})
+
+
+def overrides(config: Any, entries: Mapping[str, Any]) -> list[Keys]:
+    """Return the paths of the settings in which a node file departs from the cluster's section.
+
+    A value that the cluster leaves out counts if it belongs to the controller itself, such as `enabled`, or to a
+    group of options that the cluster sets, such as one OCF resource.
+    """
+    if not entries:
+        return []
+    own = {name: entry for name, entry in own_entries(config).items() if name in entries}
+    defaults = ControllerSettings().model_dump(mode="json")
+    base = {name: defaults | entry for name, entry in entries.items()}
+    groups = {keys[:-1] for keys, _ in leaf_settings(entries) if len(keys) > 3}
+    known = {keys[:length] for keys, _ in leaf_settings(base) for length in range(1, len(keys) + 1)}
+    added = (
+        keys
+        for keys, _ in leaf_settings(own)
+        if keys not in known and any(keys[:length] in groups for length in range(len(keys)))
+    )
+    return sorted(("controllers", *keys) for keys in {*overridden_settings(base, own), *added})

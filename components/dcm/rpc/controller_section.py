@@ -1,0 +1,196 @@
+"""The owner of the section `controllers`. Changed settings are tried on the online nodes before they are stored."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from ....bus.messages import Role
+from ....config.loading.error_locator import Problem
+from ....config.loading.error_messages import suggestion_hint
+from ....config.loading.findings import quoted
+from ....controllers.runtime.options import known_options
+from ....controllers.runtime.trial import SECTION, OptionProblem, read_section
+from ....errors import CoveyError, Refused
+from ....plugins.manager import PluginManager
+from ...registry.client import read_all
+from ...sections.features import require_feature
+from ...sections.plan import GUARDS, Change, ClusterFile, Plan, PlannedClass, Stored
+from ...sections.service import revision_of
+from ..node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, as_entry
+from ..node.cluster_queries import online_members
+from ..node.plugin_status import PluginList
+from ..node.state import LocalNode
+from ..settings import INSPECT_TIMEOUT_SECONDS
+from .controller_settings import SWITCH_WAIT_SECONDS, ControllerSettingsHandlers, NodeTrial, digest_of
+
+GUARD_KEY = GUARDS + SECTION
+
+MAX_NAMED_NODES = 5
+"""Nodes that one message names."""
+
+
+class ControllerSection:
+    """The `Owner` of the controller settings that all nodes share."""
+
+    sections = (SECTION,)
+
+    def __init__(self, local_node: LocalNode, plugins: PluginList, handlers: ControllerSettingsHandlers) -> None:
+        self._local_node = local_node
+        self._bus = local_node.bus
+        self._plugins = plugins
+        self._handlers = handlers
+
+    async def plan(self, file: ClusterFile) -> Plan:
+        guard_revision, stored = await revision_of(self._bus, GUARD_KEY), await self._read_stored()
+        folder = self._local_node.settings["folder"]
+        parsed = await asyncio.to_thread(
+            lambda: read_section(file.text, file.name, folder, known_options(PluginManager()), stored.values)
+        )
+        listed = parsed.written.get(SECTION)
+        desired = {name: as_entry(settings) for name, settings in parsed.entries[SECTION].items()}
+        after, plan = stored.updated(desired, listed, file.prune), Plan()
+        changes = plan.describe(SECTION, stored.values, after, listed)
+        plan.write(stored, after)
+        plan.guard(GUARD_KEY, guard_revision)
+        problems = list(self._uninstalled_controllers(changes))
+        if changes:
+            plan.role = Role.ADMIN
+        if changes and not problems and not any(finding.severity == "error" for finding in parsed.findings(())):
+            problems = await self._check_with_nodes(file, changes, plan)
+        plan.findings += await asyncio.to_thread(parsed.findings, problems)
+        return plan
+
+    async def applied(self, changes: list[Change]) -> list[str]:
+        """Wait until the online nodes run the new settings, and report those that do not."""
+        responses = await self._call_online_nodes(
+            "controllers_wait",
+            timeout=SWITCH_WAIT_SECONDS + 5.0,
+            digest=digest_of((await self._read_stored()).values),
+            names=[change.name for change in changes],
+        )
+        nodes_by_warning: dict[str, list[str]] = {}
+        for node, response in responses.items():
+            unknown = isinstance(response, CoveyError)
+            for warning in (
+                [f"it is unknown whether the new controller settings work: {response}"] if unknown else response
+            ):
+                nodes_by_warning.setdefault(warning, []).append(node)
+        return [f"on {_format_names(nodes)}: {warning}" for warning, nodes in nodes_by_warning.items()]
+
+    async def dump(self) -> dict[str, dict[str, Any]]:
+        """Leave an empty section out, so that a node of an older release can apply the dump."""
+        entries = (await self._read_stored()).values
+        return {SECTION: entries} if entries else {}
+
+    async def _read_stored(self) -> Stored:
+        return Stored(CONTROLLERS_PREFIX, await read_all(self._bus, CONTROLLERS_PREFIX))
+
+    def _uninstalled_controllers(self, changes: list[Change]) -> Iterator[Problem]:
+        """Only a node that has the controller can tell which of its options are secret."""
+        installed = self._plugins.controller_names()
+        for change in changes:
+            if change.action != "delete" and change.name not in installed:
+                message = f"no controller {quoted(change.name)} is installed on this node"
+                hint = f"{suggestion_hint(change.name, installed)}\nor apply the file on a node that has it"
+                yield Problem((SECTION, change.name), "unknown_controller", message, hint, at_key=True)
+
+    async def _check_with_nodes(self, file: ClusterFile, changes: list[Change], plan: Plan) -> list[Problem]:
+        """Add what the nodes report to the plan, and return the problems that refuse the file."""
+        try:
+            if any(change.action != "delete" for change in changes):
+                await require_feature(self._bus, "controllers", f"the section `{SECTION}`")
+        except Refused as error:
+            return [Problem((SECTION,), "cluster.refused", error.message, error.hint, at_key=True)]
+        if file.role < Role.ADMIN:
+            plan.warnings.append("the controller settings were not tried on the nodes, which needs the role admin")
+            return []
+        entries = {change.name: change.after or {} for change in changes}
+        problems = []
+        for name, trials in (await self._run_trials(file, entries, plan)).items():
+            for result in trials.values():
+                plan.findings += result.trial.findings
+            problems += _report_problems(name, trials, plan.warnings)
+            _add_classes(trials, plan.classes)
+        return problems
+
+    async def _run_trials(
+        self, file: ClusterFile, entries: ControllerEntries, plan: Plan
+    ) -> dict[str, dict[str, NodeTrial]]:
+        """Return the trials by controller and node. A third-party one costs a process, so it is tried only here."""
+        trials: dict[str, dict[str, NodeTrial]] = {name: {} for name in entries}
+        builtin = {name: entry for name, entry in entries.items() if self._plugins.is_shipped(name)}
+        timeout = INSPECT_TIMEOUT_SECONDS + 5.0
+        responses = (
+            await self._call_online_nodes("controllers_try", timeout=timeout, entries=builtin) if builtin else {}
+        )
+        for node, response in responses.items():
+            if not isinstance(response, CoveyError):
+                for name, result in msgspec.convert(response, dict[str, NodeTrial]).items():
+                    trials[name][node] = result
+        names = [node.name for node in self._local_node.nodes.values()]
+        if builtin and (silent := [node for node in names if not isinstance(responses.get(node), dict)]):
+            plan.warnings.append(f"the controller settings were not tried on {_format_names(silent)}: no response")
+        for name in sorted((entries.keys() - builtin.keys()) & set(self._plugins.controller_names())):
+            own_name = self._local_node.require_replica().node.name
+            trials[name][own_name] = await self._handlers.try_entry(name, entries[name], file)
+        return trials
+
+    async def _call_online_nodes(self, method: str, **arguments: Any) -> dict[str, Any]:
+        """Return the response or the error of each online node, by name."""
+
+        async def call(number: int) -> Any:
+            try:
+                return await self._bus.call("dcm", method, node=number, **arguments)
+            except CoveyError as error:
+                return error
+
+        online = {self._local_node.require_replica().node.number, *await online_members(self._bus)}
+        nodes = {node.name: number for number, node in sorted(self._local_node.nodes.items()) if number in online}
+        return dict(zip(nodes, await asyncio.gather(*map(call, nodes.values())), strict=True))
+
+
+def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings: list[str]) -> list[Problem]:
+    """Return the errors that all nodes find, or that would end a running controller. The rest become warnings."""
+    if disabled := [node for node, result in trials.items() if result.disabled]:
+        warnings.append(
+            f"the controller {controller} is blocked, or disabled by the node file, on {_format_names(disabled)}"
+        )
+    nodes_by_problem: dict[OptionProblem, list[str]] = {}
+    nodes_by_path: dict[tuple[str | int, ...], set[str]] = {}
+    for node, result in trials.items():
+        for problem in result.trial.problems:
+            nodes_by_problem.setdefault(problem, []).append(node)
+            nodes_by_path.setdefault(problem.path, set()).add(node)
+    errors = []
+    for problem, nodes in nodes_by_problem.items():
+        everywhere = nodes_by_path[problem.path] >= trials.keys() - set(disabled)
+        ends_controller = not problem.path and any(trials[node].running for node in nodes)
+        reason = problem.message if problem.path else f"the controller {controller} would not start: {problem.message}"
+        message = f"on {_format_names(nodes)}: {reason}"
+        if problem.severity == "error" and (everywhere or ends_controller):
+            path = (SECTION, controller, *(("options", *problem.path) if problem.path else ()))
+            errors.append(Problem(path, "cluster.refused", message, problem.hint, at_key=True))
+        else:
+            warnings.append("; ".join(filter(None, (message, problem.hint))))
+    return errors
+
+
+def _add_classes(trials: Mapping[str, NodeTrial], classes: dict[str, PlannedClass]) -> None:
+    """Add the classes of all nodes. A node that lacks an OCF agent has a stand-in, so the fullest variant is taken."""
+    for node, result in trials.items():
+        for description in result.trial.classes:
+            known = classes.get(description["name"], PlannedClass(description, keys=()))
+            listed, keys = result.trial.keys.get(description["name"]), None
+            if listed is not None and known.keys is not None:
+                keys = (*known.keys, *(key for key in listed if key not in known.keys))
+            fullest = max(known.description, description, key=lambda variant: len(variant["attributes"]))
+            classes[description["name"]] = PlannedClass(fullest, (*known.nodes, node), keys)
+
+
+def _format_names(nodes: list[str]) -> str:
+    more = len(nodes) - MAX_NAMED_NODES
+    return ", ".join(nodes[:MAX_NAMED_NODES]) + (f" and {more} more" if more > 0 else "")

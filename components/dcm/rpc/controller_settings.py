@@ -1,0 +1,145 @@
+"""Keeps this node's controllers on the cluster's settings, and tries new settings for the node that applies them."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from ....bus.messages import Role
+from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.service import verb
+from ....config.overrides import merge_settings
+from ....controllers.api.base import Node
+from ....controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
+from ....errors import CoveyError
+from ...sections.plan import ClusterFile
+from ..hosting.inspector import call_in_new_process, call_on_thread
+from ..node.cluster_controllers import ControllerEntries, overrides, own_entries
+from ..node.plugin_status import PluginList
+from .context import RpcContext
+from .reload import ReloadHandlers
+
+log = logging.getLogger(__name__)
+
+SWITCH_WAIT_SECONDS = 20.0
+"""How long `cluster apply` waits for a node to switch to new settings."""
+
+RETRY_SECONDS = (1.0, 30.0)
+"""The first and the longest delay before a switch is tried again. Actions can start during it."""
+
+
+class NodeTrial(msgspec.Struct, frozen=True):
+    """A trial on one node. `running`: the controller runs there now. `disabled`: the node keeps it from running."""
+
+    trial: Trial = Trial()
+    running: bool = False
+    disabled: bool = False
+
+
+def digest_of(entries: Mapping[str, Any]) -> str:
+    """Identify a version of the `controllers` section."""
+    return hashlib.blake2b(msgspec.json.encode(entries, order="sorted"), digest_size=16).hexdigest()
+
+
+class ControllerSettingsHandlers:
+    """Applies, tries and reports the cluster's controller settings on this node."""
+
+    def __init__(self, rpc: RpcContext, plugins: PluginList, reload: ReloadHandlers) -> None:
+        self._local_node = rpc.local_node
+        self._daemon = rpc.daemon
+        self._plugins = plugins
+        self._reload = reload
+        self._obstacle = ""
+        self._switching = False
+
+    async def follow_cluster(self) -> None:
+        """Switch to the cluster's settings whenever they change, until cancelled."""
+        local_node, retry = self._local_node, RetryDelay(*RETRY_SECONDS)
+        while True:
+            while self._daemon.machine.state != "online" or self._is_current():
+                await self._daemon.wait_for_change()
+            self._switching = True
+            try:
+                changed = await self._reload.switch_to_cluster_settings()
+            except (CoveyError, OSError) as error:
+                self._obstacle = getattr(error, "message", str(error))
+                log.warning("cannot apply the cluster's controller settings, will retry: %s", self._obstacle)
+            else:
+                self._obstacle = ""
+                retry.reset()
+                log.info("applied the cluster's controller settings; changed: %s", ", ".join(changed) or "nothing")
+                await local_node.audit("dcm", "controller_settings", "done", changed=changed)
+            finally:
+                self._switching = False
+                self._daemon.wake()
+            if self._obstacle:
+                await retry.wait()
+
+    @verb()
+    def settings_status(self) -> dict[str, Any]:
+        """Return `{controllers, pending, overrides, not_installed, reload_failure}`.
+
+        `controllers` is the cluster's section as this node runs it, and `pending` says why that is not the newest.
+        `overrides` names the settings in which the node file departs from it.
+        """
+        entries = self._local_node.cluster_controllers
+        return {
+            "controllers": entries,
+            "pending": "" if self._is_current() else self._obstacle or "the node is switching to them",
+            "overrides": [".".join(keys) for keys in overrides(self._local_node.config, entries)],
+            "not_installed": sorted(entries.keys() - set(self._plugins.controller_names())),
+            "reload_failure": self._reload.last_failure,
+        }
+
+    @verb(Role.COMPONENT)
+    async def controllers_try(self, *, entries: ControllerEntries) -> dict[str, Any]:
+        """Try these settings of the cluster, with this node's overrides. Nothing is changed."""
+        trials = await asyncio.gather(*(self.try_entry(name, entry) for name, entry in entries.items()))
+        return dict(zip(entries, msgspec.to_builtins(trials), strict=True))
+
+    @verb(Role.COMPONENT)
+    async def controllers_wait(self, *, digest: str, names: list[str]) -> list[str]:
+        """Wait until this node runs a version of the settings. Return warnings about the named controllers."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SWITCH_WAIT_SECONDS):
+                while self._switching or digest_of(self._local_node.cluster_controllers) != digest:
+                    if self._obstacle and not self._is_current():
+                        return [f"the controller settings will be applied later: {self._obstacle}"]
+                    await self._daemon.wait_for_change()
+                configured = self._local_node.cluster_controllers.keys() - set(self._plugins.controller_names())
+                missing = [f"the controller {name} is not installed" for name in names if name in configured]
+                return missing + await self._reload.controller_warnings(names)
+        return ["the controllers do not run with the new settings yet; see `covey cluster drift`"]
+
+    async def try_entry(self, name: str, entry: dict[str, Any], file: ClusterFile | None = None) -> NodeTrial:
+        """Try a controller's entry of the cluster's section. With `file`, validate it there with the options model."""
+        local_node, daemon = self._local_node, self._daemon
+        settings = merge_settings(entry, own_entries(local_node.config).get(name, {}))
+        runs = settings.get("enabled", True) and name not in local_node.blocked
+        disabled = bool(entry) and entry.get("enabled", True) and not runs
+        if not (entry or settings.get("options")) or not (runs or (file and entry.get("options"))):
+            return NodeTrial(disabled=disabled)
+        replica = local_node.require_replica()
+        node = Node(replica.node.number, replica.node.name, replica.cluster.name, str(local_node.layout.state_dir))
+        source = (file.text, file.name) if file and entry else ("", "")
+        request = TrialRequest(name, settings.get("options", {}), local_node.settings["folder"], node, *source)
+        in_process = self._plugins.is_shipped(name) or local_node.config.isolation == "inline"
+        try:
+            trial = await (call_on_thread if in_process else call_in_new_process)(try_controller, request)
+        except (CoveyError, OSError) as error:
+            trial = Trial(problems=[OptionProblem((), str(error))])
+        if not runs and not trial.validated:
+            return NodeTrial(trial)  # Nothing may be stored that could hold a secret.
+        if not runs:
+            return NodeTrial(disabled=disabled)
+        row = self._plugins.row(name, daemon.crashed, daemon.machine.running) or {}
+        return NodeTrial(trial, running=row.get("state") == "running")
+
+    def _is_current(self) -> bool:
+        return self._local_node.cluster_controllers == self._local_node.newest_controllers

@@ -1,0 +1,123 @@
+"""Find out what a controller would do with new settings, before they are stored for the whole cluster.
+
+A trial validates the options and describes the classes. It runs no set-up hook and no discovery. It does run what the
+options name, such as an OCF agent's `meta-data`, so only an admin may request one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from pydantic import BaseModel
+
+from ...config.cluster_file import Sections
+from ...config.fields.field_types import ANY_HOST
+from ...config.known_secrets import scrub
+from ...config.loading.findings import Finding, Severity
+from ...config.node import AnyOptions, ControllerSettings, OptionsOf, option_checks
+from ...errors import CoveyError, PluginError
+from ...plugins.manager import PluginManager
+from ...plugins.tracebacks import format_error
+from ..api.base import GROUP, Node
+from ..schema.classes import to_wire
+from .binding import BoundController, add_described_classes, bind
+from .options import create_controller, options_model, validate_options
+
+SECTION = "controllers"
+
+
+class TrialRequest(msgspec.Struct, frozen=True):
+    """A controller and its options on this node. With `text`, its entry in that cluster file is validated first."""
+
+    controller: str
+    options: dict[str, Any]
+    folder: str
+    node: Node
+    text: str = ""
+    file: str = ""
+
+
+class OptionProblem(msgspec.Struct, frozen=True):
+    """A problem at a path below the options. The empty path means that the controller would not start."""
+
+    path: tuple[str | int, ...]
+    message: str
+    hint: str = ""
+    severity: Severity = "error"
+
+
+class Trial(msgspec.Struct, frozen=True):
+    """The result. `keys` has the resources of the classes for which the options list them all.
+
+    `validated` means that the options model has accepted the entry in the cluster file.
+    """
+
+    findings: list[Finding] = []
+    problems: list[OptionProblem] = []
+    classes: list[dict[str, Any]] = []
+    keys: dict[str, list[dict[str, Any]]] = {}
+    validated: bool = False
+
+
+def read_section(
+    text: str, file: str, folder: str, options_of: OptionsOf, unchanged: Mapping[str, Any] = {}
+) -> Sections:
+    """Read the section of a cluster file. Files that it names are not opened, since each node has its own."""
+
+    def check(data: Any, _: Mapping[str, Any]) -> Iterator[Any]:
+        section = data.get(SECTION) if isinstance(data, dict) else None
+        for name, entry in section.items() if isinstance(section, dict) else ():
+            if isinstance(entry, dict) and entry != unchanged.get(name):
+                yield from option_checks("controller", name, entry.get("options"), options_of, shared=True)
+
+    context = {ANY_HOST: True, "folder": Path(folder)}
+    return Sections(text, file, {SECTION: ControllerSettings}, "config.", check=check, context=context)
+
+
+def try_controller(request: TrialRequest) -> Trial:
+    """Load a controller in this process. Never raises for what the controller does. Blocks."""
+    validated = False
+    try:
+        bound = _load(request.controller)
+        model = options_model(bound.controller)
+        if request.text and (findings := _validate_entry(request, model)):
+            return Trial(findings)
+        validated = bool(request.text)
+        return msgspec.structs.replace(_describe(request, bound, model), validated=validated)
+    except Exception as error:
+        reason = error.message if isinstance(error, CoveyError) else format_error(error)
+        return Trial(problems=[OptionProblem((), scrub(reason))], validated=validated)
+
+
+def _load(name: str) -> BoundController:
+    plugins = PluginManager()
+    loaded = plugins.load(GROUP, only=[name])
+    if name not in loaded:
+        raise PluginError(next((status.reason for status in plugins.status(GROUP) if status.name == name), "not found"))
+    return bind(name, loaded[name])
+
+
+def _validate_entry(request: TrialRequest, model: type[BaseModel] | None) -> list[Finding]:
+    """Return the errors in the controller's entry of the cluster file."""
+    section = read_section(
+        request.text, request.file, request.folder, lambda name: model if name == request.controller else AnyOptions
+    )
+    return [finding for finding in section.findings(()) if finding.severity == "error"]
+
+
+def _describe(request: TrialRequest, bound: BoundController, model: type[BaseModel] | None) -> Trial:
+    if not bound.describes:
+        if model is not None:
+            validate_options(model, request.options, request.folder)
+        return Trial(classes=[to_wire(cls) for cls in bound.description.classes])
+    instance = create_controller(bound.controller, request.options, request.folder, request.node)
+    classes = add_described_classes(bound, instance.describe()).description.classes
+    problems = [
+        OptionProblem(problem.path, scrub(problem.message), problem.hint, problem.severity)
+        for problem in getattr(instance, "option_problems", tuple)()
+    ]
+    keys: dict[str, list[dict[str, Any]]] = getattr(instance, "configured_keys", dict)()
+    return Trial(problems=problems, classes=[to_wire(cls) for cls in classes], keys=keys)
