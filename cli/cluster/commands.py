@@ -16,6 +16,7 @@ from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait
 from ..registry.commands import render_registry_status
 from . import drift, history, secret
 from .balance import parse_local_time, run_balance
+from .node_changes import undefine_option
 from .settings_file import apply_file, dump_file
 
 command = CommandGroup(
@@ -253,9 +254,10 @@ def balance(file: str, plan: bool, at: Any) -> int:
 @click.argument("file")
 @click.option("--plan", is_flag=True, help="Only show the changes.")
 @click.option("--prune", is_flag=True, help="Delete the objects that a section of FILE omits.")
+@undefine_option
 @yes_option
-def apply(file: str, plan: bool, prune: bool, yes: bool) -> int:
-    """Apply networks, subnets, priorities, conditions and responses from a YAML file.
+def apply(file: str, plan: bool, prune: bool, undefine: bool, yes: bool) -> int:
+    """Apply networks, conditions, declared resources and other settings from a YAML file.
 
     Use - to read standard input. All changes are made in one transaction, and a second run changes nothing. An invalid
     file changes nothing either, and exits with code 10 after listing all errors.
@@ -263,7 +265,7 @@ def apply(file: str, plan: bool, prune: bool, yes: bool) -> int:
     Each entry replaces the object of that name. Objects that FILE omits are kept, unless you pass --prune; sections
     that it omits are never changed. `covey cluster dump` prints the current settings in this format.
     """
-    return apply_file(file, plan, prune, yes)
+    return apply_file(file, plan, prune, undefine, yes)
 
 
 @command.subcommand("dump", examples=["covey cluster dump > cluster.yaml"])

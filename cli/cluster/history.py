@@ -11,6 +11,7 @@ from ..core.command_types import standalone_command
 from ..core.output import Block, Table
 from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm, yes_option
+from .node_changes import apply_and_undefine, undefine_option
 from .settings_file import ACTION_SIGNS, TIMEOUT_SECONDS, render_changes, render_result
 
 MAX_NAMED_CHANGES = 5
@@ -58,13 +59,14 @@ def diff(old: int, new: int | None) -> int:
 @standalone_command("rollback", examples=["covey cluster rollback 3 --plan", "covey cluster rollback 3 --yes"])
 @click.argument("version", type=VERSION)
 @click.option("--plan", is_flag=True, help="Only show the changes.")
+@undefine_option
 @yes_option
-def rollback(version: int, plan: bool, yes: bool) -> int:
+def rollback(version: int, plan: bool, undefine: bool, yes: bool) -> int:
     """Restore the settings of an earlier version.
 
     This applies that whole version, with the checks and roles of `covey cluster apply --prune`, and makes a new
     version. Settings that were added since are deleted, which stops such failover services. A resource whose
-    declaration is deleted stays as it is.
+    declaration is deleted stays as it is, unless you pass --undefine.
     """
 
     async def request(session: Session, plan: bool = plan) -> Any:
@@ -75,6 +77,8 @@ def rollback(version: int, plan: bool, yes: bool) -> int:
     def render(data: dict[str, Any]) -> Iterator[Block]:
         return render_result(data, f"version {version}")
 
+    if undefine:
+        return apply_and_undefine(request, render, plan, yes, f"Roll back to version {version}?")
     if plan or yes:
         return run_query(request, render, timeout=TIMEOUT_SECONDS)
     changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS)["changes"]

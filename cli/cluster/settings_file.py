@@ -12,12 +12,13 @@ from ..core.output import Block
 from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm
 from ..resource.condition import read_text
+from .node_changes import apply_and_undefine, render_node_changes
 
 TIMEOUT_SECONDS = 60.0
 ACTION_SIGNS = {"create": "+", "update": "~", "delete": "-"}
 
 
-def apply_file(file: str, plan: bool, prune: bool, yes: bool) -> int:
+def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool) -> int:
     """Apply or plan a file, and print the changes."""
     text, name = read_text(file), "standard input" if file == "-" else file
 
@@ -26,6 +27,8 @@ def apply_file(file: str, plan: bool, prune: bool, yes: bool) -> int:
         session.warnings += result.pop("warnings")
         return result
 
+    if undefine:
+        return apply_and_undefine(request, lambda data: render_result(data, "the file"), plan, yes)
     if prune and not plan and not yes:
         changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS)["changes"]
         deleted = [f"{change['section']}/{change['name']}" for change in changes if change["action"] == "delete"]
@@ -49,6 +52,7 @@ def render_result(data: dict[str, Any], source: str) -> Iterator[Block]:
     yield from render_changes(data["changes"])
     for section, names in data["kept"].items():
         yield f"{section} not in the file, kept: {', '.join(names)}"
+    yield from render_node_changes(data)
     counts = Counter(change["action"] for change in data["changes"])
     if not counts:
         yield f"no changes: the cluster already matches {source}"

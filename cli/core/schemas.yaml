@@ -50,6 +50,8 @@ answers:
   cluster.views: [{id: [int], members: [int], joined: [int], left: [int], at~: time, boot_ids: [text], hash: text}]
   cluster.define: {name: text, id: text, node: *definition, (created): bool}
   cluster.apply: &applied {plan: bool, changed: bool, revision~: int, kept: {<section>: [text]},
+    (node_changes): [{section: text, name: text, nodes: [text], class: text, key: text,
+      action: define|set|skip|release|undefine|unknown, note: text}],
     changes: &changes [{section: text, name: text, action: create|update|delete, before: any, after: any}]}
   cluster.history: [{version: int, at: time, by: text, command: text, count: int,
     changes: [{section: text, name: text, action: create|update|delete}]}]

@@ -33,6 +33,7 @@ from .messages import (
     CallFailed,
     Changed,
     ChangeRequest,
+    ClassesDeclared,
     ClassVersions,
     ConditionsChanged,
     ControllerAppeared,
@@ -43,6 +44,7 @@ from .messages import (
     DescribeClass,
     Described,
     DiscoverAll,
+    DiscoverClass,
     Discovered,
     IntervalsConfigured,
     ListClasses,
@@ -108,6 +110,7 @@ class ResourcesMachine:
         self._request_versions_at: float | None = None
         self._version_request_fanout = 1
         self._reported_steps: list[int] = []
+        self._declared_classes: dict[str, tuple[float, str] | None] = {}  # The listing that was last announced.
 
     @property
     def deadline(self) -> float | None:
@@ -158,7 +161,18 @@ class ResourcesMachine:
         effects += self._request_missing_versions(now)
         effects += self.pending_requests.tick(now, self._controllers_listed)
         effects += self.watch_buffer.tick(now)
+        effects += self._announce_observations()
         return effects
+
+    def may_have_class(self, cls: str) -> bool:
+        """Return whether this node has a class, or may get it from a controller that is not running."""
+        silent = [each for each in (self.controllers | self._unstarted).values() if not each.classes]
+        return (
+            not self._controllers_listed
+            or self.pending_requests.owner(cls) is not None
+            or any(supervisor.state == "starting" for supervisor in silent)
+            or any(resource.cls == cls for supervisor in silent for resource in self.writer.resources(supervisor.name))
+        )
 
     def check_invariants(self) -> None:
         """Raise AssertionError if an invariant is violated."""
@@ -204,9 +218,17 @@ class ResourcesMachine:
                 self.alerts.set_conditions(now, event)
             case ResponsesFinished():
                 self.alerts.handle_response_outcomes(event)
+            case ClassesDeclared(names):
+                self._declared_classes = dict.fromkeys(sorted(names))
+            case DiscoverClass(cls, since):
+                self._discover_class(now, cls, since)
             case _:
                 raise TypeError(f"unexpected Resource Manager input {type(event).__name__}")
         return []
+
+    def _discover_class(self, now: float, cls: str, since: float) -> None:
+        if (supervisor := self.pending_requests.owner(cls)) is not None:
+            supervisor.discover_since(now, since)
 
     def _handle_controller_event(
         self, now: float, event: ControllerAppeared | ControllerGone | ControllerRemoved
@@ -334,6 +356,25 @@ class ResourcesMachine:
         self.alerts.queue_sample(kind, polled)
         if kind != "same":
             self.watch_buffer.record_change(now, kind, polled, names)
+        cls = polled.resource.cls
+        if cls in self._declared_classes and (kind in ("appeared", "gone") or self._any_writable(cls, names)):
+            self._declared_classes[cls] = None
+
+    def _any_writable(self, cls: str, names: Collection[str]) -> bool:
+        supervisor = self.pending_requests.owner(cls)
+        attributes = supervisor.classes[cls].description.attributes if supervisor else ()
+        return any(attribute.writable and attribute.name in names for attribute in attributes)
+
+    def _announce_observations(self) -> list[Effect]:
+        """Announce each declared class whose discovery has ended or failed, or whose resources have changed."""
+        effects: list[Effect] = []
+        for cls, announced in self._declared_classes.items():
+            supervisor = self.pending_requests.owner(cls)
+            listing = (supervisor.listed_at, supervisor.listing_problem(cls)) if supervisor else (0.0, "absent")
+            if listing != announced:
+                self._declared_classes[cls] = listing
+                effects.append(Notify("class_observed", cls))
+        return effects
 
     def _may_discover(self, supervisor: ControllerSupervisor) -> bool:
         """Return whether the controllers that this one depends on have attempted a discovery.

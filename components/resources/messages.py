@@ -19,6 +19,8 @@ from .model.condition_definitions import Condition
 SERVICE = "resources"
 GROUP = "sys.resources"
 PREFIX = "/resources/"
+APPLIED_PREFIX = "/declared-applied/"
+"""Under `NODE/digests`, each node has the declarations with `drift: report` that it has applied."""
 
 
 # --- to and from a controller -----------------------------------------------------------------------------------
@@ -266,6 +268,19 @@ class ResponsesFinished(msgspec.Struct, frozen=True):
     outcomes: dict[str, str]
 
 
+class ClassesDeclared(msgspec.Struct, frozen=True):
+    """The classes of this node's declared resources. News about them is announced as `class_observed`."""
+
+    classes: frozenset[str]
+
+
+class DiscoverClass(msgspec.Struct, frozen=True):
+    """A class needs a discovery that begins at or after the monotonic time `since`."""
+
+    cls: str
+    since: float
+
+
 class Withdrawn(msgspec.Struct, frozen=True):
     """The change with the id `run` is no longer wanted. It is dropped unless it has started."""
 
@@ -284,6 +299,8 @@ LocalEvent = (
     | MembersChanged
     | ConditionsChanged
     | ResponsesFinished
+    | ClassesDeclared
+    | DiscoverClass
 )
 
 

@@ -30,6 +30,9 @@ from ..sections.service import OwnerService
 from .boot import Boot
 from .conditions.responses import Responder, log_transition
 from .conditions.transitions import AlertTracker
+from .declared.declaration import SECTION, Declaration
+from .declared.manager import DeclaredResources
+from .declared.section import DeclarationSection
 from .effects import EffectRunner
 from .machine import ResourcesMachine
 from .messages import (
@@ -69,7 +72,9 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         settings: Settings,
         responder: Responder,
         alerts: AlertTracker,
+        declared: DeclaredResources,
     ) -> None:
+        self._declared = declared
         self._bus = bus
         self._responder = responder
         self._alerts = alerts
@@ -150,6 +155,27 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         """Return `{name, state, reason, classes, resources}` for each controller on this node."""
         statuses: list[dict[str, Any]] = await self._runner.request(ListControllers())
         return statuses
+
+    @verb()
+    async def declared(self, *, fresh: bool = False, wait: Seconds = 5.0) -> dict[str, Any]:
+        """Compare this node's resources with the cluster file's declarations: `{count, items, corrected}`.
+
+        `items` has `{name, class, key, state, attributes, message, hint}` for each one that is missing, different,
+        failed, invalid or unknown. `fresh` first runs a discovery, for up to `wait` seconds.
+        """
+        return await self._declared.status(fresh, min(wait, MAX_POLL_SECONDS))
+
+    @verb(Role.COMPONENT)
+    async def declared_preview(
+        self, *, before: dict[str, Declaration], after: dict[str, Declaration]
+    ) -> list[dict[str, Any]]:
+        """Return what this node would do under the declarations `after`, which replace or remove those in `before`."""
+        return await self._declared.preview(before, after)
+
+    @verb(Role.COMPONENT)
+    async def declared_start_over(self) -> None:
+        """Compare this node's declared resources with a new discovery, and retry failed changes now."""
+        self._declared.start_over()
 
     @verb(Role.OPERATOR)
     async def refresh(self, request: Request, *, wait: Seconds = 0.0) -> list[dict[str, Any]]:
@@ -312,16 +338,21 @@ async def main(context: ComponentContext) -> None:
     runner.on("respond", responder.respond)
     runner.on("log_transition", log_transition)
     runner.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))
-    handlers = ResourcesService(context.bus, runner, cluster, router, settings, responder, machine.alerts)
+    declared = DeclaredResources(context, machine, runner)
+    router.note_change = declared.note_manual_change
+    handlers = ResourcesService(context.bus, runner, cluster, router, settings, responder, machine.alerts, declared)
+    section = DeclarationSection(context.bus, cluster.variants)
     try:
         async with (
             context.bus.serve(context.name, handlers) as service,
             context.bus.serve(f"{SECTION_SERVICE}conditions", OwnerService(handlers.sections())),
+            context.bus.serve(SECTION_SERVICE + SECTION, OwnerService(section)),
             asyncio.TaskGroup() as tasks,
         ):
             service.cluster_id = context.local.cluster_id
             tasks.create_task(runner.driver.failed())
             tasks.create_task(boot.run())
+            tasks.create_task(declared.run())
     finally:
         runner.driver.stop()
         await background.close()

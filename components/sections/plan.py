@@ -72,6 +72,21 @@ class Origin(msgspec.Struct, frozen=True):
     node: int
 
 
+class NodeChange(msgspec.Struct, frozen=True):
+    """What some nodes will do to a resource because of the entry `name`.
+
+    `skip` leaves a difference as it is, and `release` leaves a resource that is no longer declared.
+    """
+
+    section: str
+    name: str
+    nodes: list[str]
+    cls: str = msgspec.field(name="class")
+    key: str
+    action: Literal["define", "set", "skip", "release", "unknown"]
+    note: str
+
+
 class Plan(msgspec.Struct):
     """The part of a transaction that applies some sections, and the `role` that it requires.
 
@@ -88,6 +103,9 @@ class Plan(msgspec.Struct):
     compare: dict[str, int] = {}
     put: dict[str, Any] = {}
     delete: list[str] = []
+    node_changes: list[NodeChange] = []
+    follow_up: list[str] = []
+    """The sections whose owners are told of the apply even if they have no changes."""
     classes: dict[str, PlannedClass] = {}
 
     def describe(
@@ -131,6 +149,8 @@ class Plan(msgspec.Struct):
         self.findings += other.findings
         self.warnings += other.warnings
         self.changes += other.changes
+        self.node_changes += other.node_changes
+        self.follow_up += other.follow_up
         self.kept |= other.kept
         self.role = max(self.role, other.role)
         self.compare |= {key: min(revision, self.compare.get(key, revision)) for key, revision in other.compare.items()}

@@ -68,7 +68,7 @@ class Registry:
         return {"revision": self.revision, "succeeded": succeeded}
 
     @verb()
-    async def watch(self, *, prefix: str, from_revision: int, wait: float = 0.0) -> dict[str, Any]:
+    async def watch(self, *, prefix: str | tuple[str, ...], from_revision: int, wait: float = 0.0) -> dict[str, Any]:
         from_revision, wait = (from_revision, wait) if from_revision else (self.revision + 1, 0.0)
         if self.revision < from_revision:
             self.changed.clear()

@@ -159,7 +159,12 @@ class ClusterFileHandlers:
     def _active_owners(self) -> list[Owner]:
         bus, node = self._local_node.bus, self._local_node.require_replica().node.number
         # The controllers come first, because other sections may use their classes.
-        owners: list[Owner] = [self._controllers, self._networks, RemoteOwner(bus, node, "conditions", "responses")]
+        owners: list[Owner] = [
+            self._controllers,
+            self._networks,
+            RemoteOwner(bus, node, "conditions", "responses"),
+            RemoteOwner(bus, node, "resources"),
+        ]
         taken = {"covey", *(name for owner in owners for name in owner.sections)}
         offered = {
             function.removeprefix(FUNCTION)
@@ -226,7 +231,8 @@ class ClusterFileHandlers:
 
     async def _notify_owner(self, owner: Owner, plan: Plan) -> None:
         try:
-            if changes := [change for change in plan.changes if change.section in owner.sections]:
+            changes = [change for change in plan.changes if change.section in owner.sections]
+            if changes or owner.sections[0] in plan.follow_up:
                 plan.warnings += await owner.applied(changes) or ()
         except CoveyError as error:
             plan.warnings.append(f"the changes were committed, but cleaning up after them failed: {error.message}")
@@ -250,6 +256,7 @@ def _apply_result(planned: Plan, revision: int | None, *, plan: bool) -> dict[st
         "plan": plan,
         "changed": bool(planned.changes),
         "changes": msgspec.to_builtins(planned.changes),
+        "node_changes": msgspec.to_builtins(planned.node_changes),
         "kept": planned.kept,
         "revision": revision,
         "warnings": planned.warnings,

@@ -28,6 +28,7 @@ class ResourceTable:
         self.backlog = Backlog(node)
         self.undiscovered: Mapping[str, str] = {}
         """The error of each class that the last discovery failed for, while it succeeded for the others."""
+        self.incomplete_classes: set[str] = set()
         self._node = node
         self._max_resources = max_resources
         self._poller = poller
@@ -55,7 +56,8 @@ class ResourceTable:
         self.undiscovered = {cls: reason for page in pages for cls, reason in page.failed.items()}
         resources = {path: value for page in pages for path, value in page.resources.items() if path not in updated}
         values = {path: value for page in pages for path, value in page.values.items() if path not in updated}
-        complete_classes = classes.keys() - {cls for page in pages for cls in page.incomplete_classes}
+        self.incomplete_classes = {cls for page in pages for cls in page.incomplete_classes}
+        complete_classes = classes.keys() - self.incomplete_classes
         for path, polled in self._poller.resources.items():
             if path in resources or polled.resource.cls not in classes:
                 continue

@@ -44,6 +44,8 @@ TRANSITIONS: dict[tuple[State, str], State] = {
 PROCESS_DOWN_CODES = ("bus.no_service", "bus.service_died", "bus.connection_lost")
 """Errors that mean the controller's process is down. The DCM restarts it."""
 
+NOT_DISCOVERED = "its first discovery has not finished"
+
 METHOD_BY_CALL_KIND = {"describe": "classes", "discover": "discover"}
 """The RPC method for each kind of call."""
 
@@ -76,6 +78,7 @@ class ControllerSupervisor:
         self.backlog = self._table.backlog
         self.discover_deadline = settings.discover_deadline
         self.progress_at = float("-inf")
+        self.listed_at = float("-inf")  # When the last discovery that was applied began.
         self.attempt = 0
         self.finished_attempt = 0
         self.outcome: Outcome | None = None
@@ -95,6 +98,8 @@ class ControllerSupervisor:
         self._must_rediscover = False  # Another discovery must follow the one in flight.
         self._unwritten_attempt = 0  # The attempt whose discovery is in the backlog, or 0.
         self._discovered = False  # A discovery was applied since the controller appeared.
+        self._listing_failure = NOT_DISCOVERED  # Why the last discovery is not current, or "".
+        self._call_started_at = float("-inf")
         self._pushes = False
         self._hang_reason = ""  # The last timeout that the controller itself reported, with the line where it hung.
         self._report_poll_id = ""
@@ -134,6 +139,14 @@ class ControllerSupervisor:
             return cls in self.classes and cls not in self.undiscovered
         return self.state == "running"
 
+    def listing_problem(self, cls: str) -> str:
+        """Return why the last discovery of a class failed or may lack a resource, or ""."""
+        if reason := self._listing_failure or self._table.undiscovered.get(cls):
+            return f"controller {self.name}: {reason}"
+        if cls in self._table.incomplete_classes:
+            return f"controller {self.name}: the last discovery of {cls} was partial"
+        return ""
+
     def status(self) -> dict[str, object]:
         """Return the controller's status as plain data."""
         return {
@@ -151,6 +164,7 @@ class ControllerSupervisor:
         self._apply_event("appeared")
         self._was_started = True
         self._described = self.awaits_dependencies = self._failed_by_reads = False
+        self._listing_failure = NOT_DISCOVERED
         self._unwritten_attempt = 0  # The backlog itself stays valid until the next discovery.
         self.call = self.overdue_call = self.outcome = None
         self._stop_polling()
@@ -180,6 +194,11 @@ class ControllerSupervisor:
         if not self.awaits_dependencies:
             self.next_call_at = now
         return self.attempt + 1
+
+    def discover_since(self, now: float, since: float) -> None:
+        """Make sure that a discovery begins at or after `since`."""
+        if self._described and self._call_started_at < since:
+            self._rediscover(now)
 
     def handle_described(self, now: float, message: Described, catalog: Catalog) -> bool:
         """Register the classes and return whether that succeeded. Discovery does not start yet."""
@@ -249,6 +268,8 @@ class ControllerSupervisor:
             intervals.append(0.0)
         self.next_call_at = now + min(intervals) if intervals else None
         self._discovered |= not message.cached
+        if not message.cached:
+            self.listed_at, self._listing_failure = self._call_started_at, ""
         if self._pushes and self._discovered and not self._report_poll_id:
             self._next_report_poll_at = now
 
@@ -386,6 +407,7 @@ class ControllerSupervisor:
     def _start_call(self, now: float, kind: Literal["describe", "discover"]) -> None:
         deadlines = {"describe": self._settings.describe_deadline, "discover": self.discover_deadline}
         self.attempt += 1
+        self._call_started_at = now
         self.call = Call(self._next_id(), kind, now + deadlines[kind], deadlines[kind])
         self.overdue_call = None
         self.next_call_at = None
@@ -404,7 +426,7 @@ class ControllerSupervisor:
 
     def _fail(self, now: float, reason: str, process_down: bool = False) -> None:
         self._apply_event("failed")
-        self.reason = reason
+        self.reason = self._listing_failure = reason
         self.call = self.overdue_call = None
         self.failures += 1
         self.next_call_at = now + self._settings.backoff(self.failures)

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import re
 import secrets
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -62,6 +62,8 @@ class ChangeRouter:
     ) -> None:
         self.history = ActionHistory()
         self.routes: dict[str, int] = {}
+        self.note_change: Callable[[ChangeRequest, Mapping[str, Any]], list[str]] = lambda change, result: []
+        """Learns of each change that succeeded on this node, and returns warnings for its caller."""
         self._bus = bus
         self._node = node
         self._runner = runner
@@ -192,6 +194,7 @@ class ChangeRouter:
         outcome: dict[str, Any] | CoveyError
         try:
             outcome = await response
+            outcome["warnings"] += self.note_change(change, outcome)
         except CoveyError as error:
             outcome = error
         finally:

@@ -51,6 +51,15 @@ class ManagedResource:
             service=self.service,
         )
 
+    def why_not_running_on(self, node_name: str) -> str:
+        """Return what keeps the service from being managed as running on a node, or ""."""
+        for flag in ("paused", "stopped", "blocked"):
+            if self.state.get(flag):
+                return f"is {flag}"
+        if not self.state.get("active"):
+            return "is not running"
+        return "" if self.state.get("owner") == node_name else f"runs on {self.state.get('owner')}"
+
     def _allows(self, action: str, node_name: str, owner: str | None) -> bool:
         blocked_nodes = set(self.state.get("blocked", ()))
         if node_name in blocked_nodes and action == self.stop_action:

@@ -1,0 +1,125 @@
+"""What a cluster file changes on each node, and the removal of resources that are no longer declared."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+import click
+
+from ...errors import CoveyError, Failed, Refused
+from ..core.node_names import number_by_name
+from ..core.output import Block, Table
+from ..core.session import Session, run_in_session, run_query
+from ..core.waiting import confirm
+
+TIMEOUT_SECONDS = 600.0
+MAX_CONCURRENT_REMOVALS = 8
+MAX_NAMED_RESOURCES = 10
+
+undefine_option = click.option(
+    "--undefine", is_flag=True, help="Also remove the resources that are no longer declared, with their data."
+)
+
+Removal = tuple[str, str, str]
+"""A resource's class, key and node name."""
+
+
+def render_node_changes(data: dict[str, Any]) -> Iterator[Block]:
+    """Render what the nodes will do. An older node's result has no such field."""
+    if changes := data.get("node_changes"):
+        rows = [
+            (", ".join(row["nodes"]), row["name"], f"{row['class']} {row['key']}".strip(), row["action"], _note(row))
+            for row in changes
+        ]
+        yield Table(("nodes", "declaration", "resource", "action", "note"), rows)
+
+
+def _note(row: dict[str, Any]) -> str:
+    return "it is no longer declared, and stays as it is" if row["action"] == "release" else str(row["note"])
+
+
+def apply_and_undefine(
+    request: Callable[[Session, bool], Awaitable[Any]],
+    render: Callable[[Any], Iterator[Block]],
+    plan: bool,
+    yes: bool,
+    question: str = "",
+) -> int:
+    """Apply settings through `request(session, plan)`, then undefine the resources that they no longer declare.
+
+    `question` is asked in any case, before those about deletions.
+    """
+
+    async def preview(session: Session) -> Any:
+        result = await request(session, True)
+        _require_known_nodes(result)
+        return _mark_undefined(result, _released(result))
+
+    if plan:
+        return run_query(preview, render, timeout=TIMEOUT_SECONDS)
+    planned = run_in_session(preview, timeout=TIMEOUT_SECONDS)
+    confirmed = _released(planned)
+    deleted = [f"{change['section']}/{change['name']}" for change in planned["changes"] if change["action"] == "delete"]
+    questions = [question] if question else []
+    questions += [f"Delete {', '.join(deleted)}?"] if deleted else []
+    questions += [f"Undefine {_name_resources(confirmed)}? This destroys their data."] if confirmed else []
+    if questions:
+        confirm(" ".join(questions), yes)
+
+    async def apply(session: Session) -> Any:
+        result = await request(session, False)
+        removals = _released(result) & confirmed
+        failures = await _undefine(session, removals)
+        failures |= dict.fromkeys(confirmed - removals, "its node did not confirm that it is still there")
+        if failures:
+            lines = [f"{_name_resources({removal})}: {failures[removal]}" for removal in sorted(failures)]
+            message = "the settings were applied, but these resources were not undefined:\n" + "\n".join(lines)
+            raise Failed(message, "remove them with `covey resource undefine`")
+        return _mark_undefined(result, removals)
+
+    return run_query(apply, render, timeout=TIMEOUT_SECONDS)
+
+
+def _require_known_nodes(result: dict[str, Any]) -> None:
+    """Raise Refused if a node may have a resource to undefine. Once its declaration is gone, nothing remembers it."""
+    replaced = {change["name"] for change in result["changes"] if change["section"] == "resources" and change["before"]}
+    for row in result.get("node_changes", ()):
+        if row["action"] == "unknown" and row["name"] in replaced:
+            message = f"cannot undefine resources/{row['name']} on {', '.join(row['nodes'])}: {row['note']}"
+            raise Refused(message, "nothing was changed; try again when the node works, or leave out --undefine")
+
+
+def _released(result: dict[str, Any]) -> set[Removal]:
+    rows = [row for row in result.get("node_changes", ()) if row["action"] in ("release", "undefine")]
+    return {(row["class"], row["key"], node) for row in rows for node in row["nodes"]}
+
+
+def _mark_undefined(result: dict[str, Any], removals: set[Removal]) -> dict[str, Any]:
+    for row in result.get("node_changes", ()):
+        if row["action"] == "release" and all((row["class"], row["key"], node) in removals for node in row["nodes"]):
+            row["action"] = "undefine"
+    return result
+
+
+async def _undefine(session: Session, removals: set[Removal]) -> dict[Removal, str]:
+    """Remove resources as `covey resource undefine` does, and return the reason for each failure."""
+    nodes, slots = await session.call("dcm", "node_ls"), asyncio.Semaphore(MAX_CONCURRENT_REMOVALS)
+    failures: dict[Removal, str] = {}
+
+    async def undefine(removal: Removal) -> None:
+        cls, key, node = removal
+        try:
+            async with slots:
+                await session.call("resources", "undefine", cls=cls, key=key, of_node=number_by_name(nodes, node))
+        except CoveyError as error:
+            failures[removal] = error.message
+
+    await asyncio.gather(*map(undefine, sorted(removals)))
+    return failures
+
+
+def _name_resources(removals: set[Removal]) -> str:
+    named = [f"{cls} {key} on {node}" for cls, key, node in sorted(removals)[:MAX_NAMED_RESOURCES]]
+    return ", ".join(named) + (f" and {len(removals) - len(named)} more" if len(removals) > len(named) else "")

@@ -1,0 +1,176 @@
+"""Follows the declarations, runs a reconciler for each declared class, and reports on this node's resources."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from ....bus.rpc.component_context import ComponentContext
+from ....errors import Timeout
+from ...registry.client import NODES_PREFIX, read_all
+from ..effects import EffectRunner
+from ..machine import ResourcesMachine
+from ..messages import ChangeRequest, ClassesDeclared, DiscoverClass
+from . import reports
+from .declaration import Declaration
+from .mirror import DeclarationMirror
+from .planner import ClassPlanner, Entry
+from .reconciler import ClassReconciler, Surroundings
+
+MAX_REMEMBERED_CORRECTIONS = 20
+"""The corrections of drift that a status lists."""
+
+
+class DeclaredResources:
+    """The declared resources of this node."""
+
+    def __init__(self, context: ComponentContext, machine: ResourcesMachine, runner: EffectRunner) -> None:
+        self._context = context
+        self._machine = machine
+        self._runner = runner
+        self._mirror = DeclarationMirror(context.bus, context.local.node)
+        self._reconcilers: dict[str, ClassReconciler] = {}
+        self._corrected: deque[dict[str, Any]] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
+        self._observed = asyncio.Event()
+        self._surroundings = Surroundings(
+            context.bus, machine, runner, self._mirror, self._applied_digests, self._corrected.append
+        )
+        runner.on("class_observed", self._on_class_observed)
+
+    async def run(self) -> None:
+        """Apply the declarations until cancelled."""
+        await self._context.need("registry.writes")
+        async with asyncio.TaskGroup() as tasks:
+            await self._mirror.follow(lambda is_first: self._on_registry_change(tasks, is_first))
+
+    async def status(self, fresh: bool, wait: float) -> dict[str, Any]:
+        """Return `{count, items, corrected}`. Raises CoveyError if the declarations are not known to be current."""
+        now = asyncio.get_running_loop().time()
+        try:
+            async with asyncio.timeout_at(now + wait):
+                await self._mirror.catch_up()
+        except TimeoutError:
+            raise Timeout("this node has not received the current declarations yet") from None
+        items = [item async for item in self._find_orphans()]
+        if fresh:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(now + wait):
+                    await self._rediscover(now)
+        count = 0
+        for cls, reconciler in list(self._reconcilers.items()):
+            observation = await self._surroundings.observe_with_secrets(cls, reconciler.planner)
+            if fresh and not observation.problem and observation.listed_at < now:
+                observation = replace(observation, problem=f"the discovery did not finish within {wait:g} s")
+            exempt = self._exempt(cls, reconciler.planner)
+            count += len(reconciler.planner.entries) - len(exempt)
+            items += [
+                item for item in reports.differences(reconciler.planner, observation) if item["name"] not in exempt
+            ]
+        return {"count": count, "items": items, "corrected": list(self._corrected)}
+
+    async def preview(self, before: dict[str, Declaration], after: dict[str, Declaration]) -> list[dict[str, Any]]:
+        """Return what this node would do if `after` were all declarations, and `before` the replaced ones."""
+        rows: list[dict[str, Any]] = []
+        old_by_class, new_by_class = self._group_by_class(before), self._group_by_class(after)
+        for cls in sorted(old_by_class.keys() | new_by_class.keys()):
+            old, new = self._new_planner(), self._new_planner()
+            if running := self._reconcilers.get(cls):
+                new.entries = {name: copy.copy(entry) for name, entry in running.planner.entries.items()}
+            old.declare(0.0, old_by_class.get(cls, {}), {})
+            new.declare(0.0, new_by_class.get(cls, {}), {})
+            observation = await self._surroundings.observe_with_secrets(cls, new)
+            old.describe(observation.description)
+            exempt = self._exempt(cls, old) | self._exempt(cls, new)
+            rows += [row for row in reports.preview(old, new, observation) if row["name"] not in exempt]
+        return rows
+
+    def start_over(self) -> None:
+        """Compare all declarations with a new discovery, and retry failed changes now."""
+        for reconciler in self._reconcilers.values():
+            reconciler.planner.start_over(asyncio.get_running_loop().time())
+            reconciler.wake.set()
+
+    def note_manual_change(self, change: ChangeRequest, row: Mapping[str, Any]) -> list[str]:
+        """Return the warnings about an operator's completed change."""
+        if (reconciler := self._reconcilers.get(change.cls)) is None:
+            return []
+        planner = reconciler.planner
+        warning = reports.manual_change_warning(planner, self._surroundings.observe(change.cls, planner), change, row)
+        if warning and change.what != "undefine":
+            planner.forget_secrets(row["id"])
+            reconciler.wake.set()
+        return [warning] if warning else []
+
+    def _on_registry_change(self, tasks: asyncio.TaskGroup, is_first: bool) -> None:
+        # The discoveries of a join are recent enough for the declarations that exist at that time.
+        now = -math.inf if is_first else asyncio.get_running_loop().time()
+        by_class = self._group_by_class(self._mirror.declarations)
+        for cls in by_class.keys() - self._reconcilers.keys():
+            self._reconcilers[cls] = ClassReconciler(cls, self._new_planner(), self._surroundings)
+            tasks.create_task(self._run_reconciler(cls))
+        for cls, reconciler in self._reconcilers.items():
+            reconciler.planner.declare(now, by_class.get(cls, {}), self._mirror.applied if is_first else {})
+            reconciler.wake.set()
+        if self._reconcilers:
+            self._runner.feed(ClassesDeclared(frozenset(by_class)))
+
+    async def _run_reconciler(self, cls: str) -> None:
+        await self._reconcilers[cls].run()
+        del self._reconcilers[cls]
+
+    def _on_class_observed(self, cls: str) -> None:
+        self._observed.set()
+        self._observed = asyncio.Event()
+        if cls in self._reconcilers:
+            self._reconcilers[cls].wake.set()
+
+    async def _rediscover(self, now: float) -> None:
+        """Discover the declared classes, and wait for those whose controllers work."""
+        for cls in self._reconcilers:
+            self._runner.feed(DiscoverClass(cls, now))
+        while any(
+            not each.problem and each.listed_at < now for each in map(self._surroundings.observe, self._reconcilers)
+        ):
+            await self._observed.wait()
+
+    async def _find_orphans(self) -> AsyncIterator[dict[str, Any]]:
+        """Yield the declarations that no node would report. One node does so for the cluster."""
+        versions, local = self._machine.versions, self._context.local
+        if not self._mirror.declarations or local.node != min(versions.nodes, default=local.node):
+            return
+        nodes = {item["value"]["name"] for item in await read_all(self._context.bus, NODES_PREFIX)}
+        classes = versions.variants()
+        for name, declaration in self._mirror.declarations.items():
+            entry = Entry(declaration, 0.0)
+            if unknown := [node for node in declaration.nodes if node not in nodes]:
+                message = f"is for {', '.join(unknown)}, which is not a node of the cluster"
+                yield reports.status_item(name, entry, "invalid", message, "change `nodes` in the cluster file")
+            elif not declaration.nodes and declaration.cls not in classes and not versions.unreported_nodes:
+                message = "cannot be checked: no online node has the class"
+                yield reports.status_item(name, entry, "unknown", message, "see `covey plugin ls`")
+
+    def _exempt(self, cls: str, planner: ClassPlanner) -> set[str]:
+        """Return the declarations without `nodes` if this node does not have their class."""
+        if self._machine.may_have_class(cls):
+            return set()
+        return {name for name, entry in planner.entries.items() if not entry.declaration.nodes}
+
+    def _group_by_class(self, declarations: Mapping[str, Declaration]) -> dict[str, dict[str, Declaration]]:
+        by_class: dict[str, dict[str, Declaration]] = {}
+        for name, declaration in declarations.items():
+            if declaration.concerns(self._context.local.node_name):
+                by_class.setdefault(declaration.cls, {})[name] = declaration
+        return by_class
+
+    def _new_planner(self) -> ClassPlanner:
+        return ClassPlanner(self._context.local.node, self._context.local.node_name, self._machine.settings.backoff)
+
+    def _applied_digests(self) -> dict[str, str]:
+        planners = [reconciler.planner for reconciler in self._reconcilers.values()]
+        return {name: digest for planner in planners for name, digest in planner.applied_digests().items()}

@@ -1,0 +1,90 @@
+"""This node's copy of the registry keys on which corrections depend."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from ....bus.rpc.client import Client
+from ...registry.client import read_all
+from ...registry.watch import RegistryWatch
+from ..messages import APPLIED_PREFIX
+from ..rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
+from .declaration import GUARD_KEY, PREFIX, Declaration
+
+log = logging.getLogger(__name__)
+
+FENCING_PREFIXES = (GUARD_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
+"""The keys whose revisions show whether the copy is current."""
+
+POLL_SECONDS = 30.0
+"""Long poll duration in seconds."""
+
+
+class DeclarationMirror:
+    """The declarations, the failover services, and what this node has applied."""
+
+    def __init__(self, bus: Client, node: int) -> None:
+        self.declarations: dict[str, Declaration] = {}
+        self.applied: dict[str, str] = {}
+        self._bus = bus
+        self._node = node
+        self._applied_key = f"{APPLIED_PREFIX}{node}/digests"
+        self._items: dict[str, dict[str, Any]] = {}
+        self._loaded = False
+        self._updated = asyncio.Event()
+        self._save_lock = asyncio.Lock()
+
+    @property
+    def failover_items(self) -> list[dict[str, Any]]:
+        """The definitions and states of the failover services."""
+        return [item for key, item in self._items.items() if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]
+
+    async def follow(self, on_change: Callable[[bool], None]) -> None:
+        """Keep the copy current until cancelled. `on_change` learns whether this is the first listing."""
+        prefixes = (PREFIX, self._applied_key, *FENCING_PREFIXES)
+        async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
+            if batch.is_listing:
+                self.declarations, self._items, self.applied = {}, {}, {}
+            for change in batch.changes:
+                if change.key.startswith(PREFIX):
+                    self._update_declaration(change.key.removeprefix(PREFIX), change.value)
+                elif change.key == self._applied_key:
+                    self.applied = change.value["digests"] if change.value else {}
+                elif change.type == "put":
+                    self._items[change.key] = {"key": change.key, "value": change.value, "revision": change.revision}
+                else:
+                    self._items.pop(change.key, None)
+            on_change(not self._loaded)
+            self._loaded = True
+            self._updated.set()
+            self._updated = asyncio.Event()
+
+    async def catch_up(self) -> None:
+        """Wait until the copy is as new as a linearizable read. Raises CoveyError, such as NoQuorum."""
+        while True:
+            updated = self._updated
+            current = {item["key"]: item["mod_revision"] for item in await read_all(self._bus, FENCING_PREFIXES)}
+            if self._loaded and current == {key: item["revision"] for key, item in self._items.items()}:
+                return
+            await updated.wait()
+
+    async def save_applied(self, digests: Callable[[], dict[str, str]]) -> None:
+        """Store what this node has applied, if that has changed. Raises CoveyError."""
+        async with self._save_lock:
+            if (applied := digests()) != self.applied:
+                value = {"node": self._node, "digests": applied}
+                await self._bus.call("registry", "put", key=self._applied_key, value=value)
+                self.applied = applied
+
+    def _update_declaration(self, name: str, value: Any) -> None:
+        self.declarations.pop(name, None)
+        try:
+            if value is not None:
+                self.declarations[name] = msgspec.convert(value, Declaration)
+        except msgspec.ValidationError as error:  # A newer version may have written it.
+            log.warning("cannot decode the declared resource %s: %s", name, error)

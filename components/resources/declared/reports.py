@@ -1,0 +1,90 @@
+"""Describes declared resources for `cluster drift`, for a plan, and for manual changes. Pure: no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from ..messages import ChangeRequest
+from .planner import ClassPlanner, Entry, Observation
+
+HINTS = {
+    "invalid": "change the declaration, or install the same plugin version on all nodes",
+    "unknown": "see `covey plugin ls` on that node",
+}
+
+
+def status_item(
+    name: str, entry: Entry, state: str, message: str, hint: str, attributes: tuple[str, ...] = ()
+) -> dict[str, Any]:
+    """Return an item of `resources.declared`."""
+    subject = f"{entry.declaration.cls} '{entry.key}'" if entry.key else f"the declared {entry.declaration.cls}"
+    identity = {"name": name, "class": entry.declaration.cls, "key": entry.key}
+    return identity | {"state": state, "attributes": list(attributes), "message": f"{subject} {message}", "hint": hint}
+
+
+def differences(planner: ClassPlanner, observation: Observation) -> Iterator[dict[str, Any]]:
+    """Yield an item for each resource that is not known to match its declaration."""
+    for name, entry in planner.entries.items():
+        found = planner.assess(entry, observation)
+        state, message, hint = str(found.state), found.message, HINTS.get(found.state, "covey is correcting it")
+        if found.state == "ok":
+            continue
+        if found.obstacle:
+            hint = f"it is not corrected, because {found.obstacle}"
+        elif found.action and entry.error is not None:
+            state, message = "failed", f"{message}; {found.action} failed: {entry.error.message}"
+            hint = "; ".join(filter(None, [entry.error.hint, f"attempt {entry.attempts + 1} will follow"]))
+        yield status_item(name, entry, state, message, hint, found.attributes)
+
+
+def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation) -> Iterator[dict[str, Any]]:
+    """Yield what the node would do if the declarations of `after` replaced those of `before`."""
+
+    def row(name: str, entry: Entry, action: str, note: str) -> dict[str, Any]:
+        return {"name": name, "class": entry.declaration.cls, "key": entry.key, "action": action, "note": note}
+
+    for name, entry in after.entries.items():
+        found = after.assess(entry, observation)
+        if found.action:
+            unusable = after.secret_problem(entry, observation.secrets)
+            note = "" if found.action == "define" else found.message.removeprefix("differs: ")
+            yield row(name, entry, found.action, f"will fail: {unusable}" if unusable else note)
+        elif found.state != "ok":
+            note = f"{found.message}, but {found.obstacle}" if found.obstacle else found.message
+            yield row(name, entry, "unknown" if found.state == "unknown" else "skip", f"it {note}")
+    for name, entry in before.entries.items():
+        if entry.target is not None and entry.id in after.names_by_id:
+            continue
+        if observation.problem and (entry.target is not None or name not in after.entries):
+            yield row(name, entry, "unknown", f"it cannot be checked: {observation.problem}")
+        elif entry.target is not None and observation.attributes(entry.id) is not None:
+            yield row(name, entry, "release", "")
+
+
+def manual_change_warning(
+    planner: ClassPlanner, observation: Observation, change: ChangeRequest, row: Mapping[str, Any]
+) -> str:
+    """Return the warning for an operator whose completed change conflicts with a declaration, or ""."""
+    name = planner.names_by_id.get(row["id"])
+    if name is None or (target := (entry := planner.entries[name]).target) is None or not observation.description:
+        return ""
+    declared = [*target.values, *target.files]
+    if change.what == "undefine":
+        subject, consequence = "this resource", "define it again"
+    else:
+        if change.what == "run":
+            action = observation.description.action(change.action)
+            touched = set(action.effects if action else ())
+        else:
+            touched = {name for name, value in target.values.items() if row["attributes"].get(name, value) != value}
+            touched |= target.files.keys() & set(map(observation.description.current_name, change.values))
+        if not (names := [name for name in dict.fromkeys(declared) if name in touched]):
+            return ""
+        subject, consequence = ", ".join(names), "restore what is declared"
+    if entry.declaration.drift == "report":
+        return f"the cluster file declares {subject} in resources/{name}, so `covey cluster drift` reports the change"
+    return (
+        f"the cluster file declares {subject} in resources/{name}, so covey will {consequence}; "
+        "to keep the change, edit that entry and run `covey cluster apply`"
+    )

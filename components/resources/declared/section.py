@@ -1,0 +1,239 @@
+"""The section `resources` of a cluster file."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....config.suggestions import closest_match
+from ....controllers.schema.classes import ClassDescription, from_wire, resource_id
+from ....errors import BadAttribute, CoveyError, Refused
+from ...registry.client import NODES_PREFIX, read_all
+from ...sections.features import require_feature
+from ...sections.plan import Change, ClusterFile, NodeChange, Plan, Stored
+from ...sections.service import revision_of
+from ..messages import SERVICE
+from ..rpc.class_variants import ClassVariants
+from .declaration import (
+    GUARD_KEY,
+    MAX_DECLARATIONS,
+    MAX_SECTION_BYTES,
+    PREFIX,
+    SECTION,
+    Declaration,
+    has_reference,
+    interpret,
+)
+
+if TYPE_CHECKING:
+    from ....config.loading.error_locator import Problem
+
+PREVIEW_TIMEOUT_SECONDS = 10.0
+"""How long a node may take to tell what it would change."""
+
+CLASS_REPORT_TIMEOUT_SECONDS = 5.0
+"""How long to wait for the classes of other nodes, which are unknown for a moment after a join."""
+
+CLASS_REPORT_POLL_SECONDS = 0.1
+
+Variants = list[tuple[ClassDescription, set[str]]]
+"""The descriptions of a class, each with the names of the nodes that use it."""
+
+
+class DeclarationSection:
+    """The `Owner` of the declared resources."""
+
+    sections = (SECTION,)
+
+    def __init__(self, bus: Client, variants: ClassVariants) -> None:
+        self._bus = bus
+        self._variants = variants
+
+    async def plan(self, file: ClusterFile) -> Plan:
+        from ....config.cluster_file import Sections
+        from ....config.declared_resources import DeclarationEntry
+
+        parsed = await asyncio.to_thread(Sections, file.text, file.name, {SECTION: DeclarationEntry})
+        guard_revision, stored = await revision_of(self._bus, GUARD_KEY), await self._read_stored()
+        wanted = {
+            name: entry.model_dump(by_alias=True, exclude_defaults=True)
+            for name, entry in parsed.entries[SECTION].items()
+        }
+        after = stored.updated(wanted, parsed.written.get(SECTION), file.prune)
+        plan = Plan(follow_up=[SECTION] if after else [])
+        changes = plan.describe(SECTION, stored.values, after, parsed.written.get(SECTION))
+        plan.write(stored, after)
+        plan.compare.clear()  # Only an apply writes declarations, so the guard covers them all.
+        plan.guard(GUARD_KEY, guard_revision)
+        if any(change.after and has_reference(list(change.after["values"].values())) for change in changes):
+            plan.role = Role.ADMIN
+
+        # Unchanged entries are not checked again, so a dump still applies while a class is unavailable.
+        nodes = {item["value"]["name"]: item["value"]["number"] for item in await read_all(self._bus, NODES_PREFIX)}
+        changed = [change.name for change in changes if change.after]
+        problems = await self._check(file, changed, after, nodes) if changed else []
+        plan.findings = await asyncio.to_thread(parsed.findings, problems)
+        # The nodes read the secret files, so the preview needs the same role as the changes.
+        if file.role >= plan.role and not any(finding.severity == "error" for finding in plan.findings):
+            plan.node_changes = await self._preview(file, changes, after, nodes)
+        return plan
+
+    async def applied(self, changes: list[Change]) -> None:
+        """Make the nodes check the unchanged declarations too. They learn of the changes by watching the registry."""
+        for node in self._variants.table.nodes:
+            with suppress(CoveyError):
+                await self._bus.send(SERVICE, "declared_start_over", node=node)
+
+    async def dump(self) -> dict[str, dict[str, Any]]:
+        return {SECTION: (await self._read_stored()).values}
+
+    async def _read_stored(self) -> Stored:
+        return Stored(PREFIX, await read_all(self._bus, PREFIX))
+
+    async def _check(
+        self, file: ClusterFile, changed: Sequence[str], after: Mapping[str, Any], nodes: Mapping[str, int]
+    ) -> list[Problem]:
+        if len(after) > MAX_DECLARATIONS:
+            return [_problem((), f"there would be {len(after)} declarations; the limit is {MAX_DECLARATIONS}")]
+        if (size := len(msgspec.json.encode(after))) > MAX_SECTION_BYTES:
+            return [_problem((), f"the declarations would take {size} bytes; the limit is {MAX_SECTION_BYTES}")]
+        try:
+            await require_feature(self._bus, SECTION, f"the section `{SECTION}`")
+        except Refused as error:
+            return [_problem((), error.message, error.hint)]
+        declarations = msgspec.convert(after, dict[str, Declaration])
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLASS_REPORT_TIMEOUT_SECONDS):
+                while self._variants.table.unreported_nodes:  # noqa: ASYNC110  (the table has no event)
+                    await asyncio.sleep(CLASS_REPORT_POLL_SECONDS)
+        names = {number: name for name, number in nodes.items()}
+        classes: dict[str, Variants] = {}
+        for cls in {declarations[name].cls for name in changed}:
+            if planned := file.classes.get(cls):
+                classes[cls] = [(from_wire(planned.description), set(nodes))]
+            elif cls in self._variants.table.variants():
+                classes[cls] = [
+                    (description, {names[number] for number in numbers if number in names})
+                    for description, numbers in await self._variants.fetch_variants(cls)
+                ]
+        known = [*self._variants.table.variants(), *file.classes]
+        return await asyncio.to_thread(lambda: list(_find_problems(declarations, changed, classes, known, list(nodes))))
+
+    async def _preview(
+        self, file: ClusterFile, changes: Sequence[Change], after: Mapping[str, Any], nodes: Mapping[str, int]
+    ) -> list[NodeChange]:
+        """Ask each node what it would do, and merge the equal responses."""
+        before = {change.name: change.before for change in changes if change.before}
+        changed = before | {change.name: change.after for change in changes if change.after}
+
+        async def ask(node: str, number: int) -> list[dict[str, Any]]:
+            old, new = _concerning(node, before), _concerning(node, after)
+            if not old and not new:
+                return []
+            reason = "the node is not online, and applies the declarations when it joins"
+            try:
+                if number in self._variants.table.nodes:
+                    arguments = {"before": old, "after": new}
+                    rows = await self._bus.call(
+                        SERVICE, "declared_preview", arguments, node=number, timeout=PREVIEW_TIMEOUT_SECONDS
+                    )
+                    return _with_introduced_classes(file, node, new, rows)
+            except CoveyError as error:
+                reason = f"the node did not respond: {error.message}"
+            return [_unknown_row(name, entry, reason) for name, entry in (old | new).items() if name in changed]
+
+        grouped: dict[tuple[str, ...], NodeChange] = {}
+        for node, rows in zip(nodes, await asyncio.gather(*map(ask, nodes, nodes.values())), strict=True):
+            for row in rows:
+                identity = tuple(row[field] for field in ("name", "action", "class", "key", "note"))
+                if identity not in grouped:
+                    grouped[identity] = msgspec.convert({**row, "section": SECTION, "nodes": []}, NodeChange)
+                grouped[identity].nodes.append(node)
+        return [grouped[identity] for identity in sorted(grouped)]
+
+
+def _concerning(node: str, entries: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: entry for name, entry in entries.items() if node in entry.get("nodes", [node])}
+
+
+def _unknown_row(name: str, entry: Mapping[str, Any], note: str) -> dict[str, Any]:
+    return {"name": name, "class": entry["class"], "key": "", "action": "unknown", "note": note}
+
+
+def _with_introduced_classes(
+    file: ClusterFile, node: str, entries: Mapping[str, Any], rows: list[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Replace a node's rows for the classes that it has yet to get from this file."""
+    introduced = {name: entry for name, entry in entries.items() if entry["class"] in file.classes}
+    note = "this file changes its controller, and the node applies it after the next discovery"
+    kept = [row for row in rows if row["name"] not in introduced or row["action"] == "release"]
+    return kept + [_unknown_row(name, entry, note) for name, entry in introduced.items()]
+
+
+def _find_problems(
+    declarations: Mapping[str, Declaration],
+    changed: Sequence[str],
+    classes: Mapping[str, Variants],
+    known_classes: Sequence[str],
+    nodes: Sequence[str],
+) -> Iterator[Problem]:
+    """Check the changed declarations against the nodes, their classes and the other declarations."""
+    is_changed = set(changed)
+    owners: dict[tuple[str, str], list[str]] = {}
+    for name in [*(name for name in declarations if name not in is_changed), *changed]:
+        declaration = declarations[name]
+        try:
+            identity = _check_values(declaration, classes.get(declaration.cls, []))
+        except BadAttribute as error:
+            identity, attribute = "", error.details.get("attribute")
+            if name in is_changed:
+                path = (name, "values", attribute) if attribute in declaration.values else (name, "values")
+                yield _problem(path, error.message, error.hint if attribute else "")
+        others = owners.setdefault((declaration.cls, identity), []) if identity else []
+        if name in is_changed:
+            if not classes.get(declaration.cls):
+                message = f"no online node has a class '{declaration.cls}'"
+                yield _problem((name, "class"), message, _suggest(declaration.cls, known_classes))
+            yield from _check_nodes(name, declaration, nodes)
+            if other := next((other for other in others if _overlap(declaration, declarations[other])), None):
+                hint = "declare it once, or for different nodes; --prune removes an entry that the file omits"
+                yield _problem((name, "values"), f"this resource is already declared as {other}", hint)
+        others.append(name)
+
+
+def _check_values(declaration: Declaration, variants: Variants) -> str:
+    """Check the values against each version of the class on the declaration's nodes. Return what identifies the key."""
+    concerned = [description for description, nodes in variants if any(map(declaration.concerns, nodes))]
+    targets = [interpret(each, declaration.values) for each in concerned or [each for each, _ in variants]]
+    return resource_id(0, targets[0].key) if targets else ""
+
+
+def _check_nodes(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:
+    for index, node in enumerate(declaration.nodes):
+        if node not in nodes:
+            yield _problem((name, "nodes", index), f"there is no node named '{node}'", _suggest(node, nodes))
+        elif node in declaration.nodes[:index]:
+            yield _problem((name, "nodes", index), f"the node {node} is listed twice")
+
+
+def _overlap(first: Declaration, second: Declaration) -> bool:
+    return not first.nodes or any(map(second.concerns, first.nodes))
+
+
+def _suggest(word: str, known: Sequence[str]) -> str:
+    match = closest_match(word, known)
+    if match == word:
+        return "its controller does not respond; see `covey plugin ls`"
+    return f"did you mean {match}?" if match else f"available: {', '.join(sorted(set(known))[:20]) or 'none'}"
+
+
+def _problem(path: Sequence[Any], message: str, hint: str = "") -> Problem:
+    from ....config.loading.error_locator import Problem
+
+    return Problem((SECTION, *path), "refused", message, hint)

@@ -1,0 +1,318 @@
+"""The section `resources` on in-process nodes with a virtual clock, judged by the calls that a controller receives."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import yaml
+from covey.bus.messages import Role
+from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
+from covey.components.registry.settings import MAX_OPERATIONS
+from covey.components.resources.declared import section
+from covey.components.sections import features
+from covey.errors import InvalidFile
+from covey.testing import clock, cluster
+from support.nodes.fake_packages import put_package
+
+__all__ = ["clock", "cluster"]  # fixtures
+
+CODE = """\
+from collections import defaultdict
+
+import covey
+
+accounts, calls, faults = defaultdict(dict), [], set()
+
+
+class Accounts(covey.Controller):
+    description = "accounts.yaml"
+
+    async def discover(self):
+        if "discover" in faults:
+            raise covey.Failed("the database is down")
+        for name, values in accounts[self.node.name].items():
+            shown = {field: values[field] for field in ("Quota", "Home")}
+            yield covey.Found("Account", key={"Name": 7 if "key" in faults else name}, **shown)
+
+    async def define(self, resource, values):
+        self._record("define", resource)
+        accounts[self.node.name][resource.key["Name"]] = dict(values)
+
+    async def set(self, resource, values):
+        self._record("set", resource)
+        accounts[self.node.name][resource.key["Name"]].update(values)
+
+    async def undefine(self, resource):
+        self._record("undefine", resource)
+        del accounts[self.node.name][resource.key["Name"]]
+
+    def _record(self, method, resource):
+        calls.append(f"{self.node.name} {method} {resource.key['Name']}")
+        if method in faults:
+            raise covey.Failed("the disk is full")
+"""
+
+DESCRIPTION = """\
+covey: 1
+controller: accounts
+classes:
+  Account:
+    version: 1
+    key: [Name]
+    discover: {every: 20s}
+    attributes:
+      Name: {type: string, kind: persistent}
+      Home: {type: string, kind: persistent, required: true}
+      Quota: {type: uint64, unit: By, kind: persistent, writable: true, default: 0}
+      Password: {type: string, kind: persistent, writable: true, sensitive: true}
+"""
+
+Start = Callable[..., HostedCluster]
+
+
+@pytest.fixture
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """The controller's module, which has the state of all nodes."""
+    files = {"accounts/__init__.py": CODE, "accounts/accounts.yaml": DESCRIPTION}
+    put_package(tmp_path, "covey-accounts", files, {"accounts": "accounts:Accounts"})
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("accounts")
+    del sys.modules["accounts"]
+
+
+@pytest.fixture
+def node(world: Any, cluster: Start) -> HostedNode:
+    node = cluster(controllers={"accounts": {}})[1]
+    node.clock.advance("2s")
+    return node
+
+
+def account(name: str = "ann", *, entry: dict[str, Any] | None = None, **values: Any) -> dict[str, Any]:
+    return {name: {"class": "Account", "values": {"Name": name, "Home": "/home", **values}, **(entry or {})}}
+
+
+def file_text(entries: dict[str, Any]) -> str:
+    return yaml.safe_dump({"covey": 1, "resources": entries}, sort_keys=False)
+
+
+def apply(node: HostedNode, entries: dict[str, Any], **options: Any) -> dict[str, Any]:
+    result = node.call("dcm", "cluster_apply", text=file_text(entries), file="c.yaml", **options)
+    node.clock.advance("0.5s")
+    return result
+
+
+def refusal(node: HostedNode, entries: dict[str, Any]) -> list[tuple[int, str]]:
+    with pytest.raises(InvalidFile) as caught:
+        apply(node, entries)
+    return [(finding["line"], finding["message"]) for finding in caught.value.details["findings"]]
+
+
+def states(node: HostedNode, fresh: bool = False) -> dict[str, str]:
+    return {item["name"]: item["state"] for item in node.call("resources", "declared", fresh=fresh)["items"]}
+
+
+def node_changes(result: dict[str, Any]) -> list[str]:
+    return [f"{row['action']} {row['name']} {','.join(row['nodes'])}" for row in result["node_changes"]]
+
+
+def revision(node: HostedNode) -> int:
+    return node.call("registry", "ls", prefix="/app/")["revision"]
+
+
+def restart_resource_manager(node: HostedNode) -> None:
+    node.call("dcm", "node_offline")
+    node.clock.advance("3s")
+    node.call("dcm", "node_online")
+    node.clock.advance("10s")
+
+
+def test_each_node_defines_and_sets_what_concerns_it(world: Any, cluster: Start) -> None:
+    nodes = cluster(3, controllers={"accounts": {}}, per_node={3: {"accounts": {"enabled": False}}})
+    world.accounts["n2"]["ann"] = {"Home": "/home", "Quota": 5}
+    nodes[1].clock.advance("1s")
+    nodes[2].call("resources", "refresh")
+    entries = account(Quota="1KiB") | account("bob", entry={"nodes": ["n2", "n3"]})
+
+    before = revision(nodes[1])
+    planned = apply(nodes[1], entries, plan=True)
+    assert node_changes(planned) == ["define ann n1", "set ann n2", "define bob n2", "unknown bob n3"]
+    assert planned["node_changes"][1]["note"] == "Quota is 5, not 1024"
+    assert (revision(nodes[1]), world.calls) == (before, [])
+
+    apply(nodes[3], entries)
+    nodes[1].clock.advance("1s")
+    assert sorted(world.calls) == ["n1 define ann", "n2 define bob", "n2 set ann"]
+    assert world.accounts["n2"]["ann"]["Quota"] == 1024
+    assert [states(node) for node in nodes] == [{}, {}, {"bob": "unknown"}]
+
+    before = revision(nodes[1])
+    assert not apply(nodes[1], entries)["changed"]
+    assert nodes[1].call("dcm", "cluster_dump")["resources"] == entries
+    assert (revision(nodes[1]), len(world.calls)) == (before, 3)
+
+
+def test_a_resource_that_appeared_since_the_last_discovery_is_not_defined_again(node: HostedNode, world: Any) -> None:
+    world.accounts["n1"]["ann"] = {"Home": "/home", "Quota": 5}
+    apply(node, account())
+    assert (world.calls, states(node)) == ([], {})
+
+
+def test_drift_is_reported_and_corrected(node: HostedNode, world: Any) -> None:
+    apply(node, account(Quota=1))
+    node.clock.advance("5s")
+    world.accounts["n1"]["ann"]["Quota"] = 2
+    assert states(node, fresh=True) == {"ann": "different"}
+    node.clock.advance("1s")
+    assert world.accounts["n1"]["ann"]["Quota"] == 1
+    world.accounts["n1"].clear()
+    node.clock.advance("25s")
+    assert world.calls == ["n1 define ann", "n1 set ann", "n1 define ann"]
+    corrected = node.call("resources", "declared")["corrected"]
+    assert [item["message"] for item in corrected] == [
+        "Account 'ann' was corrected: Quota is 2, not 1",
+        "Account 'ann' was corrected: it does not exist",
+    ]
+
+
+def test_an_unchanged_apply_corrects_drift_at_once(node: HostedNode, world: Any) -> None:
+    apply(node, account(Quota=1))
+    world.accounts["n1"]["ann"]["Quota"] = 2
+    apply(node, account(Quota=1))
+    assert world.accounts["n1"]["ann"]["Quota"] == 1
+
+
+def test_drift_report_applies_each_version_once_even_across_a_join(node: HostedNode, world: Any) -> None:
+    apply(node, account(Quota=1, entry={"drift": "report"}))
+    world.accounts["n1"]["ann"]["Quota"] = 2
+    restart_resource_manager(node)
+    apply(node, account(Quota=1, entry={"drift": "report"}))
+    assert (world.calls, states(node)) == (["n1 define ann"], {"ann": "different"})
+    apply(node, account(Quota=3, entry={"drift": "report"}))
+    assert (world.accounts["n1"]["ann"]["Quota"], states(node)) == (3, {})
+
+
+def test_a_join_corrects_what_changed_meanwhile(node: HostedNode, world: Any) -> None:
+    apply(node, account(Quota=1))
+    world.accounts["n1"]["ann"]["Quota"] = 2
+    restart_resource_manager(node)
+    assert world.accounts["n1"]["ann"]["Quota"] == 1
+
+
+def test_nothing_is_ever_undefined(node: HostedNode, world: Any) -> None:
+    apply(node, account() | account("bob"))
+    result = apply(node, account(Home="/srv"), prune=True)
+    node.clock.advance("30s")
+    assert node_changes(result) == ["skip ann n1", "release bob n1"]
+    assert (sorted(world.calls), states(node)) == (["n1 define ann", "n1 define bob"], {"ann": "different"})
+
+
+def test_a_failed_change_is_retried_with_back_off_and_reported(node: HostedNode, world: Any) -> None:
+    world.faults.add("define")
+    apply(node, account())
+    node.clock.advance("60s")
+    assert 4 <= len(world.calls) <= 7
+    (item,) = node.call("resources", "declared")["items"]
+    assert item["state"] == "failed" and "the disk is full" in item["message"]
+    world.faults.clear()
+    node.clock.advance("65s")
+    assert "ann" in world.accounts["n1"] and states(node) == {}
+
+
+@pytest.mark.parametrize("fault", ["discover", "key"])
+def test_nothing_is_corrected_after_a_failed_or_partial_discovery(node: HostedNode, world: Any, fault: str) -> None:
+    world.accounts["n1"]["bob"] = {"Home": "/home", "Quota": 0}
+    world.faults.add(fault)
+    apply(node, account())
+    node.clock.advance("30s")
+    assert (world.calls, states(node, fresh=True)) == ([], {"ann": "unknown"})
+    world.faults.clear()
+    node.clock.advance("40s")
+    assert (world.calls, states(node)) == (["n1 define ann"], {})
+
+
+def test_a_manual_change_of_a_declared_value_warns_that_it_will_be_undone(node: HostedNode, world: Any) -> None:
+    def change(method: str, **arguments: Any) -> list[str]:
+        warnings = node.call("resources", method, cls="Account", key="ann", **arguments)["warnings"]
+        node.clock.advance("10s")
+        return warnings
+
+    apply(node, account(Quota=1))
+    assert change("set", values={"Quota": 1, "Password": "undeclared"}) == []
+    assert "declares Quota in resources/ann, so covey will restore" in change("set", values={"Quota": 2})[0]
+    assert world.accounts["n1"]["ann"]["Quota"] == 1
+    assert "covey will define it again" in change("undefine")[0]
+    assert "ann" in world.accounts["n1"]
+
+
+def test_a_secret_comes_from_the_nodes_file_and_is_never_stored(node: HostedNode, world: Any, tmp_path: Path) -> None:
+    path = tmp_path / "password"
+    entries = account(Password={"file": str(path)})
+    assert "cannot be read" in apply(node, entries)["node_changes"][0]["note"]
+    assert (world.calls, states(node)) == ([], {"ann": "failed"})
+    path.touch(0o600)
+    for secret in ("first-secret", "second-secret"):
+        path.write_text(f"{secret}\n")
+        node.clock.advance("45s")
+        assert world.accounts["n1"]["ann"]["Password"] == secret
+    assert (world.calls, states(node)) == (["n1 define ann", "n1 set ann"], {})
+
+    assert node.call("resources", "set", cls="Account", key="ann", values={"Password": "manual"})["warnings"]
+    node.clock.advance("10s")
+    assert world.accounts["n1"]["ann"]["Password"] == "second-secret"
+    assert "-secret" not in repr(node.call("registry", "ls", prefix="/"))
+    assert not [file for file in node.state.rglob("*") if file.is_file() and b"d-secret" in file.read_bytes()]
+
+
+def test_a_file_reference_needs_an_admin_and_an_operators_plan_does_not_read_it(
+    node: HostedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan, roles = section.DeclarationSection.plan, []
+
+    async def as_operator(self: Any, file: Any) -> Any:
+        planned = await plan(self, msgspec.structs.replace(file, role=Role.OPERATOR))
+        roles.append(planned.role)
+        return planned
+
+    monkeypatch.setattr(section.DeclarationSection, "plan", as_operator)
+    assert node_changes(apply(node, account(Quota=1), plan=True)) == ["define ann n1"]
+    assert node_changes(apply(node, account(Password={"file": "/missing"}), plan=True)) == []
+    assert roles == [Role.OPERATOR, Role.ADMIN]
+
+
+def test_invalid_declarations_are_refused_with_their_lines(node: HostedNode) -> None:
+    apply(node, account())
+    before = revision(node)
+    for entries, line, text in [
+        (account(Password="hunter2"), 8, "Password has a sensitive value"),
+        (account(Password={"file": "relative"}), 9, "needs an absolute path"),
+        (account(Home={"file": "/etc/shadow"}), 8, "Home is not sensitive"),
+        (account(Qouta=1), 6, "did you mean 'Quota'"),
+        (account(Quota=-1), 6, "not a valid uint64"),
+        (account(entry={"class": "Acount"}), 4, "no online node has a class 'Acount'"),
+        (account(entry={"nodes": ["n9"]}), 9, "there is no node named 'n9'"),
+        (account(entry={"nodes": []}), 8, "at least 1"),
+        (account("again", Name="ann"), 6, "already declared as ann"),
+    ]:
+        ((found_line, message),) = refusal(node, entries)
+        assert text in message and abs(found_line - line) <= 1, (entries, found_line, message)
+    assert revision(node) == before
+
+
+def test_the_section_is_refused_until_every_node_supports_it(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(section, "require_feature", lambda bus, _, subject: features.require_feature(bus, "x", subject))
+    assert "n1 runs an older release" in refusal(node, account())[0][1]
+
+
+def test_all_declarations_can_be_replaced_in_one_transaction(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert 2 * section.MAX_DECLARATIONS + 2 <= MAX_OPERATIONS
+    monkeypatch.setattr(section, "MAX_DECLARATIONS", 2)
+    apply(node, account("a") | account("b"))
+    assert refusal(node, account("c"))[0][1] == "there would be 3 declarations; the limit is 2"
+    assert apply(node, account("c") | account("d"), prune=True)["changed"]
+    assert "the limit is 524288" in refusal(node, account("c", Home="x" * 600_000))[0][1]
