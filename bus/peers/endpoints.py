@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -30,6 +30,10 @@ LinkKey = int | str | Lane
 def node_of(key: LinkKey) -> int | None:
     """Return the node number of a link, or None if only its address is known."""
     return key if isinstance(key, int) else None if isinstance(key, str) else key.node
+
+
+Route = Literal["local", "inbound", "outbound"]
+"""A request's way through a broker. A request between two members is outbound on one and inbound on the other."""
 
 
 class Connection(NamedTuple):
@@ -80,6 +84,11 @@ class Endpoint:
         self.dropped = 0
         self.missing_since = float("inf")
         self.unsent = 0
+
+    @property
+    def route(self) -> Route:
+        """The route of this connection's requests to a local service."""
+        return "inbound" if self.connection.port == "peer" else "local"
 
 
 class LocalClient(Endpoint):
@@ -152,6 +161,11 @@ class Pending(msgspec.Struct, eq=False, gc=False):
     causes: tuple[str, ...]
     sent_at: float
     expires_at: float
+
+    @property
+    def route(self) -> Route:
+        """Whether the requests go to another node or come from one."""
+        return "outbound" if self.target.port == "link" else self.origin.route
 
 
 def broker_message(endpoint: Endpoint, header: Header, body: bytes = b"") -> list[Output]:

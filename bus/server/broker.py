@@ -63,7 +63,8 @@ MIN_SAVE_INTERVAL_SECONDS = 0.1
 
 log = logging.getLogger(__name__)
 
-CONTROL = Kind.CONTROL
+CONTROL, ERROR = Kind.CONTROL, Kind.ERROR
+RESPONSES = (Kind.REPLY, Kind.ERROR)
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _inproc_names = itertools.count(1)
 
@@ -336,8 +337,14 @@ class Broker:
             self.links.repeat_hello()
             return
         body, now = frames[1], time.monotonic()
-        self._capture("in", header, frames[0], header.source, body, now)
-        self._outputs += self.router.from_link(key, header, body, now)
+        caller = self.router.exchange.waiting_client(header) if header.kind is ERROR else None
+        if caller is None:
+            self._capture("in", header, frames[0], header.source, body, now)
+        outputs = self.router.from_link(key, header, body, now)
+        # If a request goes elsewhere after a node has declined it, a tap must not pair it with that error.
+        if caller and any(output.connection == caller.connection and output.kind in RESPONSES for output in outputs):
+            self._capture("in", header, frames[0], header.source, body, now)
+        self._outputs += outputs
 
     def _decode_header(self, frames: list[bytes]) -> Header | None:
         try:

@@ -20,6 +20,7 @@ from ..rpc.client import Client, connect
 from ..rpc.service import Request, Seconds, verb
 from .broker import Broker, BrokerSettings
 from .fanout import check_topic
+from .latencies import Side
 from .router import is_loss
 
 MAX_RECORDS_PER_FETCH = 1000
@@ -149,9 +150,9 @@ class BrokerService:
             add_to_counter(self._broker.router.counters, name, increment)
 
     @verb()
-    def latencies(self) -> dict[str, Any]:
-        """Return latency histograms by method since startup."""
-        return self._broker.router.exchange.latencies.state()
+    def latencies(self, *, side: Side = "both") -> dict[str, Any]:
+        """Return latency histograms by method since startup. `side` selects the requests made here or served here."""
+        return self._broker.router.exchange.latencies.state(side)
 
     @verb(Role.COMPONENT)
     def know_classes(self, *, classes: list[dict[str, Any]]) -> None:
@@ -190,7 +191,7 @@ class BrokerService:
         options = TapOptions(filter=filter, payload=payload, pairs=pairs, sample=sample, buffer=buffer, lease=lease)
         number = self._broker.router.node.number
         replay = self._broker.recorder.replay(last, number) if last > 0 else None
-        tap = self._broker.taps.attach(options, time.monotonic(), request.source, replay, request.role)
+        tap = self._broker.taps.attach(options, time.monotonic(), self._tap_owner(request), replay, request.role)
         announcement = {"by": request.source, "uid": request.uid, "filter": filter, "payload": payload, "last": last}
         self._broker.publish(TAPPED_TOPIC, announcement)
         self._broker.announce_taps()
@@ -205,9 +206,13 @@ class BrokerService:
         )
         return {"records": _records_to_builtins(records), "counters": attached.counters(), "at": time.time()}
 
+    def _tap_owner(self, request: Request) -> str:
+        """Identify a tap's reader. A local one stays the same when a starting node learns its number."""
+        return request.service if request.node in (0, self._broker.router.node.number) else request.source
+
     def _find_tap(self, request: Request, number: int) -> Tap:
         """Return one of the caller's taps. A tap with payloads requires that it is still an admin."""
-        attached = self._broker.taps.get(number, request.source)
+        attached = self._broker.taps.get(number, self._tap_owner(request))
         if attached.payload:
             _require_admin(request)
         return attached
@@ -216,7 +221,7 @@ class BrokerService:
     def tap_detach(self, request: Request, *, tap: int) -> dict[str, Any]:
         """End a tap, and return its final counters and the remaining records that fit."""
         records = self._find_tap(request, tap).take_now(MAX_RECORDS_PER_FETCH)
-        counters = self._broker.taps.detach(tap, request.source)
+        counters = self._broker.taps.detach(tap, self._tap_owner(request))
         self._broker.announce_taps()
         return {"records": _records_to_builtins(records), "counters": counters, "at": time.time()}
 

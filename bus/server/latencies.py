@@ -5,17 +5,30 @@ The histogram is log-linear, like HdrHistogram: 16 buckets (steps) per doubling 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal
+
+if TYPE_CHECKING:
+    from ..peers.endpoints import Route
 
 BUCKETS_PER_DOUBLING = 16
 """Buckets per doubling."""
 
 MAX_TOPICS = 1000
-"""Maximum number of histograms. Further topics are counted under `OTHER`."""
+"""Maximum number of topics. Further ones are counted under `OTHER`."""
 
 OTHER = "(other)"
 _BITS = BUCKETS_PER_DOUBLING.bit_length()
+
+Side = Literal["both", "caller", "provider"]
+"""Selects the requests that were made on this node, those that were served on it, or both."""
+
+_ROUTES: dict[Side, tuple[Route, ...]] = {
+    "both": ("local", "inbound", "outbound"),
+    "caller": ("local", "outbound"),
+    "provider": ("local", "inbound"),
+}
 
 
 class Histogram:
@@ -30,14 +43,15 @@ class Histogram:
 
 
 class Latencies:
-    """Latency histograms by topic."""
+    """Latency histograms by route and topic."""
 
     def __init__(self) -> None:
-        self._topics: dict[str, Histogram] = {}
+        self._routes: dict[Route, dict[str, Histogram]] = {route: {} for route in _ROUTES["both"]}
+        self._topics: set[str] = set()
 
-    def record_response(self, topic: str, seconds: float, count: int, error: bool) -> None:
+    def record_response(self, topic: str, seconds: float, count: int, error: bool, route: Route = "local") -> None:
         """Record `count` responses with the same latency."""
-        histogram = self._topics.get(topic) or self._add_topic(topic)
+        histogram = self._routes[route].get(topic) or self._add_topic(route, topic)
         bucket = int(seconds * 1e6)
         if bucket >= 2 * BUCKETS_PER_DOUBLING:
             shift = bucket.bit_length() - _BITS
@@ -47,25 +61,30 @@ class Latencies:
         if error:
             histogram.errors += count
 
-    def record_unanswered(self, topic: str, count: int) -> None:
+    def record_unanswered(self, topic: str, count: int, route: Route = "local") -> None:
         """Count requests that got no response."""
-        (self._topics.get(topic) or self._add_topic(topic)).unanswered += count
+        (self._routes[route].get(topic) or self._add_topic(route, topic)).unanswered += count
 
-    def state(self) -> dict[str, dict[str, Any]]:
+    def state(self, side: Side = "both") -> dict[str, dict[str, Any]]:
         """Return `{errors, unanswered, steps}` by topic. The steps are (bucket, count) pairs."""
-        return {
-            name: {
-                "errors": histogram.errors,
-                "unanswered": histogram.unanswered,
-                "steps": sorted(histogram.buckets.items()),
-            }
-            for name, histogram in sorted(self._topics.items())
-        }
+        state = {}
+        for topic in sorted(self._topics):
+            if parts := [self._routes[route][topic] for route in _ROUTES[side] if topic in self._routes[route]]:
+                buckets: Counter[int] = Counter()
+                for part in parts:
+                    buckets.update(part.buckets)
+                state[topic] = {
+                    "errors": sum(part.errors for part in parts),
+                    "unanswered": sum(part.unanswered for part in parts),
+                    "steps": sorted(buckets.items()),
+                }
+        return state
 
-    def _add_topic(self, topic: str) -> Histogram:
-        if len(self._topics) >= MAX_TOPICS:
+    def _add_topic(self, route: Route, topic: str) -> Histogram:
+        if topic not in self._topics and len(self._topics) >= MAX_TOPICS:
             topic = OTHER
-        return self._topics.setdefault(topic, Histogram())
+        self._topics.add(topic)
+        return self._routes[route].setdefault(topic, Histogram())
 
 
 def bucket_upper_bound(bucket: int) -> float:

@@ -211,6 +211,11 @@ class Exchange:
         )
         return outputs + self.pools.dispatch_all(self.clock())
 
+    def waiting_client(self, response: Header) -> LocalClient | None:
+        """Return the local client that waits for a response, if there is one."""
+        client = self._local_sources.get(response.destination)
+        return client if client and not client.pending.keys().isdisjoint(response.ids) else None
+
     def busy_links(self) -> set[LinkKey]:
         """Return the links with requests in flight."""
         targets = {pending.target for table in self.pending.values() for pending in table.values()}
@@ -223,10 +228,10 @@ class Exchange:
             pending = self._pop_pending(source, number)
             pending.origin.in_flight -= 1
             self.counters["expired"] += 1
-            self.latencies.record_unanswered(pending.topic, 1)
+            self.latencies.record_unanswered(pending.topic, 1, pending.route)
         for job in self.pools.expire(now):
             self.counters["expired"] += 1
-            self.latencies.record_unanswered(job.header.topic, 1)
+            self.latencies.record_unanswered(job.header.topic, 1, job.origin.route)
         outputs = self.locator.sweep(now)
         if any(pool.balanced_queue for pool in self.pools.by_service.values()):
             outputs += self.locator.survey(now)
@@ -508,7 +513,7 @@ class Exchange:
             return self._forward_responses(
                 pending, source, header, body, f"{service_of(pending.topic)}.*", variants, variant_indexes
             )
-        self.latencies.record_response(pending.topic, now - pending.sent_at, count, header.kind is ERROR)
+        self.latencies.record_response(pending.topic, now - pending.sent_at, count, header.kind is ERROR, pending.route)
         return self._forward_responses(pending, source, header, body, pending.topic)
 
     def _forward_responses(
@@ -568,7 +573,7 @@ class Exchange:
             for pending, kind in zip(entries, kinds, strict=True)
         )
         for (pending, kind), count in Counter(zip(entries, kinds, strict=True)).items():
-            self.latencies.record_response(pending.topic, now - pending.sent_at, count, kind is ERROR)
+            self.latencies.record_response(pending.topic, now - pending.sent_at, count, kind is ERROR, pending.route)
         return tuple(variants), variant_indexes
 
     def replace_dropped_reply(self, origin: Endpoint, response: Header) -> list[Output]:
@@ -586,7 +591,7 @@ class Exchange:
         for pending, ids in failed.items():
             pending.origin.in_flight -= len(ids)
             self.counters["requests_failed"] += len(ids)
-            self.latencies.record_unanswered(pending.topic, len(ids))
+            self.latencies.record_unanswered(pending.topic, len(ids), pending.route)
             error = make_error(pending)
             outputs += self.make_error(pending.origin, tuple(ids), pending.source, pending.topic, pending.causes, error)
         return outputs

@@ -105,6 +105,16 @@ async def test_any_follows_a_service_that_moves(bus: Bus, second: Bus, third: Bu
         await bus.call("jobs", "run", node="any")
 
 
+async def test_a_tap_pairs_a_redirected_request_with_its_real_response(bus: Bus, second: Bus, third: Bus) -> None:
+    tap = (await bus.call("bus", "tap_attach", filter='topic == "jobs.run"', pairs=True))["tap"]
+    for provider in (second, third):
+        async with provider.serve("jobs", jobs(provider.node.name, [])):
+            await bus.call("jobs", "run", node="any")
+        await provider.call("bus", "ping")
+    records = (await bus.call("bus", "tap_detach", tap=tap))["records"]
+    assert [record["kind"] for record in records] == ["request", "reply"] * 2
+
+
 async def test_any_never_repeats_a_request_that_reached_a_handler(bus: Bus, second: Bus, third: Bus) -> None:
     started: asyncio.Queue[bool] = asyncio.Queue()
 
