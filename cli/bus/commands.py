@@ -8,8 +8,10 @@ import click
 
 from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
+from ..core.options import DURATION
 from ..core.output import Block, Fields, Table
 from ..core.session import Session, run_query
+from .services import list_services, render_services
 
 command = CommandGroup(
     "bus",
@@ -29,6 +31,25 @@ def status(node: str | None) -> int:
         return await session.call("bus", "status", node=target)
 
     return run_query(request, _render_status)
+
+
+@command.subcommand("services", examples=["covey bus services", "covey bus services --node n2 --for 10s -o json"])
+@click.option(
+    "--node", type=NODE, default="all", metavar="NODE|all", help="Node number or name (default: all members)."
+)
+@click.option(
+    "--for", "duration", type=DURATION, default="1s", metavar="TIME", help="Measure rates for TIME (default: 1s)."
+)
+def services(node: str, duration: float) -> int:
+    """List the services in the cluster, with their providers, request rates, errors and latency.
+
+    Requests are counted on the provider's node, since its broker started. A request is unanswered if its provider died
+    or its caller timed out; errors/s includes those. Latency leaves out covey's long polls. The JSON output has the
+    figures of each node, and the process ids.
+    """
+    if duration <= 0:
+        raise click.UsageError("--for must be longer than 0 s")
+    return run_query(lambda session: list_services(session, node, duration), render_services, timeout=10.0 + duration)
 
 
 _HEADINGS = {

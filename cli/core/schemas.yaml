@@ -248,6 +248,9 @@ answers:
   log.audit: [{node~: int, at: time, who: text, uid~: int, what: text, outcome: text, (with): {<name>: any}}]
   log.show: [&line {node~: int, at: time, component: text, level: text, message: text, logger: text, (cause): text,
     (trace): text}]
+  bus.services: [{<<: &served {requests: int, errors: int, unanswered: int, rate: number, error_rate: number,
+      p50_ms~: number, p99_ms~: number}, service: text, builtin: bool, shared~: node|cluster, queued: int,
+    nodes: [{<<: *served, node: int, name: text, queued: int, providers: [{client: text, pid~: int}]}]}]
   components: {functions: &needs {<name>: [text]}, data: *needs, offered_by: {<function>: text}, order: [text],
     text: text, dot: text, ready: [text], running: [text], waiting: *needs, crashed: {<process>: text}}
   call: any
@@ -305,11 +308,12 @@ lines:
     resources: [{class: text, key: *values, attributes: *values, changed: [text]}]}
   tap: &message {at: time, node: int, direction: in|out, kind: request|reply|error|event|control, source: text,
     destination: text, topic: text, id: int, cause: text, size: int, (skew_ms): number, (body): any,
-    (classes): {<class>: int}, (undecodable): text, (binary): *binary, (lost): int,
+    (classes): {<class>: int}, (undecodable): text, (binary): *binary, (lost): int, (latency_ms): number,
     (gap): &gap {node: int, since: time, until: time, reason: text, counted: bool}}
-  tap --pairs: &pair {<<: [*message, &answered {(latency_ms): number, (late): bool, (answer_size): int,
+  tap --pairs: &pair {<<: [*message, &answered {(late): bool, (answer_size): int,
     (answer_body): any}], answer: &how reply|error|none|awaited|unseen}
-  tap --trace: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int]}
+  tap --trace: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int], from: text, to: text,
+    (error): *error}
   tap (summary): &summary {summary: {passed: int, matched: int, shown: int, dropped: int, undecodable: int,
     sampled_out: int}, (gaps): [*gap]}
   tap.read: *message

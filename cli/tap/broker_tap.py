@@ -20,12 +20,13 @@ class BrokerTap:
     `target` is the node to call, or None for the local one. `tap` is the broker's id for the tap, or 0 before it is
     attached. `clock_offset` is in seconds, or 0 if too small to measure. `counters` includes `earlier_counters`, the
     totals of earlier taps. `last_response_at` is local time. `outage` is the error that began the current outage, and
-    `gone` means that there will be no further attempt.
+    `gone` means that there will be no further attempt. With `tries_bodies`, bodies are fetched unless that is denied.
     """
 
     target: int | None
     node: int
     bodies: BodyFilter
+    tries_bodies: bool = False
     tap: int = 0
     clock_offset: float = 0.0
     received: int = 0

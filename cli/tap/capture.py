@@ -13,6 +13,7 @@ from ...errors import (
     BadArguments,
     ConnectionLost,
     CoveyError,
+    Denied,
     NoService,
     NotFound,
     Overloaded,
@@ -72,7 +73,7 @@ class Capture:
             await self._attach_all()
         else:
             number = None if node is None else await node_number(self.session, node)
-            self.taps = [BrokerTap(number, number or 0, BodyFilter(self.arguments))]
+            self.taps = [self._new_tap(number)]
             attached = await self._attach(self.taps[0], self.session.remaining_seconds)
             self.taps[0].node = number or attached["node"]
         self.timeline = Timeline({tap.node: tap.clock_offset for tap in self.taps})
@@ -100,6 +101,9 @@ class Capture:
         finally:
             await self._finish()
         return failure
+
+    def _new_tap(self, target: int | None) -> BrokerTap:
+        return BrokerTap(target, target or 0, BodyFilter(self.arguments), self.view.prefers_bodies)
 
     def _stop_on_signals(self) -> None:
         task = asyncio.current_task()
@@ -135,7 +139,7 @@ class Capture:
         numbers = [
             int(node["number"]) for node in await self.session.call("dcm", "node_ls") if node["state"] != "offline"
         ]
-        taps = [BrokerTap(number, number, BodyFilter(self.arguments)) for number in numbers]
+        taps = [self._new_tap(number) for number in numbers]
         await asyncio.gather(*map(attach, taps))
         if errors and len(errors) == len(taps):
             raise errors[-1]
@@ -144,10 +148,17 @@ class Capture:
     async def _attach(self, tap: BrokerTap, timeout: float) -> dict[str, Any]:
         """Attach to a broker, and measure its node's clock offset."""
         upstream, before = tap.bodies.upstream, time.time()
+        if tap.tries_bodies:
+            upstream = {**upstream, "payload": True}
         try:
             attached: dict[str, Any] = await self.session.call_with_timeout(
                 "bus", "tap_attach", timeout, node=tap.target, **upstream
             )
+        except Denied:
+            if not tap.tries_bodies:
+                raise
+            tap.tries_bodies = False
+            return await self._attach(tap, timeout)
         except BadArguments:
             if "buffer" not in upstream:
                 raise
@@ -164,13 +175,15 @@ class Capture:
     async def _call_all(self, method: str) -> dict[int, Any]:
         """Call a method on the brokers that can be reached."""
         responses = {}
-        for tap in self.taps:
-            if tap.connected:
-                with suppress(*_OUTAGES):  # The tap's own task handles the outage.
-                    responses[tap.node] = await self.session.call_with_timeout(
-                        "bus", method, CALL_TIMEOUT_SECONDS, node=tap.target
-                    )
-        return responses
+
+        async def call(tap: BrokerTap) -> None:
+            with suppress(*_OUTAGES):  # The tap's own task handles the outage.
+                responses[tap.node] = await self.session.call_with_timeout(
+                    "bus", method, CALL_TIMEOUT_SECONDS, node=tap.target
+                )
+
+        await asyncio.gather(*(call(tap) for tap in self.taps if tap.connected))
+        return dict(sorted(responses.items()))
 
     async def _read(self, tap: BrokerTap) -> None:
         while not self.stop_requested.is_set() and not tap.gone:
@@ -236,6 +249,9 @@ class Capture:
         )
 
     def _process_response(self, tap: BrokerTap, response: dict[str, Any]) -> None:
+        if not tap.node and self.session.bus.node.number:  # The tap began before the starting node knew its number.
+            tap.node = self.session.bus.node.number
+            self.timeline.rename_node(0, tap.node)
         records = tap.take(response)
         more = tap.counters["waiting"] or tap.counters.get("past")
         self.timeline.add(tap.node, records, 0.0 if more else response.get("at", 0.0))

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ..core.command_types import standalone_command
-from ..core.node_names import NODE, node_number
+from ..core.node_names import NODE
 from ..core.options import DURATION
 from ..core.output import Block, Table, one_line
 from ..core.session import Session, run_query
+from .brokers import Brokers
+from .long_polls import is_long_poll, long_polls_option
+
+if TYPE_CHECKING:
+    from ...bus.server.latencies import Side
 
 QUANTILES = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "max_ms": 1.0}
 
@@ -26,27 +31,24 @@ QUANTILES = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "max_ms": 1.0}
 @click.option("--for", "duration", type=DURATION, metavar="TIME", help="Measure only the next TIME, e.g. 10s.")
 @click.option("--top", type=click.IntRange(min=1), metavar="N", help="Show only the first N topics.")
 @click.option("--by", type=click.Choice(["count", *QUANTILES]), default="count", show_default=True, help="Sort column.")
-def hist(node: str | None, duration: float | None, top: int | None, by: str) -> int:
+@long_polls_option
+def hist(node: str | None, duration: float | None, top: int | None, by: str, long_polls: bool) -> int:
     """Show request latency percentiles by topic since the broker started.
 
     Latency is measured at the broker from request to response, to within 3%, and includes error responses. A request is
-    unanswered if the service crashed, was unreachable or timed out. For long polls such as `registry.watch`, latency
-    includes the requested wait.
+    unanswered if the service crashed, was unreachable or timed out. With --node all, each request is counted once, on
+    the caller's node.
     """
 
     async def request(session: Session) -> list[dict[str, Any]]:
-        nodes = await _nodes_to_query(session, node)
-
-        async def fetch_histograms() -> list[dict[str, Any]]:
-            return [await session.call("bus", "latencies", node=number) for number in nodes]
-
-        histograms = await fetch_histograms()
+        brokers = await Brokers.select(session, node)
+        side: Side = "caller" if node == "all" else "both"
+        histograms = await brokers.histograms(side)
+        parts = list(histograms.values())
         if duration is not None:
-            import asyncio
-
-            await asyncio.sleep(duration)
-            histograms = await fetch_histograms() + [negate_histograms(histogram) for histogram in histograms]
-        return sorted(latency_rows(histograms), key=lambda row: -(row[by] or 0))[:top]
+            parts = list((await brokers.histograms_since(histograms, side, duration))[1].values())
+        rows = [row for row in latency_rows(parts) if long_polls or not is_long_poll(row["topic"])]
+        return sorted(rows, key=lambda row: -(row[by] or 0))[:top]
 
     def render(data: list[dict[str, Any]]) -> list[Block]:
         names = ("count", *QUANTILES, "errors", "unanswered")
@@ -55,26 +57,6 @@ def hist(node: str | None, duration: float | None, top: int | None, by: str) -> 
         return [Table(columns, lines, "no requests yet")]
 
     return run_query(request, render, timeout=10.0 + (duration or 0.0))
-
-
-async def _nodes_to_query(session: Session, node: str | None) -> list[int | None]:
-    if node is None:
-        return [None]
-    if node != "all":
-        return [await node_number(session, node)]
-    return [int(listed["number"]) for listed in await session.call("dcm", "node_ls") if listed["state"] != "offline"]
-
-
-def negate_histograms(histograms: Mapping[str, Any]) -> dict[str, Any]:
-    """Negate histograms, so that `latency_rows` subtracts them."""
-    return {
-        topic: {
-            "errors": -histogram["errors"],
-            "unanswered": -histogram["unanswered"],
-            "steps": [(step, -count) for step, count in histogram["steps"]],
-        }
-        for topic, histogram in histograms.items()
-    }
 
 
 def latency_rows(histograms: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:

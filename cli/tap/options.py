@@ -12,6 +12,7 @@ import click
 from ..core.command_types import command_summary
 from ..core.options import DURATION, Converter, settings
 from ..core.output import Fields, Stream, print_note
+from .long_polls import is_long_poll, long_polls_option
 from .view import View
 
 
@@ -40,6 +41,7 @@ class TapOptions:
     trace: str | None
     sample: int
     slower: float | None = None
+    long_polls: bool = False
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -57,8 +59,13 @@ class TapOptions:
         from .trace import TraceView
 
         if self.pairs:
-            return PairView(Stream(settings()), self.payload, self.count, slower=self.slower or 0.0)
+            slower = self.slower or 0.0
+            return PairView(Stream(settings()), self.payload, self.count, slower=slower, hidden=self._hides_topic)
         return (TraceView if self.trace is not None else View)(Stream(settings()), self.payload, self.count)
+
+    def _hides_topic(self, topic: str) -> bool:
+        """Whether --slower leaves out a topic: a long poll that neither --long-polls nor the filter asks for."""
+        return self.slower is not None and not self.long_polls and is_long_poll(topic) and topic not in self.filter
 
 
 def _complete_subcommand(context: click.Context, _: click.Parameter, prefix: str) -> list[Any]:
@@ -86,6 +93,7 @@ _OPTIONS = [
     click.option("--payload", is_flag=True, help="Also show decoded payloads."),
     click.option("--pairs", is_flag=True, help="Show each request with its response and latency on one line."),
     click.option("--slower", type=DURATION, metavar="TIME", help="With --pairs: show only responses slower than TIME."),
+    long_polls_option,
     click.option("--trace", metavar="CAUSE", help="Show the trace with this id (the `cause` field) as a tree."),
     click.option("--story", "trace", hidden=True),  # The name of --trace in earlier releases.
     click.option("--sample", type=Sample(), default=1, metavar="1/N", help="Show one in N traces, each in full."),
@@ -108,6 +116,7 @@ def with_tap_options(function: Callable[..., int]) -> Callable[..., int]:
         pairs: bool,
         trace: str | None,
         slower: float | None,
+        long_polls: bool,
         sample: int,
         explain: bool,
         **others: Any,
@@ -117,13 +126,15 @@ def with_tap_options(function: Callable[..., int]) -> Callable[..., int]:
             raise click.UsageError(f"--pairs cannot be used with --kind {unpaired[0]}: {hint}")
         if slower is not None and not pairs:
             raise click.UsageError("--slower requires --pairs")
+        if long_polls and slower is None:
+            raise click.UsageError("--long-polls requires --slower; without it, long polls are always shown")
         if trace == "":
             raise click.UsageError("--trace requires a trace id: see the `cause` field in `covey tap` or the log")
         if pairs and trace is not None:
             raise click.UsageError("--pairs and --trace cannot be used together; a trace already includes responses")
         patterns = {"topic": topic, "source": source, "destination": destination}
         options = TapOptions(
-            _combine_filters(filter, kind, patterns, trace), payload, count, pairs, trace, sample, slower
+            _combine_filters(filter, kind, patterns, trace), payload, count, pairs, trace, sample, slower, long_polls
         )
         return _explain_filter(options) if explain else function(options, **others)
 

@@ -8,9 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Literal
 
 from ..core.output import one_line
-from .view import View, format_clock, format_message
+from .open_requests import latency_ms
+from .view import View, format_clock, format_message, format_route
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
     from ...bus.capture.record import Record
 
 Outcome = Literal["reply", "error", "none", "awaited", "unseen"]
@@ -23,15 +26,22 @@ GRACE_SECONDS = 1.0
 class PairView(View):
     """Prints each request once it completes or times out."""
 
-    def __init__(self, *args: Any, slower: float = 0.0, **kwargs: Any) -> None:
-        """Responses faster than `slower` seconds are counted but not printed."""
+    def __init__(
+        self, *args: Any, slower: float = 0.0, hidden: Callable[[str], bool] = lambda topic: False, **kwargs: Any
+    ) -> None:
+        """Responses faster than `slower` seconds, and the long polls that are `hidden`, are counted but not printed."""
         super().__init__(*args, **kwargs)
         self._min_latency_ms = slower * 1000
-        self._faster_count = 0
+        self._hidden = hidden
+        self._faster_count = self._hidden_count = 0
         self._pending_requests: dict[tuple[int, str, int], Record] = {}
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
+        if self._hidden(record.topic):
+            self.account_for(record)
+            self._hidden_count += record.kind == "request"
+            return
         if record.kind == "request":
             self._pending_requests[record.node, record.source, record.id] = record
             return
@@ -61,24 +71,31 @@ class PairView(View):
         self._pending_requests.clear()
         if self._faster_count:
             self.stream.print_status(f"{self._faster_count} faster responses not shown")
+        if self._hidden_count:
+            self.stream.print_status(f"{self._hidden_count} long polls not shown (see --long-polls)")
         super().end()
 
     def pair(
-        self, request: Record | None, response: Record | None, missing: Outcome = "none"
+        self,
+        request: Record | None,
+        response: Record | None,
+        missing: Outcome = "none",
+        fields: Mapping[str, str] | None = None,
     ) -> tuple[dict[str, Any], str]:
-        """Count a request and its response, either of which may be missing, and return them as data and text."""
+        """Count a request and its response, either of which may be missing; return them with `fields`, and as text."""
         first = request or response
         assert first is not None
         line, body = self.account_for(first)
+        line |= fields or {}
         if request is None:
             return {**line, "answer": "unseen"}, format_message(line, first.at) + body
         if response is None:
-            outcome = "no response" if missing == "none" else "no response yet"
+            outcome = "one-way" if not request.id else "no response" if missing == "none" else "no response yet"
             return {**line, "answer": missing}, _format_pair(line, first.at, outcome) + body
         response_line, response_body = self.account_for(response)
         seconds = response.at - request.at
         late = 0 < request.budget < seconds
-        line |= {"answer": response.kind, "latency_ms": round(seconds * 1000, 3), "late": late}
+        line |= {"answer": response.kind, "latency_ms": latency_ms(request, response), "late": late}
         line["answer_size"] = response.size
         if "body" in response_line:
             line["answer_body"] = response_line["body"]
@@ -96,7 +113,7 @@ class PairView(View):
 
 def _format_pair(line: dict[str, Any], at: float, outcome: str) -> str:
     cause = f"  cause {line['cause']}" if line["cause"] else ""
-    route = f"{line['source']} > {line['destination']}"
     return one_line(
-        f"{format_clock(at)} n{line['node']} {line['direction']:<3} {route}  {line['topic']}  {outcome}{cause}"
+        f"{format_clock(at)} n{line['node']} {line['direction']:<3} {format_route(line)}  {line['topic']}  "
+        f"{outcome}{cause}"
     )

@@ -42,6 +42,14 @@ class Timeline:
         """Wait for a node again. Its clock offset may have changed."""
         self._clock_offsets[node], self._until[node] = clock_offset, 0.0
 
+    def rename_node(self, old: int, new: int) -> None:
+        """Give a node another number, also in its waiting records."""
+        self._clock_offsets[new], self._until[new] = self._clock_offsets.pop(old), self._until.pop(old)
+        self._heap = [
+            (at, count, msgspec.structs.replace(record, node=new) if record.node == old else record)
+            for at, count, record in self._heap
+        ]
+
     @property
     def until(self) -> float:
         """The time up to which all nodes have reported."""

@@ -6,13 +6,18 @@ message seen by several brokers is shown once.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ..core.output import print_note
+from ...errors import CoveyError, Malformed
+from ..core.output import one_line, print_note
 from .pairs import PairView
+from .payload import decode_payload
+from .processes import ANONYMOUS, Processes, is_from_broker, service_of
+from .view import format_message
 
 if TYPE_CHECKING:
     from ...bus.capture.record import Record
@@ -20,28 +25,47 @@ if TYPE_CHECKING:
 
 @dataclass
 class Span:
-    """A request or event in a trace, with the nodes it crossed, its response and its children."""
+    """A request or event in a trace, with the nodes it crossed, its response and its children.
+
+    `handler` is the process that handled a request, if it is known.
+    """
 
     first: Record
     nodes: list[int] = field(default_factory=list)
     response: Record | None = None
+    handler: str = ""
     children: list[Span] = field(default_factory=list)
 
     @property
-    def handler(self) -> str:
-        """The client that handled this request, or its intended recipient."""
-        if self.response is not None:
-            return self.response.source
+    def target(self) -> str:
+        """The service that a request went to, with the number of its node if that is known."""
         service, _, node = self.first.destination.partition("@")
-        return f"{service}@{node or self.first.source.rpartition('@')[2]}"
+        origin = _node_of(self.first.source)
+        if not node.isdecimal():  # It is empty, a name, an address or `any`.
+            reached = [str(number) for number in self.nodes if str(number) != origin]
+            node = reached[-1] if reached else origin if node in ("", "any") else node
+        return f"{service}@{node}"
 
 
 class TraceView(PairView):
     """Collects a trace and prints it at the end."""
 
+    prefers_bodies = True  # They have the errors.
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._records: list[Record] = []
+        self._processes = Processes()
+        self._has_statuses = False
+        self._lanes: dict[str, str] = {}  # By process.
+
+    async def prepare(self, call_all: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
+        await super().prepare(call_all)
+        if not self._has_statuses:
+            self._has_statuses = True
+            with suppress(CoveyError):
+                for node, status in (await call_all("status")).items():
+                    self._processes.add_status(node, status)
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
@@ -50,18 +74,56 @@ class TraceView(PairView):
     def end(self) -> None:
         if not self._records:
             print_note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
-        roots = build_trace(self._records)
-        for depth, span in _walk(roots):
-            line, text = self.pair(span.first, span.response) if span.first.kind == "request" else self.line(span.first)
+        for depth, span in _walk(build_trace(self._records, self._processes)):
+            line, text = self._step(span)
             indent = "  " * depth
             self.print({**line, "depth": depth, "nodes": span.nodes}, indent + text.replace("\n", f"\n{indent}"))
         # One line may stand for several messages.
         self.summary.shown = len(self._records) - self.summary.undecodable
         super().end()
 
+    def _step(self, span: Span) -> tuple[dict[str, Any], str]:
+        """Return a span as data and as text."""
+        first, lanes = span.first, {"from": self._lane(span.first.source), "to": ""}
+        if first.kind == "request":
+            lanes["to"] = self._lane(span.handler) if span.handler else span.target
+            line, text = self.pair(first, span.response, fields=lanes)
+        else:
+            line, body = self.account_for(first)
+            line |= lanes | {"to": first.destination and self._lane(first.destination)}
+            text = format_message(line, first.at) + body
+        if error := _error_of(span.response or first):
+            line["error"] = error
+            heading, _, bodies = text.partition("\n")
+            text = "\n".join(filter(None, [heading, one_line(f"    {error['code']}: {error['message']}"), bodies]))
+        return line, text
 
-def build_trace(records: Iterable[Record]) -> list[Span]:
-    """Build the trace tree from ordered records and return its roots."""
+    def _lane(self, client: str) -> str:
+        """Return the label of a client's process, such as `shop@2`. A second one of that name is `shop/2@2`."""
+        process = self._processes.process_of(client)
+        if process not in self._lanes:
+            name, node, number = self._processes.name(client), _node_of(client), 1
+            label = process if name == ANONYMOUS else f"{name}@{node}"
+            while label in self._lanes.values():
+                number += 1
+                label = f"{name}/{number}@{node}"
+            self._lanes[process] = label
+        return self._lanes[process]
+
+
+def _error_of(record: Record) -> dict[str, str] | None:
+    """Return the code, message and hint of an error whose body was captured."""
+    if record.kind != "error" or record.body is None:
+        return None
+    with suppress(Malformed, RecursionError):
+        body = decode_payload(record)
+        if isinstance(body, dict) and "code" in body:
+            return {name: str(body.get(name, "")) for name in ("code", "message", "hint")}
+    return None
+
+
+def build_trace(records: Iterable[Record], processes: Processes) -> list[Span]:
+    """Build the trace tree from ordered records and return its roots. `processes` learns from the trace."""
     spans: dict[tuple[Any, ...], Span] = {}
     occurrences: Counter[tuple[Any, ...]] = Counter()
     for record in records:
@@ -80,27 +142,50 @@ def build_trace(records: Iterable[Record]) -> list[Span]:
                 span.response = record
         elif record.node not in span.nodes:
             span.nodes.append(record.node)
-    return _link_spans(list(spans.values()))
+    for span in spans.values():
+        if span.response is not None and span.first.kind == "request" and not is_from_broker(span.response):
+            processes.add_call(span.first, span.response)
+            span.handler = processes.process_of(span.response.source)
+    return _link_spans(list(spans.values()), processes)
 
 
-def _link_spans(spans: list[Span]) -> list[Span]:
+def _link_spans(spans: list[Span], processes: Processes) -> list[Span]:
+    """Put each span under the request that its sender was handling.
+
+    Only a handler passes a trace id on. So an unknown sender, other than the trace's origin, is the provider of the
+    unanswered requests on its node if they all went to one service.
+    """
     roots: list[Span] = []
-    handled: dict[str, list[Span]] = {}
+    requests: defaultdict[str, list[Span]] = defaultdict(list)  # By handler, or by target if that is unknown.
+    unanswered: defaultdict[str, set[str]] = defaultdict(set)  # The services of such targets, by node.
     for span in spans:
-        at = span.first.at
-        handling = handled.get(span.first.source, [])
-        parent = next(
-            (
-                candidate
-                for candidate in reversed(handling)
-                if candidate.response is None or at <= candidate.response.at
-            ),
-            None,
-        )
+        sender = span.first.source
+        process, node = processes.process_of(sender), _node_of(sender)
+        is_origin = process == processes.process_of(spans[0].first.source)
+        if len(unanswered[node]) == 1 and not is_origin and processes.name(sender) == ANONYMOUS:
+            processes.add_provider(sender, *unanswered[node])
+        unanswered[node] -= processes.provides(sender)
+        addresses = [process, *(f"{service}@{node}" for service in sorted(processes.provides(sender)))]
+        if parent := _latest_open([requests[address] for address in addresses], span.first.at):
+            parent.handler = parent.handler or process
         (parent.children if parent else roots).append(span)
         if span.first.kind == "request":
-            handled.setdefault(span.handler, []).append(span)
+            requests[span.handler or span.target].append(span)
+            if not span.handler:
+                unanswered[_node_of(span.target)].add(service_of(span.first))
     return roots
+
+
+def _latest_open(queues: list[list[Span]], at: float) -> Span | None:
+    """Return the latest request that had no response at this time. Later ones are removed, since time only advances."""
+    for queue in queues:
+        while queue and queue[-1].response is not None and queue[-1].response.at < at:
+            queue.pop()
+    return max((queue[-1] for queue in queues if queue), key=lambda span: span.first.at, default=None)
+
+
+def _node_of(address: str) -> str:
+    return address.partition("@")[2]
 
 
 def _walk(spans: Iterable[Span], depth: int = 0) -> Iterator[tuple[int, Span]]:

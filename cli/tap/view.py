@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from ..core.output import Stream, one_line, print_note
+from .open_requests import OpenRequests, latency_ms
 from .payload import Payloads
 
 if TYPE_CHECKING:
@@ -77,6 +78,9 @@ class Summary:
 class View:
     """Prints one line per message, optionally with its payload, up to `max_lines` lines."""
 
+    prefers_bodies = False
+    """Whether to fetch bodies that were not asked for, if the user's role allows it."""
+
     def __init__(self, stream: Stream, payload: bool = False, max_lines: int | None = None) -> None:
         self.stream = stream
         self.summary = Summary()
@@ -86,6 +90,7 @@ class View:
         self.output_failed = False
         """Whether output has failed, e.g. on a full disk."""
         self.payloads = Payloads() if payload else None
+        self._open_requests = OpenRequests()
         self._max_lines = max_lines
         self._gaps: deque[Gap] = deque(maxlen=MAX_GAPS)
         self._unmarked: dict[int, Gap] = {}  # By node, the gap to mark on its next message.
@@ -117,8 +122,10 @@ class View:
     def take(self, record: Record) -> None:
         """Process the next message."""
         self.report_missed(record.lost)
-        line, text = self.line(record)
-        self.print(line, text)
+        line, body = self.account_for(record)
+        if request := self._open_requests.take(record):
+            line["latency_ms"] = latency_ms(request, record)
+        self.print(line, format_message(line, record.at) + body)
 
     def gap(self, gap: Gap) -> None:
         """Report an outage. It is also added to the node's next message and to the summary."""
@@ -178,11 +185,6 @@ class View:
             self.summary.shown += 1
         return line, f"\n    {contents.text}"
 
-    def line(self, record: Record) -> tuple[dict[str, Any], str]:
-        """Return a message as data and as text, and count it."""
-        line, body = self.account_for(record)
-        return line, format_message(line, record.at) + body
-
     def print(self, line: dict[str, Any], text: str) -> None:
         """Print a record. Only the line breaks of the layout may be left unescaped in `text`."""
         self.lines += 1
@@ -203,13 +205,21 @@ def format_clock(at: float) -> str:
     return datetime.fromtimestamp(at).astimezone().strftime("%H:%M:%S.%f")[:-3]
 
 
+def format_route(line: dict[str, Any]) -> str:
+    """Format a message's sender and recipient. A trace names their processes."""
+    sender, recipient = line.get("from", line["source"]), line.get("to", line["destination"])
+    return f"{sender} > {recipient}" if recipient else str(sender)
+
+
 def format_message(line: dict[str, Any], at: float) -> str:
     """Format a message's time, kind, endpoints, topic and size."""
-    route = line["source"] + (f" > {line['destination']}" if line["destination"] else "")
+    route = format_route(line)
     mark = "???" if "undecodable" in line else KIND_ABBREVIATIONS.get(line["kind"], line["kind"])
     text = (
         f"{format_clock(at)} n{line['node']} {line['direction']:<3} {mark}  {route}  {line['topic']}  {line['size']} B"
     )
     if line["kind"] in ("request", "reply", "error"):
         text += f"  id {line['id']}"
+    if "latency_ms" in line:
+        text += f"  {line['latency_ms']:.2f} ms"
     return one_line(text + (f"  cause {line['cause']}" if line["cause"] else ""))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 
 import click
 
@@ -10,7 +11,8 @@ from ..core.command_types import standalone_command
 from ..core.options import DURATION, settings
 from ..core.output import Stream, print_blocks, print_note
 from ..core.session import Session, run_in_session
-from .sampling import LiveSampler, SampleSource
+from ..tap.long_polls import is_long_poll, long_polls_option
+from .sampling import LiveSampler, Sample, SampleSource
 from .tables import render_sample
 
 
@@ -20,11 +22,12 @@ from .tables import render_sample
 @click.option("--every", type=DURATION, default="1s", show_default=True, metavar="TIME", help="Sampling interval.")
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Print N samples as plain output and exit.")
 @click.option("--recording", metavar="FILE", help="Read a `covey tap` recording; - for stdin.")
-def command(every: float, count: int | None, recording: str | None) -> int:
+@long_polls_option
+def command(every: float, count: int | None, recording: str | None, long_polls: bool) -> int:
     """Monitor cluster state and this node's requests and resource changes.
 
     Shows the request rate and latency of each RPC method since the previous sample, including the requests of `top`
-    itself. Press `p` to pause, `/` to filter and `q` to quit.
+    itself. Press `p` to pause, `/` to filter and `q` or Ctrl-C to quit.
 
     The interactive screen requires the `top` extra: run `pip install '.[top]'` in covey's source directory. Without it,
     or with --count, samples are printed as text, or as NDJSON in a pipe.
@@ -44,12 +47,14 @@ def command(every: float, count: int | None, recording: str | None) -> int:
             )
             screen = False
 
-    async def show(take_sample: SampleSource, interval: float) -> int:
-        if screen:
-            await Top(take_sample, interval or 1.0).run_async()
-        else:
+    async def show(source: SampleSource, interval: float) -> int:
+        take_sample = source if long_polls else partial(_without_long_polls, source)
+        if not screen:
             await _print(take_sample, stream, interval, count)
-        return 0
+            return 0
+        app = Top(take_sample, interval or 1.0)
+        await app.run_async()
+        return app.return_code or 0
 
     async def watch(session: Session) -> int:
         sampler = LiveSampler(session)
@@ -62,8 +67,15 @@ def command(every: float, count: int | None, recording: str | None) -> int:
 
         from .playback import RecordingSampler
 
-        return asyncio.run(show(RecordingSampler(recording, every).sample, 0.0))
+        # `asyncio.run` would postpone Ctrl-C until a blocking read of the recording has returned.
+        with asyncio.Runner() as runner:
+            return runner.get_loop().run_until_complete(show(RecordingSampler(recording, every).sample, 0.0))
     return run_in_session(watch, endless=True)
+
+
+async def _without_long_polls(take_sample: SampleSource) -> Sample | None:
+    sample = await take_sample()
+    return sample and sample | {"services": [row for row in sample["services"] if not is_long_poll(row["topic"])]}
 
 
 async def _print(take_sample: SampleSource, stream: Stream, interval: float, count: int | None) -> None:

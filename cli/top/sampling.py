@@ -9,7 +9,8 @@ from typing import Any
 from ...errors import CoveyError
 from ..core.output import timestamp
 from ..core.session import Session
-from ..tap.latency import latency_rows, negate_histograms
+from ..tap.brokers import subtract_histograms
+from ..tap.latency import latency_rows
 
 REQUEST_TIMEOUT_SECONDS = 5.0
 """Request timeout in seconds."""
@@ -68,7 +69,7 @@ def request_rates(histograms: Mapping[str, Any], before: Mapping[str, Any], seco
     names = ("p50_ms", "p99_ms", "errors", "unanswered")
     return [
         {"topic": row["topic"], "rate": round(row["count"] / seconds, 1), **{name: row[name] for name in names}}
-        for row in latency_rows([histograms, negate_histograms(before)])
+        for row in latency_rows([subtract_histograms(histograms, before)])
     ]
 
 

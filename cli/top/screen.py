@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from itertools import zip_longest
 from typing import Any, ClassVar
 
@@ -43,6 +44,7 @@ class Top(App[None]):
     """
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("q", "quit", "Quit"),
+        Binding("ctrl+c", "interrupt", show=False, priority=True),
         Binding("p", "pause", "Pause"),
         Binding("slash", "only", "Filter"),
         Binding("escape", "all", "Clear filter"),
@@ -97,6 +99,10 @@ class Top(App[None]):
                     self._sample = sample
                     self._show()
             await asyncio.sleep(self._interval)
+
+    def action_interrupt(self) -> None:
+        """Exit like any other command. The terminal sends Ctrl-C to this screen as a key, not as a signal."""
+        self.exit(return_code=128 + signal.SIGINT)
 
     def action_pause(self) -> None:
         """Pause or resume."""

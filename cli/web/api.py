@@ -76,8 +76,8 @@ class LiveApi:
         return await self._run(request, self._queries, 10.0, work)
 
     async def _trace(self, request: web.Request) -> web.Response:
-        cause = _cause(request)
-        return await self._run(request, self._taps, 60.0, lambda session: traffic.live_trace(session, cause))
+        cause, trusted = _cause(request), request[TRUSTED]
+        return await self._run(request, self._taps, 60.0, lambda session: traffic.live_trace(session, cause, trusted))
 
     async def _run(
         self, request: web.Request, slots: Slots, timeout: float, work: Callable[[Session], Awaitable[Any]]
@@ -141,7 +141,7 @@ class RecordingApi:
 
     async def _trace(self, request: web.Request) -> web.Response:
         with self._readers.take(request[TRUSTED]):
-            return json_response(await self._recording.trace(_cause(request)))
+            return json_response(await self._recording.trace(_cause(request), request[TRUSTED]))
 
 
 def _query(request: web.Request) -> dict[str, str]:

@@ -1,24 +1,27 @@
-"""Who calls whom: rates, errors and latency between bus clients, derived from tap records."""
+"""Who calls whom: rates, errors and latency between processes, derived from tap records."""
 
 from __future__ import annotations
 
-import re
 from collections import Counter, deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 from ...bus.capture.record import Record
+from ..tap.long_polls import is_long_poll
+from ..tap.open_requests import OpenRequests, latency_ms
+from ..tap.processes import ANONYMOUS, Processes, service_of
 
 MAX_EDGES = 200
-"""Pairs of caller and callee. Calls between further pairs are counted as `unmapped`."""
+"""Pairs of caller and service. Calls between further pairs are counted as `unmapped`."""
 
-MAX_WAITING = 10_000
-"""Requests whose responses are awaited."""
+MAX_UNNAMED_EDGES = 1000
+"""Edges of anonymous callers that are kept apart, because a later response may show them to be providers."""
 
 MAX_LATENCY_SAMPLES = 256
 """The most recent latencies of an edge, from which its percentiles are taken."""
 
-_GENERATED = re.compile(r"^client-[0-9]+$")
+Pair = tuple[str, str]
 
 
 @dataclass
@@ -28,15 +31,24 @@ class _Edge:
     seconds: Counter[int] = field(default_factory=Counter)
     latencies: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
 
+    def add(self, other: _Edge) -> None:
+        self.calls += other.calls
+        self.errors += other.errors
+        self.seconds.update(other.seconds)
+        self.latencies.extend(other.latencies)
+
 
 class CallMap:
-    """Counts each call once, however many brokers it passes. Clients of the same name on all nodes are merged."""
+    """Counts each call once, however many brokers it passes. Processes of the same name on all nodes are merged."""
 
     def __init__(self, window: int | None = None) -> None:
         """Rates cover the last `window` seconds, or with None, everything."""
+        self.processes = Processes()
         self._window = window
-        self._edges: dict[tuple[str, str], _Edge] = {}
-        self._waiting: dict[tuple[int, str, int], tuple[float, _Edge]] = {}
+        self._open_requests = OpenRequests()
+        self._edges: dict[Pair, _Edge] = {}  # By the caller's name and the service.
+        self._unnamed_edges: dict[Pair, _Edge] = {}  # By the calling client and the service.
+        self._pairs: set[Pair] = set()
         self._nodes: set[str] = set()
         self._first: float | None = None
         self._now = 0.0
@@ -47,55 +59,66 @@ class CallMap:
         self._first = at if self._first is None else min(self._first, at)
         self._now = max(self._now, at)
 
-    def take(self, record: Record) -> None:
-        """Count a message."""
+    def take(self, record: Record) -> float | None:
+        """Count a message. For a response whose request was seen, return the latency in milliseconds."""
         self.until(record.at)
         self._nodes.add(str(record.node))
-        if record.kind == "request":
-            self._request(record)
-        elif record.kind in ("reply", "error") and (
-            pending := self._waiting.pop((record.node, record.destination, record.id), None)
-        ):
-            start, edge = pending
-            edge.latencies.append((record.at - start) * 1000)
-            edge.errors += record.kind == "error"
+        if request := self._open_requests.take(record):
+            self.processes.add_call(request, record)
+            if self._is_counted(request) and (edge := self._edge(request)):
+                edge.errors += record.kind == "error"
+                if not is_long_poll(request.topic):
+                    edge.latencies.append(latency_ms(request, record))
+            return latency_ms(request, record)
+        if record.kind == "request" and self._is_counted(record):
+            if edge := self._edge(record):
+                edge.calls += 1
+                if self._window:
+                    edge.seconds[int(record.at)] += 1
+            else:
+                self._unmapped += 1
+        return None
 
-    def _request(self, record: Record) -> None:
-        origin = record.source.rpartition("@")[2]
-        if origin != str(record.node) and origin in self._nodes:
-            return  # It is counted at the caller's node.
-        pair = _name(record.source), _name(record.destination)
-        if pair not in self._edges and len(self._edges) >= MAX_EDGES:
-            self._unmapped += 1
-            return
-        edge = self._edges.get(pair) or self._edges.setdefault(pair, _Edge())
-        edge.calls += 1
-        if self._window:
-            edge.seconds[int(record.at)] += 1
-        if record.id:
-            self._waiting[record.node, record.source, record.id] = record.at, edge
-            if len(self._waiting) > MAX_WAITING:
-                del self._waiting[next(iter(self._waiting))]
+    def _is_counted(self, request: Record) -> bool:
+        """Whether this sighting of a request counts. That of the caller's node does, if that node is tapped."""
+        origin = request.source.rpartition("@")[2]
+        return origin == str(request.node) or origin not in self._nodes
 
-    def expire(self) -> None:
-        """Forget the counts that have left the window."""
-        for edge in self._edges.values():
-            for second in [counted for counted in edge.seconds if counted < self._now - (self._window or 0)]:
-                del edge.seconds[second]
+    def _edge(self, request: Record) -> _Edge | None:
+        """Return the edge of a request, or None if the map is full."""
+        name, service = pair = self.processes.name(request.source), service_of(request)
+        if pair not in self._pairs and len(self._pairs) >= MAX_EDGES:
+            return None
+        self._pairs.add(pair)
+        if name != ANONYMOUS:
+            return _edge_of(self._edges, pair)
+        if len(self._unnamed_edges) > MAX_UNNAMED_EDGES:
+            client, oldest = key = next(iter(self._unnamed_edges))
+            _edge_of(self._edges, (self.processes.name(client), oldest)).add(self._unnamed_edges.pop(key))
+        return _edge_of(self._unnamed_edges, (request.source, service))
 
     def snapshot(self) -> dict[str, Any]:
         """Return `{edges, unmapped}`, with the busiest edges first."""
-        self.expire()
+        merged: dict[Pair, _Edge] = {}
+        self._merge_into(merged, self._edges, str)
+        self._merge_into(merged, self._unnamed_edges, self.processes.name)
         span = max(min(self._now - (self._first or 0.0), self._window or float("inf")), 1.0)
         edges = []
-        for (caller, callee), edge in sorted(self._edges.items(), key=lambda item: (-item[1].calls, item[0])):
+        for (caller, callee), edge in sorted(merged.items(), key=lambda item: (-item[1].calls, item[0])):
             ordered = sorted(edge.latencies)
-            p50, p99 = (round(ordered[int(len(ordered) * part)], 3) if ordered else None for part in (0.5, 0.99))
+            p50, p99 = (ordered[int(len(ordered) * part)] if ordered else None for part in (0.5, 0.99))
             rate = (edge.seconds.total() if self._window else edge.calls) / span
             counts = {"calls": edge.calls, "errors": edge.errors, "rate": round(rate, 2)}
             edges.append({"from": caller, "to": callee, **counts, "p50_ms": p50, "p99_ms": p99})
         return {"edges": edges, "unmapped": self._unmapped}
 
+    def _merge_into(self, merged: dict[Pair, _Edge], edges: dict[Pair, _Edge], name: Callable[[str], str]) -> None:
+        """Add edges under the names of their processes, and forget the counts that have left the window."""
+        for (caller, service), edge in edges.items():
+            for second in [counted for counted in edge.seconds if counted < self._now - (self._window or 0)]:
+                del edge.seconds[second]
+            _edge_of(merged, (name(caller), self.processes.provider_name(service))).add(edge)
 
-def _name(address: str) -> str:
-    return _GENERATED.sub("client", address.partition("@")[0])
+
+def _edge_of(edges: dict[Pair, _Edge], pair: Pair) -> _Edge:
+    return edges.get(pair) or edges.setdefault(pair, _Edge())

@@ -16,7 +16,7 @@ from .paging import Paging
 
 COMMANDS = {
     "address": ("ls",),
-    "bus": ("status",),
+    "bus": ("services", "status"),
     "cluster": ("diff", "history", "ls", "status", "views"),
     "components": ("",),
     "condition": ("ls", "show"),

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -35,6 +36,9 @@ MAX_TRACE_RECORDS = 2000
 RATE_WINDOW_SECONDS = 30
 """Seconds over which a live call map averages its rates."""
 
+STATUS_INTERVAL_SECONDS = 10.0
+"""Seconds between a live tap's requests for the brokers' clients."""
+
 
 class _Collector(Stream):
     """Keeps the lines of a view, without its summary."""
@@ -61,19 +65,27 @@ class BatchView(View):
         self._hidden = hidden
         self._offset = offset
         self._calls = CallMap(RATE_WINDOW_SECONDS if offset is None else None)
-        self._batch: deque[tuple[int, Record]] = deque(maxlen=MAX_BATCH_MESSAGES)
+        self._batch: deque[tuple[int, Record, float | None]] = deque(maxlen=MAX_BATCH_MESSAGES)
         self._warnings: deque[str] = deque(maxlen=20)
         self._seen = self._sent = self._dropped = 0
+        self._next_status_fetch = 0.0
+
+    async def prepare(self, call_all: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
+        await super().prepare(call_all)
+        if time.monotonic() >= self._next_status_fetch:
+            self._next_status_fetch = time.monotonic() + STATUS_INTERVAL_SECONDS
+            for node, status in (await call_all("status")).items():
+                self._calls.processes.add_status(node, status)
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
         if self._hidden and self._hidden(record.cause):
             return
-        self._calls.take(record)
+        latency = self._calls.take(record)
         self._seen += 1
         if self._offset is None or self._offset < self._seen <= self._offset + MAX_BATCH_MESSAGES:
             large = self.payloads is None or len(record.body or b"") > MAX_BODY_BYTES
-            self._batch.append((self._seen, replace(record, body=None) if large else record))
+            self._batch.append((self._seen, replace(record, body=None) if large else record, latency))
 
     def until(self, at: float) -> None:
         if at:
@@ -88,10 +100,11 @@ class BatchView(View):
     def batch(self) -> dict[str, Any]:
         """Return the kept messages, which are then forgotten, with the totals and the call map."""
         messages, remaining = [], MAX_BATCH_BYTES
-        for number, record in self._batch:
+        for number, record, latency in self._batch:
             size = _unpacked_size(record) if remaining else 0
             decode = record.body is not None and 0 < size <= min(remaining, MAX_BODY_BYTES)
-            messages.append(self._message(number, record if decode else replace(record, body=None)))
+            message = self._message(number, record if decode else replace(record, body=None))
+            messages.append(message | {"latency_ms": latency, **self._process_names(record)})
             remaining = max(remaining - size, 0)
         self._sent += len(messages)
         counts = {"seen": self._seen, "skipped": self._seen - self._sent, "dropped": self._dropped}
@@ -99,6 +112,16 @@ class BatchView(View):
         self._batch.clear()
         self._warnings.clear()
         return batch
+
+    def _process_names(self, record: Record) -> dict[str, str]:
+        """Return `from` and `to`: the ends of a message, with a provider named after its service."""
+        names = {}
+        for end, address in (("from", record.source), ("to", record.destination)):
+            is_provider = self._calls.processes.provides(address)
+            names[end] = (
+                f"{self._calls.processes.name(address)}@{address.rpartition('@')[2]}" if is_provider else address
+            )
+        return names
 
     def _message(self, number: int, record: Record) -> dict[str, Any]:
         line, text = self.account_for(record)
@@ -118,18 +141,28 @@ def _unpacked_size(record: Record) -> int:
 
 
 class StepsView(TraceView):
-    """Collects the steps of one trace, without bodies."""
+    """Collects the steps of one trace. For a `trusted` visitor, they have the errors and bodies, if available."""
 
-    def __init__(self) -> None:
+    def __init__(self, trusted: bool) -> None:
         self._collector = _Collector()
-        super().__init__(self._collector)
+        super().__init__(self._collector, trusted)
+        self.prefers_bodies = trusted
+        self._remaining_bytes = MAX_BATCH_BYTES
         self._count = 0
         self._warnings: list[str] = []
 
     def take(self, record: Record) -> None:
         self._count += 1
-        if self._count <= MAX_TRACE_RECORDS:
+        if self._count > MAX_TRACE_RECORDS:
+            return
+        size = _unpacked_size(record) if self.prefers_bodies and len(record.body or b"") <= MAX_BODY_BYTES else 0
+        # Errors are what a trace is opened for, so small ones are kept when the allowance for bodies is used up.
+        allowance = max(self._remaining_bytes, MAX_BODY_CHARACTERS if record.kind == "error" else 0)
+        if 0 < size <= min(allowance, MAX_BODY_BYTES):
+            self._remaining_bytes -= size
             super().take(record)
+        else:
+            super().take(replace(record, body=None))
 
     def warn(self, text: str) -> None:
         self._warnings.append(text.removeprefix("warning: "))

@@ -44,9 +44,9 @@ async def follow(session: Session, view: BatchView, filter: str, node: str | Non
         raise error
 
 
-async def live_trace(session: Session, cause: str) -> dict[str, Any]:
+async def live_trace(session: Session, cause: str, trusted: bool) -> dict[str, Any]:
     """Search the flight recorders of all nodes for a trace."""
-    view = StepsView()
+    view = StepsView(trusted)
     capture = Capture(session, view, {"filter": f"cause == {quote(cause)}", "last": TRACE_HISTORY_SECONDS})
     await capture.attach("all")
     if error := await capture.follow(lambda _: None):
@@ -71,9 +71,9 @@ class Recording:
         await self._read(arguments, view)
         return view.batch()
 
-    async def trace(self, cause: str) -> dict[str, Any]:
+    async def trace(self, cause: str, trusted: bool) -> dict[str, Any]:
         """Return the steps of a trace."""
-        view = StepsView()
+        view = StepsView(trusted)
         await self._read({"filter": f"cause == {quote(cause)}"}, view)
         return view.trace()
 

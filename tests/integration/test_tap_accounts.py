@@ -13,10 +13,12 @@ from typing import Any
 
 from covey.bus.capture import capture_file
 from covey.bus.codec import encode_item
+from covey.bus.messages import NodeInfo
 from covey.bus.rpc.client import Client, connect
-from covey.bus.server.broker import BrokerSettings
+from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.testing import run_covey
+from support.waiting import wait_until
 
 COUNT = 100_000
 
@@ -155,3 +157,27 @@ def check_replay_is_repeatable(folder: Path, name: str) -> None:
     first, second = (run_covey(words, os.environ) for _ in range(2))
     assert first.code == second.code == 0, first.err
     assert first.out == second.out and len(first.out.splitlines()) > 500
+
+
+async def test_a_tap_on_a_starting_node_continues_under_its_number(tmp_path: Path) -> None:
+    """The broker and its clients are renamed when the node learns its number, which is no outage."""
+    async with run_broker(BrokerSettings(str(tmp_path / "run"))) as (broker, _), connect(state=tmp_path) as bus:
+        with start_covey(tmp_path, "tap", "app.*", "--count", "1") as tap:
+            try:
+                await wait_for_tap(bus)
+                broker.configure(NodeInfo(3, "n3"), {})
+                await wait_until(lambda: bus.node.number == 3, "the node's number")
+                # Two more fetches, so that one of them was made under the new name.
+                fetches = count_fetches(broker)
+                await wait_until(lambda: count_fetches(broker) >= fetches + 2, "the tap to fetch again")
+                await bus.publish("app.started", {})
+                out, err = await asyncio.to_thread(tap.communicate)
+            finally:
+                tap.kill()
+    message, totals = map(json.loads, out.splitlines())
+    assert message["node"] == 3 and "gaps" not in totals, err
+
+
+def count_fetches(broker: Broker) -> int:
+    histogram = broker.router.exchange.latencies.state().get("bus.tap_next", {"steps": []})
+    return sum(count for _, count in histogram["steps"])

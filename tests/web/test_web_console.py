@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,6 +18,7 @@ from typing import Any
 import pytest
 from covey.cli.web.api import MAX_TAPS
 from covey.cli.web.tap_views import MAX_BATCH_MESSAGES
+from covey.errors import NotFound
 from covey.testing import Cluster, Node
 from playwright.sync_api import Locator, Page, Route, expect
 from support.nodes.output_schema import check
@@ -124,8 +129,9 @@ def test_the_registry_is_browsed_one_level_at_a_time(lab: Cluster, console: Cons
     assert second["next"] is None
 
 
-def test_node_page_shows_boot_and_plugins_and_needs_the_token_for_logs(page: Page, console: Console) -> None:
+def test_node_page_opens_on_health_and_needs_the_token_for_logs(page: Page, console: Console) -> None:
     page.goto(f"{console.guest_url}#/node?number=3")
+    expect(page.locator("main section").first).to_contain_text(re.compile(r"not running: broken.*Memory available\d"))
     expect(panel(page, "Boot")).to_contain_text("joined the membership view")
     expect(panel(page, "Identity check")).to_contain_text("all three ids agree")
     expect(panel(page, "Plugins").get_by_role("listitem").first).to_contain_text(MARKUP)
@@ -228,6 +234,58 @@ def test_tap_can_be_filtered_and_opens_a_trace(lab: Cluster, page: Page, console
     expect(diagram.locator(".arrow.request", has_text="resources.read_local")).to_have_count(2)
 
 
+@pytest.fixture(scope="module")
+def shop(lab: Cluster) -> Iterator[None]:
+    """Three programs, of which shop on node 2 calls stock on node 3, which calls price on node 1."""
+    with ExitStack() as stack:
+        programs = [
+            stack.enter_context(
+                subprocess.Popen(
+                    [sys.executable, "-P", Path(__file__).parents[1] / "support" / "shop.py", service],
+                    env=os.environ | {"COVEY_STATE": str(lab[number].state)},
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                )
+            )
+            for service, number in (("shop", 2), ("stock", 3), ("price", 1))
+        ]
+        assert [program.stdout and program.stdout.readline() for program in programs] == [b"ready\n"] * 3
+        yield
+
+
+@pytest.mark.usefixtures("shop")
+def test_nested_calls_are_mapped_traced_and_counted_once(lab: Cluster, page: Page, console: Console) -> None:
+    page.goto(f"{console.url}#/bus?node=all&filter=*.get")
+    messages = panel(page, "Messages")
+    expect(messages.locator(".badge").first).to_have_text("live")
+    assert [lab[2].covey("call", "shop", "get", f"item={item}").code for item in ("tea", MARKUP)] == [0, 4]
+    page.get_by_role("link", name="Call map").click()
+    for edge in ("clientshop", "shopstock", "stockprice"):
+        expect(panel(page, "Calls").locator("tbody tr", has_text=edge)).to_have_text(re.compile(r"s21$"))
+
+    page.get_by_role("link", name="Messages").click()
+    failed = messages.locator(".message", has_text="errorshop.get")
+    expect(failed.locator(".latency")).to_have_text(re.compile(r"\d m?s"))
+    failed.locator("summary").click()
+    failed.get_by_role("link").click()
+    lanes = page.get_by_role("img", name="Sequence diagram").locator("text.strong title")
+    expect(lanes).to_have_text([re.compile("client-.*@2"), "shop@2", "stock@3", "price@1"])
+    price = panel(page, "Steps").locator(".step", has_text="price.get")
+    expect(price.locator(".cause")).to_have_text(f"{NotFound.code}: {MARKUP} has no price")
+    expect(price.locator("pre").first).to_contain_text(f'"item": "{MARKUP}"')
+    expect(page.locator("main script, main img")).to_have_count(0)
+    guest = console.get("/api/trace?" + page.url.partition("?")[2])
+    assert guest.json["data"] and "script" not in guest.text
+
+    page.get_by_role("link", name="Services").click()
+    expect(panel(page, "Programs").locator("tbody tr")).to_have_text(
+        [re.compile(f"^{provider}.*210$") for provider in ("pricen1", "shopn2", "stockn3")]
+    )
+    rows = json.loads(lab[2].covey("tap", "hist", "--node", "all", "-o", "json").out)["data"]
+    counts = {row["topic"]: (row["count"], row["errors"]) for row in rows}
+    assert [counts[f"{service}.get"] for service in ("shop", "stock", "price")] == [(2, 1)] * 3
+
+
 def test_the_tap_does_not_round_large_integers(lab: Cluster, page: Page, console: Console) -> None:
     messages = open_tap(page, console, "app.large")
     assert lab[2].covey("publish", "app.large", json.dumps({"count": 2**63 - 1}), "--json").code == 0
@@ -307,6 +365,9 @@ def test_a_lost_node_quorum_or_daemon_never_looks_healthy(lab: Cluster, page: Pa
     expect(health).to_contain_text("n3 is not online")
     expect(nodes.get_by_role("row", name="n3")).to_contain_text("offline")
     expect(panel(page, "Membership")).to_contain_text("n3 left")
+    nodes.get_by_role("link", name="n3").click()
+    expect(health).to_contain_text(re.compile("Needs attention.*n3 is offline.*Loadunknown"))
+    page.go_back()
 
     for number, reason in ((1, "no quorum|registry is unavailable"), (2, "daemon is unavailable")):
         lab[number].kill()

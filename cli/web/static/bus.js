@@ -3,7 +3,7 @@
 import { callMap } from "./call_map.js";
 import { follow, withQuery } from "./client.js";
 import { h } from "./dom.js";
-import { bytes, clock, count, json, some } from "./format.js";
+import { bytes, clock, count, json, ms, some } from "./format.js";
 import { app, changed, nodeName, query, use } from "./state.js";
 import { badge, choice, empty, facts, failure, filters, heading, loaded, muted, nodeOptions, pager, panel, searchField, tabs, traceLink, warnings } from "./widgets.js";
 
@@ -19,6 +19,7 @@ class LiveTap {
   paused = false;
   error = null;
   #connection = 0;
+  #heardAt = 0;
   #unshown = 0;
   #earlier = { seen: 0, skipped: 0, dropped: 0 };
   #counts = this.#earlier;
@@ -35,7 +36,8 @@ class LiveTap {
     this.#counts = Object.fromEntries(Object.entries(counts).map(([name, value]) => [name, value + this.#earlier[name]]));
     this.warnings = [...new Set([...this.warnings, ...warnings])].slice(-3);
     this.lostNodes = lost_nodes;
-    if (this.error && this.messages.length) this.#add([{ interrupted: true, number: 0 }]);
+    if (this.error && this.messages.length) this.#add([{ interrupted: [this.#heardAt, Date.now()], number: 0 }]);
+    this.#heardAt = Date.now();
     this.error = null;
     this.attached = true;
     if (this.paused) {
@@ -99,10 +101,19 @@ function recorded(parameters, view) {
   return panel(view ? "Calls" : "Messages", loaded(page, draw), counts && muted(`${count(counts.seen)} matched`));
 }
 
+/** Return the latency of each response, and of its request if that is in the list too. */
+function latencies(messages) {
+  const responses = messages.filter((message) => message.latency_ms != null);
+  const byCall = new Map(responses.map((one) => [`${one.node} ${one.destination} ${one.id}`, one.latency_ms]));
+  const requests = messages.filter((message) => message.kind === "request").map((one) => [one, byCall.get(`${one.node} ${one.source} ${one.id}`)]);
+  return new Map([...responses.map((one) => [one, one.latency_ms]), ...requests.filter(([, latency]) => latency != null)]);
+}
+
 /** `onclick` pauses a live list, so that the opened message stays where it is. */
 function messageList(messages, nothing, onclick) {
   if (!messages.length) return empty(nothing);
   const oneLine = (text) => text.replaceAll("\n", "\\n");
+  const latency = latencies(messages);
   const row = (message) =>
     h("details.message", { "data-key": message.key ?? `m${message.number}` },
       h("summary", { onclick },
@@ -110,14 +121,17 @@ function messageList(messages, nothing, onclick) {
         h("span.place.muted", nodeName(message.node)),
         h("span.kind", badge(message.kind, KINDS[message.kind] ?? "plain")),
         h("span.topic", oneLine(message.topic)),
-        h("span.way", message.source, message.destination && [muted(" → "), message.destination]),
+        h("span.way", message.from, message.to && [muted(" → "), message.to]),
         h("span.preview.muted", oneLine(message.text.slice(0, 120))),
+        h("span.latency.number", { title: "From request to response, at this broker" }, latency.has(message) && ms(latency.get(message))),
         h("span.size.number.muted", bytes(message.size))),
       facts([
         ["Trace", message.cause ? traceLink(message.cause) : null],
+        ["Addresses", [message.source, message.destination && ` → ${message.destination}`]],
         ["Seen", `${message.at}, ${message.direction === "in" ? "entering" : "leaving"} the broker of ${nodeName(message.node)}`],
         message.text && ["Body", h("pre", "body" in message && !message.classes ? json(message.body, 2) : message.text)],
       ]));
-  const gap = (message) => h("p.notice.warn", { "data-key": message.key }, "The tap was disconnected here. Messages in that time are not counted.");
+  const gap = ({ key, interrupted: [since, until] }) =>
+    h("p.notice.warn", { "data-key": key }, `The tap was disconnected from ${clock(since)} to ${clock(until)}. Messages in that time are not counted.`);
   return h(".messages", messages.map((message) => (message.interrupted ? gap(message) : row(message))));
 }

@@ -1,4 +1,4 @@
-// Decides whether the cluster is healthy, and lists the reasons if it is not.
+// Decides whether the cluster or a node is healthy, and lists the reasons if it is not.
 
 import { plural, some } from "./format.js";
 
@@ -20,15 +20,48 @@ export function lossesLeft({ tolerates, servers }) {
   return Math.max((tolerates ?? 0) - (servers ?? []).filter((server) => server.voter !== false && failed(server)).length, 0);
 }
 
-/** Return `{tone, title, reasons}`. It is healthy only if the status is current and every check has answered. */
-export function health(status, stale, { conditions, services, doctor }) {
-  if (stale) return { tone: "bad", title: "State unknown", reasons: [stale] };
+/** Return the cluster's `{tone, title, reasons}`. It is healthy only if the status is current and every check has answered. */
+export function health(status, stale, checks) {
   const found = [];
-  const add = (serious, items, text) => items.length && found.push({ serious, text: text(items) });
   const { registry } = status;
   if (!registry.writable) found.push({ serious: true, text: `the registry is read-only: ${registry.closed_because}` });
   const away = status.nodes.filter((node) => node.state !== "online").map((node) => node.name);
-  add(false, away, (names) => `${some(names)} ${names.length > 1 ? "are" : "is"} not online`);
+  if (away.length) found.push({ serious: false, text: `${some(away)} ${away.length > 1 ? "are" : "is"} not online` });
+  return judge(stale, found, checks, "all nodes are online");
+}
+
+/** Return the parts of the cluster's checks that concern one node. */
+export function checksOf(node, { conditions, services, doctor }) {
+  const narrow = (check, keep) => ({ ...check, data: check.data && keep(check.data) });
+  const own = (items = []) => items.filter((item) => item.node === node.number);
+  const condition = (one) => {
+    const problems = (one.problems ?? []).filter(({ nodes }) => nodes.includes(node.number));
+    return { ...one, fired: own(one.fired), gone: own(one.gone), problems, evaluable: !problems.length };
+  };
+  return {
+    conditions: narrow(conditions, (all) => all.map(condition)),
+    services: narrow(services, (all) => all.filter((service) => service.node === node.name)),
+    doctor: narrow(doctor, own),
+  };
+}
+
+/** Return a node's `{tone, title, reasons}`. `checks` are those of `checksOf`, with the queries `plugins` and `details`. */
+export function nodeHealth(node, stale, { details, ...checks }) {
+  const found = [];
+  if (node.state !== "online") {
+    const { reason, waiting_for = [] } = (!details.error && details.data) || {};
+    found.push({ serious: true, text: `${node.name} is ${node.state}${reason ? `: ${reason}` : ""}` });
+    if (waiting_for.length) found.push({ serious: true, text: `waiting for ${some(waiting_for)}` });
+  }
+  const broken = (checks.plugins.data ?? []).filter((plugin) => ["failed", "incompatible"].includes(plugin.state));
+  if (broken.length) found.push({ serious: false, text: `not running: ${some(broken.map((plugin) => plugin.name))}` });
+  return judge(stale, found, checks, `${node.name} is online`);
+}
+
+/** Add what the checks report to the problems `found`. `good` says what holds if there are none. */
+function judge(stale, found, { conditions, services, doctor, ...others }, good) {
+  if (stale) return { tone: "bad", title: "State unknown", reasons: [stale] };
+  const add = (serious, items, text) => items.length && found.push({ serious, text: text(items) });
   const stopped = (services.data ?? []).filter((service) => service.state !== "running");
   for (const service of stopped.slice(0, 3)) {
     const serious = !["paused", "starting", "stopping"].includes(service.state);
@@ -44,12 +77,12 @@ export function health(status, stale, { conditions, services, doctor }) {
     const findings = (doctor.data ?? []).filter((finding) => finding.severity === severity);
     add(severity === "error", findings, (items) => plural(items.length, `doctor ${severity}`));
   }
-  const checks = Object.entries({ alerts: conditions, services, "doctor findings": doctor });
+  const checks = Object.entries({ alerts: conditions, services, "doctor findings": doctor, ...others });
   const failed = checks.filter(([, check]) => check.error);
   add(false, failed, (items) => `${some(items.map(([name]) => name))} could not be checked`);
   const reasons = found.map((one) => one.text);
   if (found.some((one) => one.serious)) return { tone: "bad", title: "Needs attention", reasons };
   if (found.length) return { tone: "warn", title: "Degraded", reasons };
   if (checks.some(([, check]) => check.data === undefined && !check.error)) return { tone: "plain", title: "Checking…", reasons };
-  return { tone: "good", title: "Healthy", reasons: ["all nodes are online, and there are no alerts or findings"] };
+  return { tone: "good", title: "Healthy", reasons: [`${good}, and there are no alerts or findings`] };
 }

@@ -9,12 +9,13 @@ import { node } from "./node.js";
 import { overview } from "./overview.js";
 import { registry } from "./registry.js";
 import { resource, resources } from "./resources.js";
+import { services } from "./services.js";
 import { app, href, releaseUnused, route, use } from "./state.js";
 import { trace } from "./trace.js";
 import { badge, empty, heading } from "./widgets.js";
 
-const PAGES = new Map(Object.entries({ overview, node, networks, resources, resource, bus, trace, registry }));
-const SECTIONS = { overview: "Overview", node: "Nodes", networks: "Networks", resources: "Resources", bus: "Bus", registry: "Registry" };
+const PAGES = new Map(Object.entries({ overview, node, networks, resources, resource, services, bus, trace, registry }));
+const SECTIONS = { overview: "Overview", node: "Nodes", networks: "Networks", resources: "Resources", services: "Services", bus: "Bus", registry: "Registry" };
 const PARENTS = { resource: "resources", trace: "bus" };
 const THEMES = ["auto", "light", "dark"];
 

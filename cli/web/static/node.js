@@ -1,9 +1,12 @@
-// One node: its boot steps, identity check, plugins and log.
+// One node: its health, services and log, and then its boot steps, identity check and plugins.
 
 import { h } from "./dom.js";
-import { clock, ms } from "./format.js";
+import { bytes, clock, duration, ms, number, plural } from "./format.js";
+import { checksOf, nodeHealth } from "./health.js";
+import { alertList, failoverTable, findings, healthChecks } from "./overview.js";
+import { serviceTable } from "./services.js";
 import { app, href, query } from "./state.js";
-import { badge, choice, empty, facts, filters, heading, loaded, muted, nodeOptions, nodeState, panel, searchField, table, tone, traceLink } from "./widgets.js";
+import { badge, choice, empty, facts, figure, filters, heading, healthBanner, loaded, muted, nodeOptions, nodeState, panel, searchField, table, tone, traceLink } from "./widgets.js";
 
 const LEVELS = [["", "All levels"], ["info", "Info and above"], ["warning", "Warnings and errors"], ["error", "Errors"]];
 
@@ -12,6 +15,7 @@ export function node({ number, level, select }) {
   const found = app.status?.nodes.find((one) => String(one.number) === String(number));
   if (number && !found) return [heading("Node"), empty(app.status ? `There is no node ${number}` : "Loading…")];
   const target = { node: number };
+  const plugins = query("plugin/ls", target);
   const picker = found && filters(choice("number", String(number), "Node", nodeOptions()));
   const logFilters = filters([searchField("select", select, "Log filter", 'component == "registry"'), choice("level", level, "Level", LEVELS)]);
   return [
@@ -19,12 +23,42 @@ export function node({ number, level, select }) {
       beside: [found && badge(nodeState(found)), picker],
       below: found && `Node ${found.number} · ${found.addresses.join(", ")} · port ${found.port}`,
     }),
+    found && health(found, plugins),
+    panel("Log", loaded(query("log/show", { ...target, level, select, last: 200 }, 3), log), logFilters),
     h(".columns",
       panel("Boot", loaded(query("node/boot-log", target), waterfall)),
       h(".stack",
         panel("Identity check", loaded(query("node/verdict", target, 15), identity)),
-        panel("Plugins", loaded(query("plugin/ls", target), (plugins) => pluginList(plugins, target))))),
-    panel("Log", loaded(query("log/show", { ...target, level, select, last: 200 }, 3), log), logFilters),
+        panel("Plugins", loaded(plugins, (listed) => pluginList(listed, target))))),
+  ];
+}
+
+function health(node, plugins) {
+  const target = { node: node.number };
+  const checks = checksOf(node, healthChecks());
+  const verdict = nodeHealth(node, app.stale, { ...checks, plugins, details: query("node/show", target) });
+  const provided = query("bus/services", target);
+  return [
+    healthBanner(verdict, figures(node, query("resource/ls", { class: "Host", ...target }))),
+    h(".columns.even",
+      panel("Alerts", loaded(checks.conditions, alertList)),
+      panel("Doctor findings", loaded(checks.doctor, findings))),
+    h(".stack",
+      checks.services.data?.length > 0 && panel("Failover services", loaded(checks.services, failoverTable)),
+      panel("Services", loaded(provided, (rows) => serviceTable(provided, rows.filter((row) => !row.builtin), "No program provides a service here")))),
+  ];
+}
+
+function figures(node, hosts) {
+  const current = !app.stale && node.state === "online";
+  const host = (current && !hosts.error && hosts.data?.[0]?.attributes) || {};
+  const known = (value, format) => (value == null ? "unknown" : format(value));
+  const server = app.status.registry.servers?.find((one) => one.number === node.number);
+  return [
+    figure("Load", known(host.Load1, number), host.CpusLogical && plural(host.CpusLogical, "CPU")),
+    figure("Memory available", known(host.MemoryAvailable, bytes), host.MemoryTotal && `of ${bytes(host.MemoryTotal)}`),
+    figure("Host uptime", known(host.Uptime, duration)),
+    figure("Registry", app.stale ? "unknown" : server?.state ?? "not a server"),
   ];
 }
 

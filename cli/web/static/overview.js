@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { ago, clock, count, json, some } from "./format.js";
 import { alertsOf, health, lossesLeft } from "./health.js";
 import { app, href, nodeName, query } from "./state.js";
-import { badge, empty, heading, loaded, muted, nodeLink, nodeState, panel, table, tone } from "./widgets.js";
+import { badge, empty, figure, heading, healthBanner, loaded, muted, nodeLink, nodeState, panel, table, tone } from "./widgets.js";
 
 const MOST_ROWS = 50;
 const MOST_OPEN = 3;
@@ -13,27 +13,28 @@ const MOST_DETAILED = 12;
 export function overview() {
   const { status } = app;
   if (!status) return [heading("Overview"), empty(app.stale ?? "Loading…")];
-  const checks = {
-    conditions: query("condition/ls", { all: true }),
-    services: services(),
-    doctor: query("doctor", {}, 30),
-  };
+  const checks = healthChecks();
   const verdict = health(status, app.stale, checks);
   return [
     heading("Overview"),
-    h("section.verdict", { class: verdict.tone, "aria-label": "Health" },
-      h("div", { role: "status" }, h("h2", verdict.title), h("ul", verdict.reasons.map((reason) => h("li", reason)))),
-      figures(status)),
+    healthBanner(verdict, figures(status)),
     h(".columns",
       h(".stack",
         panel("Nodes", nodes(status), muted(`cluster view ${status.view.id?.join(".") ?? "–"}`)),
         panel("Alerts", loaded(checks.conditions, alertList)),
-        panel("Failover services", loaded(checks.services, serviceTable))),
+        panel("Failover services", loaded(checks.services, failoverTable))),
       h(".stack",
         panel("Doctor findings", loaded(checks.doctor, findings), checks.doctor.at && muted(`checked ${ago(checks.doctor.at)}`)),
         panel("Membership", loaded(query("cluster/views", { last: 100 }, 30), timeline)))),
   ];
 }
+
+/** Return the queries that health depends on. */
+export const healthChecks = () => ({
+  conditions: query("condition/ls", { all: true }),
+  services: services(),
+  doctor: query("doctor", {}, 30),
+});
 
 /** Asking the failover component would start it, so look first whether it has anything to do. */
 function services() {
@@ -42,16 +43,16 @@ function services() {
 }
 
 function figures({ nodes, quorate, registry }) {
-  const figure = (name, value, note) => h("div", h("dt", name), h("dd", value, note && h("small", note)));
   const online = nodes.filter((node) => node.state === "online").length;
   const unless = (value) => (app.stale ? "unknown" : value);
   const left = lossesLeft(registry);
   const losses = left === 1 ? "1 server loss" : `${left} server losses`;
-  return h("dl.figures",
+  return [
     figure("Nodes online", unless(`${online} of ${nodes.length}`)),
     figure("Quorum", quorate ? unless("yes") : "no", !app.stale && `tolerates ${losses}`),
     figure("Primary", unless(registry.primary ? nodeLink(registry.primary) : "none")),
-    figure("Registry", unless(registry.writable ? "writable" : "read-only"), !app.stale && `revision ${count(registry.revision ?? 0)}`));
+    figure("Registry", unless(registry.writable ? "writable" : "read-only"), !app.stale && `revision ${count(registry.revision ?? 0)}`),
+  ];
 }
 
 function nodes(status) {
@@ -76,7 +77,7 @@ function nodes(status) {
 const remainder = (rows, what) => rows.length > MOST_ROWS && empty(`${count(rows.length - MOST_ROWS)} more: run `, h("code", what));
 
 /** One entry for each condition and state, since a condition often fires on many nodes at once. */
-function alertList(conditions) {
+export function alertList(conditions) {
   const rank = (alert) => ["critical", "warning", "info"].indexOf(alert.severity);
   const alerts = alertsOf(conditions).sort((a, b) => rank(a) - rank(b));
   const groups = [...Map.groupBy(alerts, (alert) => `${alert.state} ${alert.condition.name}`)];
@@ -101,7 +102,7 @@ function alertList(conditions) {
   return [h("ul.findings", groups.slice(0, MOST_ROWS).map(item)), remainder(groups, "covey condition ls")];
 }
 
-function serviceTable(services) {
+export function failoverTable(services) {
   return table([
     ["Service", (service) => service.name, "strong"],
     ["State", (service) => badge(app.stale ? "unknown" : service.state)],
@@ -111,7 +112,7 @@ function serviceTable(services) {
   ], services, "No services are defined");
 }
 
-function findings(found) {
+export function findings(found) {
   if (!found.length) return empty("No problems found");
   const item = (finding) =>
     h("li", h("div",

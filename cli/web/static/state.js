@@ -23,7 +23,7 @@ export const href = (page, parameters) => withQuery(`#/${page}`, parameters);
 /** Return the address of this page with some parameters changed. */
 export const changed = (parameters) => href(route().page, { ...route().parameters, ...parameters });
 
-export const nodeName = (number) => app.status?.nodes.find((node) => node.number === number)?.name ?? `node ${number}`;
+export const nodeName = (number) => app.status?.nodes.find((node) => node.number === number)?.name ?? (number ? `node ${number}` : "this node");
 
 const held = new Map();
 const used = new Set();

@@ -1,9 +1,9 @@
-// One trace as a sequence diagram, with a lifeline for each bus client, grouped by node.
+// One trace as a sequence diagram, with a lifeline for each process, grouped by node.
 
 import { h, svg } from "./dom.js";
-import { bytes, clip, ms, plural } from "./format.js";
+import { bytes, clip, json, ms, plural } from "./format.js";
 import { app, href, nodeName, query } from "./state.js";
-import { badge, command, empty, heading, loaded, panel, scrolling, table } from "./widgets.js";
+import { badge, command, empty, facts, heading, loaded, muted, panel, scrolling } from "./widgets.js";
 
 const [GUTTER, HEAD, ROW] = [76, 84, 32];
 const OUTCOMES = { reply: "ok", none: "no response", awaited: "no response yet" };
@@ -16,7 +16,7 @@ export function trace({ cause = "" }) {
     const nodes = new Set(lines.flatMap((line) => line.nodes));
     return h(".stack",
       panel("Sequence", scrolling(diagram(steps)), h("span.muted", `${plural(steps.length, "step")} on ${plural(nodes.size, "node")}`)),
-      panel("Steps", [stepTable(steps), h(".inset", command("tap", recording ? ["read", recording] : [], "--trace", cause))]));
+      panel("Steps", [stepList(steps), h(".inset", command("tap", recording ? ["read", recording] : [], "--trace", cause))]));
   };
   return [heading(`Trace ${cause}`, { parents: [["Bus", href("bus")]] }), loaded(query("trace", { cause }, 0), draw)];
 }
@@ -27,11 +27,7 @@ function stepsOf(lines) {
   // Date keeps only milliseconds, and the timestamps have six decimals.
   const time = (at) => Date.parse(at.slice(0, 19) + "Z") + Number(at.slice(19, -1)) * 1000;
   const first = Math.min(...lines.map((line) => time(line.at)));
-  return lines.map((line) => {
-    const [service, node] = line.destination.split("@");
-    const where = /^\d+$/.test(node) ? node : node ? line.nodes.at(-1) : nodeOf(line.source);
-    return { ...line, start: time(line.at) - first, target: service && `${service}@${where}` };
-  });
+  return lines.map((line) => ({ ...line, start: time(line.at) - first }));
 }
 
 /** Return the arrows in order of time. Clock offsets cannot put a call before its parent, or a response before its call. */
@@ -39,10 +35,10 @@ function arrowsOf(steps) {
   const parents = [];
   return steps.flatMap((step) => {
     const at = (parents[step.depth] = Math.max(step.start, parents[step.depth - 1] ?? 0));
-    const call = { step, at, from: step.source, to: step.target, text: step.topic, kind: step.kind };
+    const call = { step, at, from: step.from, to: step.to, text: step.topic, kind: step.kind };
     if (step.latency_ms == null) return [call];
-    const text = `${OUTCOMES[step.answer] ?? step.answer} · ${ms(step.latency_ms)}`;
-    return [call, { step, at: at + step.latency_ms, from: step.target, to: step.source, text, kind: step.answer, call }];
+    const text = `${step.error?.code ?? OUTCOMES[step.answer] ?? step.answer} · ${ms(step.latency_ms)}`;
+    return [call, { step, at: at + step.latency_ms, from: step.to, to: step.from, text, kind: step.answer, call }];
   }).sort((a, b) => a.at - b.at);
 }
 
@@ -60,7 +56,7 @@ function diagram(steps) {
     const left = x(members[0]) - lane / 2 + 4;
     return [
       svg("rect.band", { x: left, y: 12, width: members.length * lane - 8, height: height - 24, rx: 8 }),
-      svg("text.note", { x: left + 12, y: 31 }, nodeName(Number(node))),
+      svg("text.note", { x: left + 12, y: 31 }, /^\d+$/.test(node) ? nodeName(Number(node)) : node),
     ];
   };
   const lifeline = (client) => [
@@ -78,20 +74,34 @@ function diagram(steps) {
       svg("text.note", { x: GUTTER - 8, y: top + 4, "text-anchor": "end" }, `+${ms(one.at)}`),
       svg("line", { x1: from, x2: to, y1: top, y2: top }),
       svg("path", { d: `M${to} ${top}l${-7 * sign} -4v8z` }),
-      svg("text", { x: from + sign * 10, y: top - 6, "text-anchor": sign > 0 ? "start" : "end" }, clip(one.text, 28), svg("title", one.text)));
+      svg("text", { x: from + sign * 10, y: top - 6, "text-anchor": sign > 0 ? "start" : "end" }, clip(one.text, 36), svg("title", one.text)));
   };
-  return svg("svg.diagram", { width, height, role: "img", "aria-label": "Sequence diagram; the table below has its data" },
+  return svg("svg.diagram", { width, height, role: "img", "aria-label": "Sequence diagram; the steps below have its data" },
     groups.map(band), lanes.map(lifeline), arrows.filter((one) => one.call).map(activity), arrows.map(arrow));
 }
 
-function stepTable(steps) {
-  return table([
-    ["Start", (step) => `+${ms(step.start)}`, "number"],
-    ["Message", (step) => h("span", { style: `padding-left: ${Math.min(step.depth, 12)}em` }, step.topic), "mono"],
-    ["From", (step) => step.source],
-    ["To", (step) => step.target || null],
-    ["Result", (step) => badge(step.id && step.answer ? OUTCOMES[step.answer] ?? step.answer : step.kind)],
-    ["Latency", (step) => ms(step.latency_ms), "number"],
-    ["Size", (step) => bytes(step.size), "number"],
-  ], steps);
+/** Each step opens to show its bodies. An error's code and message are always visible. */
+function stepList(steps) {
+  const body = (step, name, size) =>
+    name in step ? h("pre", json(step[name], 2)) : muted(`${bytes(size)}, ${app.about.trusted ? "not available here" : "shown only with the token"}`);
+  const item = (step) =>
+    h("details.step",
+      h("summary",
+        h("span.number.muted", `+${ms(step.start)}`),
+        h("span.topic", { style: `padding-left: ${Math.min(step.depth, 12)}em` }, step.topic),
+        h("span.way", step.from, step.to && [muted(" → "), step.to]),
+        h("span", badge(step.id && step.answer ? OUTCOMES[step.answer] ?? step.answer : step.kind === "request" ? "one-way" : step.kind)),
+        h("span.latency.number", step.latency_ms != null && ms(step.latency_ms)),
+        step.error && h("span.cause", { style: `padding-left: ${Math.min(step.depth, 12)}em` }, h("b", step.error.code), `: ${clip(step.error.message, 500)}`)),
+      facts([
+        ["Addresses", [step.source, step.destination && ` → ${step.destination}`]],
+        step.error?.hint && ["Hint", step.error.hint],
+        [step.kind === "request" ? "Request" : "Body", body(step, "body", step.size)],
+        step.answer_size != null && ["Response", body(step, "answer_body", step.answer_size)],
+      ]));
+  const unexplained = steps.some((step) => step.answer === "error" && !step.error);
+  return [
+    h("div", unexplained && h("p.notice.plain", "Error messages and bodies need the URL with the token, and the admin role.")),
+    h("div", steps.map(item)),
+  ];
 }

@@ -33,6 +33,14 @@ export function panel(title, body, beside) {
   return h("section.panel", { "aria-label": title }, h("header", h("h2", title), beside), body);
 }
 
+export const figure = (name, value, note) => h("div", h("dt", name), h("dd", value, note && h("small", note)));
+
+/** A result of `health.js`, with a few figures beside it. */
+export const healthBanner = ({ tone, title, reasons }, figures) =>
+  h("section.verdict", { class: tone, "aria-label": "Health" },
+    h("div", { role: "status" }, h("h2", title), h("ul", reasons.map((reason) => h("li", reason)))),
+    h("dl.figures", figures));
+
 export function failure(error) {
   const needsToken = error.code === "bus.denied" && !app.about.trusted;
   const hint = needsToken ? "Open the URL with the token that covey web printed." : error.hint;

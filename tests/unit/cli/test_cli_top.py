@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -144,3 +148,10 @@ async def test_screen_highlights_changes_filters_and_pauses() -> None:
         await pilot.press("escape")
         await wait_until(lambda: len(rows("resources")) == 2, "the filter to be cleared")
         await pilot.press("q")
+
+
+def test_ctrl_c_ends_the_wait_for_a_recording(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with subprocess.Popen([sys.executable, "-m", "covey.cli", "top", "--recording", pipe]) as top, pipe.open("wb"):
+        top.send_signal(signal.SIGINT)
+        assert top.wait(60) == 130

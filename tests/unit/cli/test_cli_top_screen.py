@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import html
 import re
 from typing import Any
@@ -35,3 +36,13 @@ async def test_all_figures_are_on_the_screen(size: tuple[int, int]) -> None:
     text = html.unescape(" ".join(re.findall(r">([^<]*)</text>", screenshot))).replace("\xa0", " ")
     for expected in ("p99 ms", "errors", "unanswered", "1987.65", "4321", "app5\\n.long", "n3", "Load=1"):
         assert expected in text
+
+
+@pytest.mark.parametrize("keys", [[], ["slash"]])
+async def test_ctrl_c_exits_even_while_a_filter_is_typed(keys: list[str]) -> None:
+    from covey.cli.top.screen import Top
+
+    app = Top(asyncio.Future, 600.0)  # The node does not respond.
+    async with app.run_test() as pilot:
+        await pilot.press(*keys, "ctrl+c")
+    assert app.return_code == 130

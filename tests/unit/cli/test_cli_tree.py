@@ -32,7 +32,7 @@ GROUPS = {
     "response": "define undefine ls show test",
     "plugin": "ls why restart dev block unblock purge new check test docs types schema",
     "config": "check show schema",
-    "bus": "status",
+    "bus": "services status",
     "log": "audit show",
 }
 STANDALONE_COMMANDS = "lock components call publish subscribe ping tap top web metrics reload doctor explain version"

@@ -1,0 +1,123 @@
+"""The data of `covey bus services`: who provides each service, and how its requests fare."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from ..core.output import Block, Table, one_line
+from ..core.session import Session
+from ..tap.brokers import Brokers, Histograms
+from ..tap.latency import latency_rows
+from ..tap.long_polls import is_long_poll
+
+MAX_NAMED_NODES = 4
+"""Nodes that the table names for one service."""
+
+
+async def list_services(session: Session, node: str, seconds: float) -> list[dict[str, Any]]:
+    """Return one row for each service, those of programs first. Rates are measured for `seconds`."""
+    brokers = await Brokers.select(session, node)
+    statuses = await brokers.statuses()
+    totals, recent = await brokers.histograms_since(await brokers.histograms("provider"), "provider", seconds)
+    services: dict[str, list[_Share]] = {}
+    for number in totals:
+        status = statuses[number]
+        names = {name for client in status["parties"] for name in client["services"]}
+        total, gained = _by_service(totals[number], names), _by_service(recent[number], names)
+        for name in names:
+            services.setdefault(name, []).append(_Share(name, status, total[name], gained[name]))
+    rows = [_service_row(name, shares, seconds) for name, shares in services.items()]
+    return sorted(rows, key=lambda row: (row["builtin"], row["service"]))
+
+
+class _Share:
+    """One node's part in a service: its providers, their pool if they share it, and their histograms."""
+
+    def __init__(self, service: str, status: Mapping[str, Any], total: Histograms, recent: Histograms) -> None:
+        self.node = status["node"]
+        self.clients = [client for client in status["parties"] if service in client["services"]]
+        self.pool: Mapping[str, Any] = next(
+            (pool for pool in status.get("pools", ()) if pool["service"] == service), {}
+        )
+        self.total = total
+        self.recent = recent
+
+
+def _by_service(histograms: Histograms, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+    """Split histograms by service. Names of services and methods may contain dots, so the longest service wins."""
+    split: dict[str, dict[str, Any]] = {name: {} for name in names}
+    for topic, histogram in histograms.items():
+        service = topic.rpartition(".")[0]
+        while service and service not in split:
+            service = service.rpartition(".")[0]
+        if service:
+            split[service][topic] = histogram
+    return split
+
+
+def _service_row(name: str, shares: list[_Share], seconds: float) -> dict[str, Any]:
+    pools = [share.pool for share in shares if share.pool]
+    is_shared = pools or any(len(share.clients) > 1 for share in shares)  # An older broker reports no pools.
+    return {
+        "service": name,
+        "builtin": all(client["role"] == "component" for share in shares for client in share.clients),
+        "shared": "cluster" if any(pool["balanced"] for pool in pools) else "node" if is_shared else None,
+        **_figures(shares, seconds),
+        "nodes": [
+            {
+                "node": share.node["number"],
+                "name": share.node["name"],
+                "providers": [{"client": client["name"], "pid": client["pid"] or None} for client in share.clients],
+                **_figures([share], seconds),
+            }
+            for share in shares
+        ],
+    }
+
+
+def _figures(shares: list[_Share], seconds: float) -> dict[str, Any]:
+    total = _merge(histogram for share in shares for histogram in share.total.values())
+    recent = _merge(histogram for share in shares for histogram in share.recent.values())
+    prompt = _merge(part for share in shares for topic, part in share.total.items() if not is_long_poll(topic))
+    return {
+        "rate": round((recent["count"] + recent["unanswered"]) / seconds, 2),
+        "error_rate": round((recent["errors"] + recent["unanswered"]) / seconds, 2),
+        "requests": total["count"] + total["unanswered"],
+        "errors": total["errors"],
+        "unanswered": total["unanswered"],
+        "queued": sum(share.pool.get("queued", 0) for share in shares),
+        "p50_ms": prompt["p50_ms"],
+        "p99_ms": prompt["p99_ms"],
+    }
+
+
+def _merge(histograms: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the counts and percentiles of several histograms together."""
+    nothing = {"count": 0, "errors": 0, "unanswered": 0, "p50_ms": None, "p99_ms": None}
+    return next(iter(latency_rows({"": histogram} for histogram in histograms)), nothing)
+
+
+def render_services(rows: list[dict[str, Any]]) -> list[Block]:
+    """Render one table for programs, and one for covey's own components."""
+    figures = ("rate", "error_rate", "requests", "errors", "unanswered", "queued", "p50_ms", "p99_ms")
+    headings = ("providers", "req/s", "errors/s", "requests", "errors", "unanswered", "queued", "p50 ms", "p99 ms")
+
+    def table(title: str, builtin: bool) -> Table:
+        lines = [
+            [one_line(row["service"]), _providers_text(row["nodes"]), *(row[name] for name in figures)]
+            for row in rows
+            if row["builtin"] == builtin
+        ]
+        columns = (title, *headings)
+        return Table(columns, lines, "no program provides a service", fit=(9, 8, 3, 6, 7), more="use -o json")
+
+    return [table("service", False), "", table("built-in service", True)]
+
+
+def _providers_text(nodes: list[dict[str, Any]]) -> str:
+    """Return a text such as `n1 (3), n2`, with the number of providers where there are several."""
+    if len(nodes) > MAX_NAMED_NODES:
+        return f"{sum(len(node['providers']) for node in nodes)} on {len(nodes)} nodes"
+    counts = [(node["name"] or "this node", len(node["providers"])) for node in nodes]
+    return one_line(", ".join(f"{name} ({count})" if count > 1 else name for name, count in counts))

@@ -1,0 +1,106 @@
+"""Which process is behind a bus client or a service.
+
+A program is called by its service's name, but sends under its client's name, such as `client-7`. A response links the
+two, so this also works for recordings. A broker's status adds process ids, and providers that have not responded.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from ...bus.capture.record import Record
+
+MAX_CLIENTS = 10_000
+"""Clients, and separately services, that are remembered."""
+
+MAX_SERVICES = 100
+"""Services that are remembered for one process."""
+
+ANONYMOUS = "client"
+"""The name of a process that has chosen no name and provides no service."""
+
+_ASSIGNED_NAME = re.compile(r"client-[0-9.]+")
+
+Value = TypeVar("Value")
+
+
+def service_of(request: Record) -> str:
+    """Return the service that a request is addressed to."""
+    return request.destination.partition("@")[0]
+
+
+def is_from_broker(response: Record) -> bool:
+    """Whether a response is a broker's error, sent in place of a provider that is missing, full or dead."""
+    return response.kind == "error" and response.source.startswith("bus@")
+
+
+class Processes:
+    """Groups clients, given as `name@node`, into processes. A process is identified by one of its clients."""
+
+    def __init__(self) -> None:
+        self._processes: dict[str, str] = {}  # By client, if it is not the only one of its process.
+        self._services: dict[str, set[str]] = {}  # By process.
+        self._providers: dict[str, str] = {}  # The latest of each service.
+
+    def add_status(self, node: int, status: Mapping[str, Any]) -> None:
+        """Learn from a broker's `bus.status`.
+
+        A process's other connections are grouped with the one that provides services. Several that do stay apart, as
+        the components do that share a process.
+        """
+        providers: dict[int, list[str]] = {}
+        for client in status["parties"]:
+            if client["services"]:
+                address = f"{client['name']}@{node}"
+                providers.setdefault(client["pid"], []).append(address)
+                self._processes.pop(address, None)
+                for service in client["services"]:
+                    self.add_provider(address, service)
+        for client in status["parties"]:
+            if client["pid"] and not client["services"] and len(found := providers.get(client["pid"], [])) == 1:
+                _remember(self._processes, f"{client['name']}@{node}", found[0])
+
+    def add_call(self, request: Record, response: Record) -> None:
+        """Learn from a request and its response."""
+        if not is_from_broker(response):
+            self.add_provider(response.source, service_of(request))
+
+    def add_provider(self, client: str, service: str) -> None:
+        """Note that a client provides a service."""
+        process = self.process_of(client)
+        services = self._services.get(process, set())
+        if len(services) < MAX_SERVICES:
+            services.add(service)
+        _remember(self._services, process, services)
+        _remember(self._providers, service, process)
+
+    def process_of(self, client: str) -> str:
+        """Return a client's process."""
+        return self._processes.get(client, client)
+
+    def provides(self, client: str) -> set[str]:
+        """Return the known services of a client's process."""
+        return self._services.get(self.process_of(client), set())
+
+    def name(self, client: str) -> str:
+        """Name a client's process after its services, such as `shop` or `admin+shop`, or else after the client."""
+        own, services = self.process_of(client).partition("@")[0], self.provides(client)
+        if services and own not in services:
+            return "+".join(sorted(services))
+        return ANONYMOUS if _ASSIGNED_NAME.fullmatch(own) else own
+
+    def provider_name(self, service: str) -> str:
+        """Name the process that provides a service."""
+        provider = self._providers.get(service, "")
+        return self.name(provider) if service in self.provides(provider) else service
+
+
+def _remember(table: dict[str, Value], key: str, value: Value) -> None:
+    """Store a value, and forget the one that was stored longest ago if the table is full."""
+    table.pop(key, None)
+    table[key] = value
+    if len(table) > MAX_CLIENTS:
+        del table[next(iter(table))]

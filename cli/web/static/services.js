@@ -1,0 +1,62 @@
+// Who provides each bus service, and how its requests fare.
+
+import { h } from "./dom.js";
+import { count, ms, number, plural } from "./format.js";
+import { href, query, use } from "./state.js";
+import { badge, choice, filters, heading, loaded, muted, nodeLink, nodeOptions, panel, sample, sparkline, table } from "./widgets.js";
+
+const MOST_NAMED = 6;
+
+export function services({ node }) {
+  const found = query("bus/services", { node }, 2);
+  const part = (builtin, nothing) => (rows) => serviceTable(found, rows.filter((row) => row.builtin === builtin), nothing);
+  return [
+    heading("Services", {
+      beside: filters(choice("node", node, "Node", [["", "All nodes"], ...nodeOptions()])),
+      below: "Rates are measured for one second. Totals and latency cover the time since each provider's broker started.",
+    }),
+    panel("Programs", loaded(found, part(false, "No program provides a service")), h("a", { href: href("bus", { view: "map", node: "all" }) }, "Call map")),
+    panel("Built in", found.data ? part(true)(found.data) : loaded(found)),
+  ];
+}
+
+/** Record the rates of all services, for their charts. */
+function rateHistory(found) {
+  const past = use(`history ${found.path}`, () => ({ loads: 0, series: new Map() }));
+  if (past.loads !== found.loads) {
+    past.series = new Map(found.data.map((row) => [row.service, sample(past.series.get(row.service), row.rate)]));
+    past.loads = found.loads;
+  }
+  return past.series;
+}
+
+function providers({ nodes, shared }) {
+  const total = nodes.reduce((sum, node) => sum + node.providers.length, 0);
+  if (nodes.length > MOST_NAMED) return `${count(total)} on ${plural(nodes.length, "node")}`;
+  const client = ({ client, pid }) => (pid ? `${client}, process ${pid}` : client);
+  const one = (node, index) => [
+    index > 0 && ", ",
+    h("span", { title: [...node.providers.map(client), `${number(node.rate)}/s, ${plural(node.requests, "request")}`].join("\n") },
+      nodeLink(node.node), node.providers.length > 1 && muted(` ×${node.providers.length}`)),
+  ];
+  return [nodes.map(one), shared && [" ", badge(shared === "cluster" ? "balanced" : "shared")]];
+}
+
+/** Draw some `rows` of the query `bus/services`. A service's name leads to its messages, and its errors to those. */
+export function serviceTable(found, rows, nothing) {
+  const rates = rateHistory(found);
+  const messages = (row, more = "") => href("bus", { node: "all", filter: `topic =~ "${row.service}.*"${more}` });
+  const errors = (row) => h("a", { href: messages(row, ' && kind == "error"'), class: row.error_rate && "loss" }, count(row.errors));
+  return table([
+    ["Service", (row) => h("a", { href: messages(row) }, row.service), "strong"],
+    ["Providers", providers, "wrap"],
+    ["Rate", (row) => [sparkline(rates.get(row.service), `Recent rate of ${row.service}`), `${number(row.rate)}/s`], "number"],
+    ["Failing", (row) => h("span", { class: row.error_rate && "loss" }, `${number(row.error_rate)}/s`), "number"],
+    ["Median", (row) => ms(row.p50_ms), "number"],
+    ["p99", (row) => ms(row.p99_ms), "number"],
+    ["Queued", (row) => (row.shared ? count(row.queued) : null), "number"],
+    ["Requests", (row) => count(row.requests), "number"],
+    ["Errors", (row) => (row.errors ? errors(row) : 0), "number"],
+    ["Unanswered", (row) => count(row.unanswered), "number"],
+  ], rows, nothing);
+}

@@ -1,0 +1,76 @@
+"""`covey bus services` and `covey tap hist` combine the brokers of a cluster, also old, restarted or silent ones."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+from covey.errors import BadArguments, Unreachable
+from support.nodes.output_schema import check
+
+Scripts = dict[int, list[Any]]
+
+
+def histogram(count: int, errors: int = 0, step: int = 40) -> dict[str, Any]:
+    return {"errors": errors, "unanswered": 0, "steps": [(step, count)]}
+
+
+@pytest.fixture
+def readings(bus: Any) -> Scripts:
+    """Set up two nodes with the services `shop` and `shop.admin`. Return the responses of each to `bus.latencies`."""
+    scripts: Scripts = {}
+
+    def status() -> dict[str, Any]:
+        number = bus.options[-1]["node"] or 1
+        parties = [
+            {"name": "client-1", "services": ["shop", "shop.admin"], "role": "admin", "pid": 7},
+            {"name": "registry", "services": ["registry"], "role": "component", "pid": 0},
+        ]
+        pools = [{"service": "shop", "balanced": True, "queued": number}]
+        return {"node": {"number": number, "name": f"n{number}"}, "parties": parties, "pools": pools}
+
+    bus.responses |= {
+        ("dcm", "node_ls"): [{"number": number, "state": "online"} for number in (1, 2)],
+        ("bus", "status"): status,
+        ("bus", "latencies"): lambda **_: scripts[bus.options[-1]["node"] or 1].pop(0),
+    }
+    return scripts
+
+
+def run(covey: Any, *words: str) -> dict[str, Any]:
+    result = covey("-o", "json", *words)
+    assert result.exit_code == 0, result.output
+    check(["-o", "json", *words], result.stdout)
+    return dict(json.loads(result.stdout))
+
+
+def test_services_have_the_figures_of_all_nodes_even_if_a_broker_restarts(covey: Any, readings: Scripts) -> None:
+    others = {"shop.admin.reset": histogram(3), "registry.watch": histogram(5, step=300), "registry.get": histogram(1)}
+    readings[1] = [{"shop.buy": histogram(10)} | others, {"shop.buy": histogram(14, 1)} | others]
+    readings[2] = [{"shop.buy": histogram(500)}, {"shop.buy": histogram(2)}]
+    shop, admin, registry = run(covey, "bus", "services", "--for", "10ms")["data"]
+    assert [shop[name] for name in ("requests", "errors", "rate", "error_rate")] == [16, 1, 600.0, 100.0]
+    assert [(node["name"], node["requests"]) for node in shop["nodes"]] == [("n1", 14), ("n2", 2)]
+    assert (shop["shared"], shop["queued"], admin["shared"], admin["requests"]) == ("cluster", 3, None, 3)
+    assert registry["builtin"] and registry["requests"] == 6 and registry["p99_ms"] < 1
+
+
+def test_a_silent_node_is_left_out_with_a_warning(covey: Any, readings: Scripts) -> None:
+    readings |= {1: [{}, {}], 2: [{}, Unreachable("no link")]}
+    result = run(covey, "bus", "services", "--for", "1ms")
+    assert [node["node"] for node in result["data"][0]["nodes"]] == [1]
+    assert result["warnings"] == ["node 2 is left out: no link"]
+
+
+def test_an_older_broker_is_included_with_a_warning(covey: Any, readings: Scripts) -> None:
+    readings |= {1: [{"shop.buy": histogram(1)}], 2: [BadArguments("side"), {"shop.buy": histogram(2)}]}
+    result = run(covey, "tap", "hist", "--node", "all")
+    assert result["data"][0]["count"] == 3 and "count twice" in result["warnings"][0]
+
+
+@pytest.mark.parametrize(("words", "count"), [([], 1), (["--long-polls"], 3)])
+def test_hist_leaves_out_long_polls_unless_asked(covey: Any, readings: Scripts, words: list[str], count: int) -> None:
+    readings[1] = [dict.fromkeys(("registry.watch", "controller.host.reports", "app.watch"), histogram(1))]
+    topics = [row["topic"] for row in run(covey, "tap", "hist", *words)["data"]]
+    assert (topics[0], len(topics)) == ("app.watch", count)
