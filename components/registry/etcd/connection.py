@@ -275,7 +275,6 @@ class Connection:
         if refused or any(
             text in details for text in (*_STALE_TOKEN_ERRORS, "authentication failed", "permission denied")
         ):
-            member.metadata = None
             self._abandon(member)
             identity = f"user {self.options.user!r}" if self.options.user else "this node, which has no `registry.user`"
             raise Fault("credentials", f"etcd at {member.url} refuses {identity}: {details}")
@@ -309,7 +308,12 @@ class Connection:
         return self._member
 
     def _abandon(self, member: _Member) -> None:
-        """Move on to the next endpoint, and end the watches, which would not notice that a member hangs."""
+        """Move on to the next endpoint, and end the watches, which would not notice that a member hangs.
+
+        The token is dropped too, because it may be the cause: it names a log index, and a member that was restored from
+        a snapshot blocks every call with it until its log reaches that index again.
+        """
+        member.metadata = None
         if member is self._member:
             self._member, self._endpoint_index = None, self._endpoint_index + 1
             for cancel_scope in self._watches:
