@@ -25,6 +25,9 @@ DEFAULT_STATE_DIR = "/var/lib/covey"
 GENERATED_KEY = "node.key"
 """The key file in the state directory of a node without `security.key`."""
 
+ENROLMENT_RECORD = "dcm/configuration/enrolment.json"
+"""The file in the state directory that exists once the node has found its cluster."""
+
 MAX_SERVERS = 5
 
 _HOST_NAME = re.compile(r"(?![0-9.]+\Z)(?=.{1,254}\Z)(?:[a-z0-9_][a-z0-9_-]{0,62}(?:\.|\Z))+")
@@ -153,16 +156,24 @@ def with_cluster_defaults(data: Any) -> Any:
 
 def generated_key_path(data: Mapping[str, Any]) -> str:
     """Return the path of the generated key, as the node file would write it."""
+    return _state_path(data, GENERATED_KEY)
+
+
+def _state_path(data: Mapping[str, Any], name: str) -> str:
     node = data.get("node")
     state_dir = node.get("state_dir") if isinstance(node, dict) else None
     usable = (
         isinstance(state_dir, str) and state_dir and "\0" not in state_dir
     )  # Otherwise state_dir has its own finding.
-    return os.path.join(os.curdir, str(state_dir) if usable else DEFAULT_STATE_DIR, GENERATED_KEY)  # noqa: PTH118
+    return os.path.join(os.curdir, str(state_dir) if usable else DEFAULT_STATE_DIR, name)  # noqa: PTH118
 
 
-def cluster_problems(section: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
-    """Check a `cluster:` section of any shape. Like the key file, the secret is read only for a host check."""
+def cluster_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
+    """Check a node file's `cluster:` section, of any shape.
+
+    Like the key file, the secret is read only for a host check. A node that has enrolled can start without it.
+    """
+    section = data.get("cluster") if isinstance(data, dict) else None
     if not isinstance(section, dict):
         return
     yield from _duplicate_servers(section.get("servers"))
@@ -171,10 +182,15 @@ def cluster_problems(section: Any, context: Mapping[str, Any]) -> Iterator[Probl
     if context.get("check_key") is None or section.get("enrol") is False:
         return
     if isinstance(file, str) and file and "\0" not in file:
+        path, directory = ("cluster", "secret", "file"), context.get("folder", Path.cwd())
         try:
-            read_secrets(resolve_path(file, context.get("folder", Path.cwd())))
+            read_secrets(resolve_path(file, directory))
         except SecretFileError as error:
-            yield Problem(("cluster", "secret", "file"), error.code, error.message, error.hint)
+            if os.path.lexists(resolve_path(_state_path(data, ENROLMENT_RECORD), directory)):
+                message = f"{error.message}; this node can run without it, but cannot enrol or admit other nodes"
+                yield Problem(path, error.code, message, error.hint, "warning")
+            else:
+                yield Problem(path, error.code, error.message, error.hint)
 
 
 def _duplicate_servers(servers: Any) -> Iterator[Problem]:

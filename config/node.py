@@ -386,7 +386,7 @@ def cross_field_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Prob
             for problem in _key_file_problems(key, context)
             if not (generated and problem.code == KeyMissing.code)
         )
-    yield from cluster_problems(_get_nested(data, "cluster"), context)
+    yield from cluster_problems(data, context)
     yield from registry_problems(_get_nested(data, "registry"), context)
     yield from _unknown_users(_get_nested(data, "security", "roles"))
     if context.get("controllers") is not None:

@@ -102,6 +102,8 @@ answers:
   registry.restore: {file: text, node_file: text, state: text, cluster: *named, taken_at: time, keys: int,
     before: [int], incarnation: [int], node: {number: int, name: text}, replaces~: text, others: [int],
     (etcd_prefix): text}
+  registry.adopt: {node_file: text, state: text, cluster: *named, taken_at: time, keys: int, before: [int],
+    incarnation: [int], node: {number: int, name: text}, replaces~: text, others: [int], etcd_prefix: text}
   registry.force: {cluster: *named, best: int, state: text, servers: [int], missing: [int], doubtful~: [int],
     unsure: int, (incarnation): [int], copies: [{number: int, state: text, path: text, aside: bool, sound: bool,
       generation: int, incarnation~: [int], committed~: int, revision~: int, damaged: *damage}]}

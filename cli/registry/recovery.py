@@ -1,10 +1,11 @@
-"""`covey registry backup`, `restore` and `force`. The last two work on the files of a stopped node."""
+"""`covey registry backup`, `restore`, `adopt`, `force` and `accept-rollback`."""
 
 from __future__ import annotations
 
 import io
 import shlex
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,21 @@ from .bulk import TRANSFER_TIMEOUT_SECONDS
 
 ELECTION_WAIT_SECONDS = 5.0
 """Seconds to wait for a primary: an election takes two."""
+
+
+node_file_option = click.option(
+    "--node",
+    "node_file",
+    metavar="YAML",
+    default="node.yaml",
+    show_default=True,
+    help="This node's configuration file.",
+)
+number_option = click.option(
+    "--number",
+    type=click.IntRange(min=1),
+    help="Node number (default: this host's former number, or else the first registry server's).",
+)
 
 
 @standalone_command(
@@ -146,19 +162,8 @@ def _format_incarnation(incarnation: list[int] | None) -> str:
     ],
 )
 @click.argument("file")
-@click.option(
-    "--node",
-    "node_file",
-    metavar="YAML",
-    default="node.yaml",
-    show_default=True,
-    help="This node's configuration file.",
-)
-@click.option(
-    "--number",
-    type=click.IntRange(min=1),
-    help="Node number (default: its number in the backup, or else the first registry server's).",
-)
+@node_file_option
+@number_option
 @click.option("--check", is_flag=True, help="Validate the backup, this host and any etcd, and only print the plan.")
 @yes_option
 def restore(file: str, node_file: str, number: int | None, check: bool, yes: bool) -> int:
@@ -176,43 +181,67 @@ def restore(file: str, node_file: str, number: int | None, check: bool, yes: boo
     Use - as FILE to read standard input.
     """
     from ...components.dcm.recovery import restore_backup
-    from ...components.dcm.recovery.stopped_node import lock_stopped_node
-    from ...components.registry.administration import check_install, etcd_root
+    from ...components.registry.administration import check_install
 
-    if node_file == "-":
-        raise UsageError("--node needs a file, not standard input")
     loaded, _ = _read_backup(file)
-    config, machine = _inspect_host(node_file, loaded, dry_run=check)
-    plan = restore_backup.plan_restore(loaded, machine, number)
-    data = _plan_summary(plan, str(config.node.state_dir), file, node_file)
+    config = _load_node_file(node_file)
     section = config.registry.model_dump(mode="json")
-    if root := etcd_root(section, plan.replica.cluster.id):
-        data["etcd_prefix"] = root
-    if data["others"] and (plan.replaces is None or plan.replaces.key != machine.key):
-        next_step = "which then enrols again" if config.cluster and config.cluster.enrol else "then define it again"
-        print_note(f"the other nodes do not know this host's key: run `covey node forget` on each, {next_step}")
+    host, plan = _plan_recovery(config, loaded, number, dry_run=check)
+    data = {"file": file, **_plan_summary(plan, config, node_file)}
     if check:
         check_install(section, plan.replica.cluster.id)
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
     confirm(f"{_describe_restore(data)} Restore it here?", yes)
-    with lock_stopped_node(config.node.state_dir) as stopped_node:
-        if machine.key == restore_backup.NOT_GENERATED:
-            plan = restore_backup.plan_restore(
-                loaded, restore_backup.with_generated_key(machine, config), plan.replica.node.number
-            )
-        restore_backup.restore(stopped_node, plan, section)
-    exit_code = print_local_result(data, _render_plan)
-    if settings().output in (None, "table"):
-        print_note(f"next: covey node start {shlex.quote(str(node_file))}")
-    return exit_code
+    _apply_recovery(config, loaded, host, plan, lambda node, plan: restore_backup.restore(node, plan, section))
+    return _print_recovery(data)
 
 
-def _inspect_host(node_file: str, backup: Any, dry_run: bool) -> tuple[Any, Any]:
-    from ...components.dcm.identity.sources import installed_sources
+@standalone_command(
+    "adopt",
+    examples=["covey registry adopt --node /etc/covey/node.yaml", "covey registry adopt prod --node n1.yaml --check"],
+)
+@click.argument("which", metavar="[CLUSTER]", required=False)
+@node_file_option
+@number_option
+@click.option("--check", is_flag=True, help="Validate the data in etcd and this host, and only print the plan.")
+@yes_option
+def adopt(which: str | None, node_file: str, number: int | None, check: bool, yes: bool) -> int:
+    """Adopt a cluster's data in etcd, with this host as its only registry server.
+
+    Use this when every registry server has lost its state directory, but etcd is intact. All keys are kept. It is
+    refused while a registry server is connected to etcd.
+
+    CLUSTER is a name or an id. It defaults to `cluster.name` in the configuration file, or else to the only cluster
+    under `registry.prefix`.
+
+    Requires a stopped daemon whose state directory has no cluster. This node replaces the node with the same number;
+    other nodes remain defined. Afterwards, run `covey node start`.
+    """
+    from ...components.dcm.membership.stored_clusters import choose_cluster
     from ...components.dcm.recovery import restore_backup
-    from ...plugins.manager import PluginManager
+    from ...components.registry.administration import read_stored, stored_clusters
+
+    config = _load_node_file(node_file)
+    if config.registry.engine != "etcd":
+        hint = "add the `registry` section; on the embedded engine, use `covey registry restore` or `force`"
+        raise Refused(f"{node_file} does not select the etcd engine", hint)
+    section = config.registry.model_dump(mode="json")
+    wanted = which or settings().cluster or (config.cluster and config.cluster.name)
+    stored = read_stored(section, choose_cluster(stored_clusters(section), wanted), timestamp())
+    host, plan = _plan_recovery(config, stored, number, dry_run=check)
+    data = _plan_summary(plan, config, node_file)
+    if check:
+        return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
+    confirm(f"{_describe_restore(data)} Adopt it here?", yes)
+    _apply_recovery(config, stored, host, plan, lambda node, plan: restore_backup.adopt(node, plan, section, stored))
+    return _print_recovery(data)
+
+
+def _load_node_file(node_file: str) -> Any:
     from ..config.commands import load_or_fail
 
+    if node_file == "-":
+        raise UsageError("--node needs a file, not standard input")
     config = load_or_fail(node_file)
     state_option = settings().state
     if state_option is not None and Path(state_option).absolute() != Path(config.node.state_dir).absolute():
@@ -220,18 +249,53 @@ def _inspect_host(node_file: str, backup: Any, dry_run: bool) -> tuple[Any, Any]
             f"--state {state_option} differs from the state directory in {node_file}: {config.node.state_dir}",
             "omit --state",
         )
-    return config, restore_backup.read_host_identity(
+    return config
+
+
+def _plan_recovery(config: Any, backup: Any, number: int | None, dry_run: bool) -> tuple[Any, Any]:
+    """Return this host's identity, and the plan that makes it the only registry server."""
+    from ...components.dcm.identity.sources import installed_sources
+    from ...components.dcm.recovery import restore_backup
+    from ...plugins.manager import PluginManager
+
+    host = restore_backup.read_host_identity(
         config, config.node.state_dir, installed_sources(PluginManager()), dry_run=dry_run, backup=backup
     )
+    plan = restore_backup.plan_restore(backup, host, number)
+    if len(plan.replica.nodes.nodes) > 1 and (plan.replaces is None or plan.replaces.key != host.key):
+        next_step = "which then enrols again" if config.cluster and config.cluster.enrol else "then define it again"
+        print_note(f"the other nodes do not know this host's key: run `covey node forget` on each, {next_step}")
+    return host, plan
 
 
-def _plan_summary(plan: Any, state: str, file: str, node_file: str) -> dict[str, Any]:
+def _apply_recovery(config: Any, backup: Any, host: Any, plan: Any, commit: Callable[[Any, Any], None]) -> None:
+    from ...components.dcm.recovery import restore_backup
+    from ...components.dcm.recovery.stopped_node import lock_stopped_node
+
+    with lock_stopped_node(config.node.state_dir) as stopped_node:
+        if host.key == restore_backup.NOT_GENERATED:
+            plan = restore_backup.plan_restore(
+                backup, restore_backup.with_generated_key(host, config), plan.replica.node.number
+            )
+        commit(stopped_node, plan)
+
+
+def _print_recovery(data: dict[str, Any]) -> int:
+    exit_code = print_local_result(data, _render_plan)
+    if settings().output in (None, "table"):
+        print_note(f"next: covey node start {shlex.quote(data['node_file'])}")
+    return exit_code
+
+
+def _plan_summary(plan: Any, config: Any, node_file: str) -> dict[str, Any]:
+    from ...components.registry.administration import etcd_root
+
     replica = plan.replica
     new = plan.copy.store
+    root = etcd_root(config.registry.model_dump(mode="json"), replica.cluster.id)
     return {
-        "file": file,
         "node_file": node_file,
-        "state": state,
+        "state": str(config.node.state_dir),
         "cluster": {"name": replica.cluster.name, "id": replica.cluster.id},
         "taken_at": plan.label.taken_at,
         "keys": plan.label.keys,
@@ -240,7 +304,7 @@ def _plan_summary(plan: Any, state: str, file: str, node_file: str) -> dict[str,
         "node": {"number": replica.node.number, "name": replica.node.name},
         "replaces": plan.replaces.name if plan.replaces else None,
         "others": [number for number in replica.nodes.nodes if number != replica.node.number],
-    }
+    } | ({"etcd_prefix": root} if root else {})
 
 
 def _describe_restore(data: dict[str, Any]) -> str:
@@ -375,4 +439,4 @@ def accept_rollback(yes: bool) -> int:
     )
 
 
-COMMANDS = [backup, restore, force, accept_rollback]
+COMMANDS = [backup, restore, adopt, force, accept_rollback]

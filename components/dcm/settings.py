@@ -180,6 +180,24 @@ MAX_HELLO_BYTES = 1200
 HELLO_RATE_LIMIT = (20.0, 40.0)
 """Datagrams answered per second and sender, and the burst size."""
 
+ANNOUNCE_INTERVAL_SECONDS = 1.0
+"""Longest interval between a member's announcements. Jitter can halve it."""
+
+ANNOUNCING_CLIENTS = 8
+"""Registry clients that announce themselves per interval, on average, however many there are."""
+
+ANNOUNCE_LOOKUP_INTERVAL_SECONDS = 10.0
+"""Interval at which a member resolves the names of the listed servers."""
+
+BOOTSTRAP_LISTEN_SECONDS = 3.0
+"""How long a node listens for announcements before it may bootstrap a cluster."""
+
+ANNOUNCEMENT_TTL_SECONDS = 10.0
+"""How long an announcement counts as recent."""
+
+MAX_HEARD_MEMBERS = 16
+"""Senders of announcements that are remembered."""
+
 MAX_CONCURRENT_ENROLMENTS = 2
 """Enrolments that one member coordinates at a time. More would only conflict over the next free node number."""
 

@@ -27,8 +27,11 @@ from .admin.backup import (
 from .admin.forced_recovery import InspectedReplica, choose_replica, load_replica
 from .admin.generation import Conflict, NewReplica, next_generation
 from .etcd import layout, progress
+from .etcd.layout import StoredCluster
+from .etcd.mirror import Mirror
 from .etcd.options import Options, parse_options
 from .state.entries import Entry
+from .state.records import INITIAL_DIGEST
 from .state.store import Store
 from .storage.layout import registry_directory
 
@@ -39,6 +42,8 @@ __all__ = [
     "InspectedReplica",
     "NewReplica",
     "Section",
+    "StoredCluster",
+    "adopt",
     "check_absent",
     "check_embedded",
     "check_install",
@@ -52,6 +57,8 @@ __all__ = [
     "next_generation",
     "read",
     "read_from",
+    "read_stored",
+    "stored_clusters",
     "write",
     "write_new",
 ]
@@ -101,6 +108,37 @@ def check_install(section: Section, cluster_id: str) -> None:
         asyncio.run(check(options, cluster_id))
 
 
+def stored_clusters(section: Section) -> list[StoredCluster]:
+    """Return the clusters in the etcd that `section` selects; none on the embedded engine. Raises CoveyError."""
+    if (options := parse_options(section)) is None:
+        return []
+    from .etcd.adoption import find_clusters
+
+    return asyncio.run(find_clusters(options))
+
+
+def read_stored(section: Section, cluster: StoredCluster, now: str) -> Backup:
+    """Return a stored cluster's data like a backup taken at the time `now`. Raises Refused if it is running."""
+    from .etcd.adoption import read_cluster
+
+    options = parse_options(section)
+    assert options is not None
+    store = asyncio.run(read_cluster(options, cluster.id))
+    incarnation = (store.generation, store.epoch, store.index)
+    header = BackupHeader(cluster.id, cluster.name, incarnation, store.revision, len(store), now, size=0, digest="")
+    return Backup(header, store, INITIAL_DIGEST)
+
+
+def adopt(cluster_directory: Path, section: Section, stored: Backup, replica: NewReplica) -> None:
+    """Start a new generation in place, from what `read_stored` returned. Raises CoveyError or OSError."""
+    from .etcd import adoption
+
+    options = parse_options(section)
+    assert options is not None and isinstance(stored.store, Mirror)
+    progress.write(registry_directory(cluster_directory), progress.Progress(replica.store.generation))
+    asyncio.run(adoption.adopt(options, stored.store, replica.store))
+
+
 def etcd_root(section: Section, cluster_id: str) -> str | None:
     """Return the prefix of a cluster's keys in etcd, or None if `section` selects the embedded engine."""
     options = parse_options(section)
@@ -113,7 +151,7 @@ def check_embedded(cluster_directory: Path) -> None:
         raise Refused(
             "this cluster's registry is in etcd, so there is no replica to recover from",
             "any one registry server is enough; if etcd lost its quorum, restore an etcd snapshot and then run "
-            "`covey registry accept-rollback`; if all registry servers are lost, use `covey registry restore`",
+            "`covey registry accept-rollback`; if all registry servers are lost, use `covey registry adopt`",
         )
 
 

@@ -63,6 +63,14 @@ def own_addresses() -> tuple[str, ...]:
     return _scan_until_settled(AUTO).present
 
 
+def interface_ips() -> list[str]:
+    """Return the IP addresses of all interfaces, selected or not; none if the kernel does not list them. Blocks."""
+    try:
+        return [str(address.value.ip) for address in interfaces.addresses()]
+    except OSError:
+        return []
+
+
 def resolve_host(name: str) -> list[str]:
     """Return a host name's IP addresses; none if the lookup fails. Blocks."""
     try:

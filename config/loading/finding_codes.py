@@ -143,6 +143,9 @@ FINDINGS: dict[str, str] = {
     "doctor.enrolment": "A node with a `cluster:` section is waiting to enrol or to become a registry server. Check "
     "that every listed server runs with the same list and secret, that its name resolves, and that the firewall allows "
     "UDP and TCP to the join port (node port + 1). An undefined node needs `covey node readmit`.",
+    "doctor.second_cluster": "Nodes with the same `cluster.name` and secret are in different clusters, which accept "
+    "writes independently. Save what you need from one with `covey registry export`, and empty its nodes' state "
+    "directories so that they enrol in the other.",
     "doctor.no_cluster": "A running node belongs to no cluster. Define a cluster on it, or add it to one.",
     "doctor.offline": "The daemon is running but the node is offline. Run `covey node online` to join.",
     "doctor.pending": "A node is joining or leaving. If this persists, its boot log shows what it is waiting for.",

@@ -5,60 +5,16 @@ from __future__ import annotations
 import json
 import shutil
 import stat
-from collections.abc import Callable, Iterable
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import pytest
-from covey.config import cluster_secret
 from covey.testing import Cluster, Node
+from support.dcm.enrolling_nodes import configure, formed, generating_keys, secret_of, waits_for, wipe
 
 pytestmark = pytest.mark.cluster
 
 ClusterFactory = Callable[..., Cluster]
-
-
-def configure(cluster: Cluster, servers: int, nodes: Iterable[Node] | None = None) -> None:
-    """Give nodes a `cluster:` section, each with its own copy of the secret."""
-    shared = cluster.folder / "cluster.secret"
-    if not shared.exists():
-        cluster_secret.create(shared)
-    listed = json.dumps([cluster[number].address for number in range(1, servers + 1)])
-    for node in nodes or cluster:
-        shutil.copy(shared, secret_of(node))
-        other_lines = [line for line in node.file.read_text().splitlines() if not line.startswith("cluster:")]
-        section = f"cluster: {{name: prod, servers: {listed}, secret: {{file: {secret_of(node).name}}}}}"
-        node.file.write_text("\n".join([*other_lines, section, ""]))
-
-
-def generating_keys(cluster: Cluster) -> None:
-    for node in cluster:
-        lines = node.file.read_text().splitlines(keepends=True)
-        node.file.write_text("".join(line for line in lines if not line.startswith("security:")))
-
-
-def secret_of(node: Node) -> Path:
-    return node.file.with_suffix(".secret")
-
-
-def formed(node: Node, online: str, voters: str) -> Any:
-    """Wait until exactly these nodes are online and these vote."""
-
-    def holds(status: Any) -> bool:
-        names = {item["number"]: item["name"] for item in status["nodes"]}
-        servers = {
-            (names.get(item["number"]), item["state"] in ("primary", "follower"))
-            for item in status["registry"]["servers"]
-        }
-        up = {item["name"] for item in status["nodes"] if item["state"] == "online"}
-        return up == set(online.split()) and servers == {(name, True) for name in voters.split()}
-
-    return node.wait(f"{online} to be online and {voters} to vote", holds, 90)
-
-
-def waits_for(node: Node, text: str) -> None:
-    status = node.wait(f"a wait for {text!r}", lambda status: text in status["reason"])
-    assert (status["node_state"], status["id"]) == ("undefined", None)
 
 
 def audited(node: Node, what: str, outcome: str) -> None:
@@ -66,11 +22,6 @@ def audited(node: Node, what: str, outcome: str) -> None:
         return any((item["what"], item["outcome"]) == (what, outcome) for item in result["entries"])
 
     node.wait(f"{what}: {outcome} in the audit log", holds, ask=("dcm", "log_audit"))
-
-
-def wipe(node: Node) -> None:
-    node.kill()
-    shutil.rmtree(node.state)
 
 
 def test_servers_wait_for_each_other_and_a_wiped_one_is_rebuilt(nodes: ClusterFactory) -> None:
@@ -113,6 +64,64 @@ def test_servers_wait_for_each_other_and_a_wiped_one_is_rebuilt(nodes: ClusterFa
     first.stop()
     first.start()
     formed(first, "n1 n2 n3 n4", "n2 n3")
+
+
+def test_a_grown_cluster_survives_a_stale_list_a_lost_secret_and_a_rebuilt_server(nodes: ClusterFactory) -> None:
+    cluster = nodes(4)
+    generating_keys(cluster)
+    first, second, third, rebuilt = cluster
+    configure(cluster, servers=3)
+    configure(cluster, servers=1, nodes=[first])
+    for node in (first, second, third):
+        node.start()
+    before = formed(first, "n1 n2 n3", "n1 n2 n3")["id"]
+
+    # The first server, whose file lists only itself, loses its disk. One member has lost its secret file.
+    third.stop()
+    secret_of(third).unlink()
+    third.start()
+    formed(third, "n1 n2 n3", "n1 n2 n3")
+    assert "this node can run without it" in third.log.read_text()
+    wipe(first)
+    first.start()
+    assert formed(first, "n1 n2 n3", "n1 n2 n3")["id"] == before
+
+    # A host with a new id and address takes the place of n3. The members' files have not been updated.
+    third.kill()
+    text = rebuilt.file.read_text().replace("name: n4", "name: n3")
+    rebuilt.file.write_text(text.replace(json.dumps(third.address), json.dumps(rebuilt.address)))
+    rebuilt.start()
+    waits_for(rebuilt, "run `covey registry undefine-server n3`, `covey node undefine n3` and `covey node readmit n3`")
+    assert second.covey("registry", "undefine-server", "n3").code == 0
+    waits_for(rebuilt, "run `covey node undefine n3` and `covey node readmit n3`")
+    assert second.covey("node", "undefine", "n3", "--yes").code == 0
+    assert second.covey("node", "readmit", "n3").code == 0
+    assert len(formed(rebuilt, "n1 n2 n3", "n1 n2 n3")["nodes"]) == 3
+
+
+def test_a_server_that_hears_no_member_bootstraps_and_doctor_reports_it(nodes: ClusterFactory) -> None:
+    cluster = nodes(2)
+    generating_keys(cluster)
+    configure(cluster, servers=1)
+    server, worker = cluster
+    for node in cluster:
+        node.start()
+    old = formed(server, "n1 n2", "n1")["id"]
+    worker.kill()
+    wipe(server)
+    server.start()
+    server.wait_online()
+    worker.start()
+    server.wait(
+        "doctor to report the other cluster",
+        lambda findings: any(item["code"] == "doctor.second_cluster" and old in item["message"] for item in findings),
+        ask=("dcm", "doctor"),
+    )
+
+    # While a member runs, a wiped server waits, even though that member cannot admit it.
+    wipe(server)
+    server.start()
+    waits_for(server, "run `covey node forget prod` there")
 
 
 def test_an_undefined_node_stays_out_until_it_is_readmitted(nodes: ClusterFactory) -> None:

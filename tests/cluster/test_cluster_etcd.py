@@ -9,7 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from covey.errors import AlreadyRunning
 from covey.testing import Cluster, Node, run_covey
+from support.dcm.enrolling_nodes import configure, formed, generating_keys, waits_for, wipe
 from support.registry.etcd import needs_etcd, running_etcd
 
 pytestmark = needs_etcd
@@ -88,6 +90,42 @@ def test_no_node_erases_itself_when_etcd_loses_its_definition(nodes: Callable[..
         assert first.covey("-o", "json", "registry", "accept-rollback", "--yes").data["generation"] > 0
         first.wait("writes", lambda status: status["registry"]["writable"] and status["node_state"] == "online")
         assert files and files <= set(second.state.glob("*/configuration/*"))
+
+
+def test_wiped_servers_wait_until_the_data_in_etcd_is_adopted(nodes: Callable[..., Cluster]) -> None:
+    with running_etcd() as etcd:
+        lab = nodes(2)
+        etcd.configure(lab)
+        generating_keys(lab)
+        configure(lab, servers=2)
+        first, second = lab
+        adopt = ("-o", "json", "registry", "adopt", "--node", str(second.file))
+        for node in lab:
+            node.start()
+        before = formed(first, "n1 n2", "n1 n2")["id"]
+        revision = first.call("registry", "put", key="/app/kept", value=42)["revision"]
+        assert "is running" in second.covey(*adopt, "--check").error["message"]
+
+        for node in lab:
+            wipe(node)
+        for node in lab:
+            node.start()
+        for node in lab:
+            waits_for(node, "covey registry adopt")
+        assert "covey registry adopt" in first.covey("cluster", "define", "prod").err
+        assert second.covey(*adopt, "--yes").error["code"] == AlreadyRunning.code
+        second.stop()
+        assert before in second.covey(*adopt, "test", "--yes").error["hint"]
+        stored = etcd.ctl("get", "--prefix", "/covey/", "--hex")
+        assert second.covey(*adopt, "--check").data["node"]["name"] == "n2"
+        assert etcd.ctl("get", "--prefix", "/covey/", "--hex") == stored
+
+        assert second.covey(*adopt, "--yes").data["cluster"]["id"] == before
+        second.start()
+        assert formed(first, "n1 n2", "n1 n2")["id"] == before
+        assert first.call("registry", "get", key="/app/kept")["value"] == 42
+        assert first.call("registry", "put", key="/app/kept", value=43)["revision"] > revision
+        assert etcd.ctl("get", "--prefix", "/covey/", "--keys-only").count("/keys/cluster/definition") == 1
 
 
 def test_backup_and_restore_move_a_cluster_between_the_engines(nodes: Callable[..., Cluster]) -> None:

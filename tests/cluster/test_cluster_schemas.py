@@ -43,6 +43,7 @@ TESTED_ELSEWHERE = {
     "registry.offline": "cluster/test_cluster_servers.py",
     "registry.online": "cluster/test_cluster_servers.py",
     "registry.restore": "cluster/test_cluster_rescue.py",
+    "registry.adopt": "cluster/test_cluster_etcd.py",
     "registry.accept-rollback": "cluster/test_cluster_etcd.py",
     "registry.force": "cluster/test_cluster_rescue.py",
     "plugin.new": "unit/cli/test_cli_schemas.py",  # Writes to the working directory.

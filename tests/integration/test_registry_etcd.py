@@ -14,8 +14,10 @@ from typing import Any
 
 import pytest
 from covey import errors
-from covey.components.registry.administration import check_install
+from covey.components.registry.administration import check_install, stored_clusters
 from covey.components.registry.etcd import connection, server, session
+from covey.components.registry.etcd.options import Options
+from covey.components.registry.etcd.seeding import connect
 from covey.components.registry.settings import Settings
 from support.registry.etcd import FAST_ELECTION_FLAGS, Etcd, needs_etcd, running_etcd
 from support.registry.real_nodes import CLUSTER, Servers, three_nodes
@@ -60,6 +62,30 @@ async def wait_for_fault(nodes: Servers, kind: str, node: int = 1) -> dict[str, 
 
 async def wait_writable(nodes: Servers) -> dict[str, Any]:
     return await nodes.wait_for_status(1, lambda status: status["writable"])
+
+
+async def enable_passwords(etcd: Etcd) -> None:
+    """Create the users root:root and covey:first."""
+    for words in (
+        "user add root:root",
+        "user grant-role root root",
+        "user add covey:first",
+        "role add covey",
+        "role grant-permission covey --prefix readwrite /covey/",
+        "user grant-role covey covey",
+        "auth enable",
+    ):
+        await ctl(etcd, *words.split())
+
+
+async def restore_snapshot(etcd: Etcd, snapshot: Path) -> None:
+    member = etcd.members[0]
+    etcd.kill()
+    shutil.rmtree(member.state)
+    peers = [f"--initial-cluster=etcd1={member.peer_url}", f"--initial-advertise-peer-urls={member.peer_url}"]
+    await ctl(etcd, "snapshot", "restore", str(snapshot), f"--data-dir={member.state}", "--name=etcd1", *peers)
+    etcd.start()
+    await asyncio.to_thread(etcd.wait)
 
 
 def puts(count: int, value: Any = 1) -> list[dict[str, Any]]:
@@ -190,16 +216,7 @@ async def test_a_changed_password_file_is_used_without_a_restart(folder: Path) -
     password = folder / "password"
     password.write_text("first\n")
     with running_etcd(flags=(*FAST_ELECTION_FLAGS, "--bcrypt-cost=4")) as etcd:
-        for words in (
-            "user add root:root",
-            "user grant-role root root",
-            "user add covey:first",
-            "role add covey",
-            "role grant-permission covey --prefix readwrite /covey/",
-            "user grant-role covey covey",
-            "auth enable",
-        ):
-            await ctl(etcd, *words.split())
+        await enable_passwords(etcd)
         async with single_server(folder, etcd.section(user="covey", password={"file": str(password)})) as (nodes, call):
             lease = (await call("put", key="/app/a", value=1, ttl=600))["lease"]
             await ctl(etcd, "--user=root:root", "user", "delete", "covey")
@@ -214,6 +231,11 @@ async def test_a_changed_password_file_is_used_without_a_restart(folder: Path) -
 
             section = etcd.section(user="covey", password={"file": str(password)})
             await asyncio.to_thread(check_install, section, "another")
+            for key in ("/covey/0", "/covey/0/cluster", "/covey/z/keys/cluster/definition"):  # another program's
+                await ctl(etcd, "--user=root:root", "put", key, "text")
+            assert [(found.root, found.running) for found in await asyncio.to_thread(stored_clusters, section)] == [
+                (ROOT, True)
+            ]
             await ctl(etcd, "--user=root:root", "role", "grant-permission", "covey", "--prefix", "read", "/read/")
             with pytest.raises(errors.NoQuorum, match="permission denied"):
                 await asyncio.to_thread(check_install, {**section, "prefix": "/read"}, "another")
@@ -269,22 +291,13 @@ async def test_a_renewed_client_certificate_is_used_without_a_restart(folder: Pa
 async def test_a_rollback_of_etcd_stops_the_registry_until_it_is_accepted(
     folder: Path, etcd: Etcd, running: bool
 ) -> None:
-    data = etcd.members[0].state
     async with single_server(folder, etcd.section()) as (nodes, call):
         await call("put", key="/app/a", value="old")
         await ctl(etcd, "snapshot", "save", str(folder / "snapshot"))
         lost = await call("put", key="/app/a", value="new")
         if not running:
             await nodes[1].stop()
-        etcd.kill()
-        shutil.rmtree(data)
-        peer = etcd.members[0].peer_url
-        restore = [f"--data-dir={data}", "--name=etcd1", f"--initial-cluster=etcd1={peer}"]
-        await ctl(
-            etcd, "snapshot", "restore", str(folder / "snapshot"), *restore, f"--initial-advertise-peer-urls={peer}"
-        )
-        etcd.start()
-        await asyncio.to_thread(etcd.wait)
+        await restore_snapshot(etcd, folder / "snapshot")
         for number in range(5):  # other programs move etcd's revision past the lost one
             await ctl(etcd, "put", "/another/program", str(number))
         if not running:
@@ -298,6 +311,25 @@ async def test_a_rollback_of_etcd_stops_the_registry_until_it_is_accepted(
         assert (await call("put", key="/app/b", value=1))["revision"] > lost["revision"]
         with pytest.raises(errors.Compacted):
             await call("watch", prefix="/app/", from_revision=lost["revision"] + 1)
+
+
+async def test_a_rollback_of_an_etcd_with_passwords_is_reported_without_a_restart(folder: Path) -> None:
+    """A token names a log index. A restored etcd does not reject the token, but waits until it reaches that index."""
+    password = folder / "password"
+    password.write_text("first\n")
+    with running_etcd(flags=(*FAST_ELECTION_FLAGS, "--bcrypt-cost=4")) as etcd:
+        async with connect(Options((etcd.members[0].url,)), "/another/") as other:  # a restored log is much shorter
+            await asyncio.gather(*(other.txn((), [other.put("program", b"")]) for _ in range(300)))
+        await enable_passwords(etcd)
+        async with single_server(folder, etcd.section(user="covey", password={"file": str(password)})) as (nodes, call):
+            await call("put", key="/app/a", value="old")
+            await ctl(etcd, "--user=root:root", "snapshot", "save", str(folder / "snapshot"))
+            await call("put", key="/app/a", value="new")
+            await restore_snapshot(etcd, folder / "snapshot")
+            await wait_for_fault(nodes, "rolled_back")
+            await call("accept_rollback")
+            await wait_writable(nodes)
+            assert (await call("get", key="/app/a"))["value"] == "old"
 
 
 async def test_deleted_data_is_not_reported_as_deleted_keys(folder: Path, etcd: Etcd) -> None:

@@ -41,20 +41,33 @@ def only_server_wiped() -> None:
     for name in SERVERS[1:]:
         world.stop(world.named[name])
     world.run(20)
-    world.stop(world.named["db1"], wipe=True)
+    for host in world.hosts:
+        world.stop(host, wipe=host.name == "db1")
+    for name in SERVERS:  # no worker is running that could announce the first cluster
+        world.start(world.named[name])
+    world.run(20)
     world.start_all()
     world.settle()
 
 
 def wiped_while_the_others_are_down() -> None:
     world = formed()
-    for name in SERVERS:
-        world.stop(world.named[name], wipe=name == "db1")
-    for name in SERVERS:
-        world.start(world.named[name])
+    for host in world.hosts:
+        world.stop(host, wipe=host.name == "db1")
+    for host in world.hosts:
+        world.start(host)
         world.run(20)
     world.settle()
     assert len(world.clusters) == 1
+
+
+def wiped_with_a_list_of_only_itself() -> None:
+    world = formed()
+    host = world.named["db1"]
+    host.servers = ("db1",)
+    world.stop(host, wipe=True)
+    world.start(host)
+    world.settle()
 
 
 def two_hosts_named_like_the_first_server() -> None:
@@ -118,6 +131,7 @@ SCENARIOS = (
     wiped_at_every_step,
     only_server_wiped,
     wiped_while_the_others_are_down,
+    wiped_with_a_list_of_only_itself,
     two_hosts_named_like_the_first_server,
     undefined_and_readmitted,
     cluster_undefined,
@@ -177,6 +191,11 @@ def no_consent_needed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Applicant, "_servers_without_consent", lambda *_: [])
 
 
+def announcements_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    real = Applicant._on_surveyed
+    patch.setattr(Applicant, "_on_surveyed", lambda self, local, seen: real(self, local, machine.Surveyed(seen.probes)))
+
+
 def workers_enrol_first(patch: pytest.MonkeyPatch) -> None:
     real = policy.definition_to_replace
     patch.setattr(
@@ -226,6 +245,7 @@ def wiped_host_is_not_recognized(patch: pytest.MonkeyPatch) -> None:
     [
         (silence_counts_as_consent, wiped_while_the_others_are_down, "INV-40"),
         (no_consent_needed, two_hosts_named_like_the_first_server, "INV-40"),
+        (announcements_are_ignored, wiped_with_a_list_of_only_itself, "INV-40"),
         (workers_enrol_first, only_server_wiped, "INV-40"),
         (wiped_server_keeps_its_vote, wiped_while_the_others_are_down, "INV-41"),
         (undefine_excludes_nothing, undefined_and_readmitted, "INV-42"),

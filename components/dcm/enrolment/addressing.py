@@ -35,6 +35,17 @@ class LocalHost(msgspec.Struct, frozen=True):
             return True
         return not resolved_ips and server.host.partition(".")[0] == self.name.lower().partition(".")[0]
 
+    def foreign_addresses(self, resolved: Sequence[str], interface_ips: Sequence[str]) -> list[str]:
+        """Return those addresses of this node's own entry at which another node could be listening."""
+        own_ips = [ipaddress.ip_interface(address).ip for address in self.addresses]
+        local = {*map(str, own_ips), *interface_ips}
+        shares_host = all(address.is_loopback for address in own_ips)
+        return [
+            address
+            for address in resolved
+            if address.partition("%")[0] not in local and (shares_host or not ipaddress.ip_address(address).is_loopback)
+        ]
+
     def source_for(self, host: str) -> str:
         """Return this node's address in the subnet of `host`, or "" if it has none there."""
         target = ipaddress.ip_address(host)

@@ -1,4 +1,4 @@
-"""The UDP exchange of `Hello` and `Greeting`, on the port with the join port's number."""
+"""The UDP exchange of `Hello`, `Greeting` and `Announcement`, on the port with the join port's number."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ import msgspec
 from ....bus.transport.trust import RateLimit, rate_limit_key
 from ..model.join_token import NONCE_BYTES
 from ..settings import HELLO_RATE_LIMIT, HELLO_RESEND_SECONDS, HELLO_TIMEOUT_SECONDS, MAX_HELLO_BYTES
-from .messages import Greeting, Hello, Rejection, Status, make_hello, verify_greeting
+from .messages import Announcement, Greeting, Hello, Rejection, Status, make_hello, verify_greeting
 
 log = logging.getLogger(__name__)
 
-_hello_decoder = msgspec.msgpack.Decoder(Hello)
+_request_decoder = msgspec.msgpack.Decoder(Hello | Announcement)
 _response_decoder = msgspec.msgpack.Decoder(Greeting | Rejection)
 _DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
@@ -30,21 +30,31 @@ _REJECTION_TEXTS = {
 
 
 class Contact(NamedTuple):
-    """A server that proved `secret`, at the address `host`. This node sent from `source`."""
+    """A server that proved `secret`, at `host` and the UDP port `port`. This node sent from `source`."""
 
     status: Status
     secret: str
     host: str
+    port: int
     source: str
 
 
 class HelloListener:
-    """Answers each `Hello` with `respond(hello, sender's address)`, subject to a rate limit per sender."""
+    """Answers each `Hello` with `respond(hello, sender's address)`, subject to a rate limit per sender.
 
-    def __init__(self, respond: Callable[[Hello, str], Greeting | Rejection]) -> None:
+    An `Announcement` is passed to `on_announcement`, with the address and port on which its sender listens.
+    """
+
+    def __init__(
+        self,
+        respond: Callable[[Hello, str], Greeting | Rejection],
+        on_announcement: Callable[[Announcement, str, int], None],
+    ) -> None:
         self._respond = respond
+        self._on_announcement = on_announcement
         self._loop = asyncio.get_running_loop()
-        self._rate_limit = RateLimit(*HELLO_RATE_LIMIT)
+        self._rate_limits = {kind: RateLimit(*HELLO_RATE_LIMIT) for kind in (Hello, Announcement)}
+        self._listening_since = 0.0
         self._sockets: dict[str, socket.socket] = {}
         self._bind_errors: dict[str, str] = {}
 
@@ -64,6 +74,20 @@ class HelloListener:
             else:
                 self._bind_errors.pop(host, None)
                 self._loop.add_reader(sock, self._on_readable, sock)
+                self._listening_since = self._loop.time()
+
+    def seconds_listening(self) -> float:
+        """Return for how long it has listened on all of its current addresses; 0 if it has none."""
+        return self._loop.time() - self._listening_since if self._sockets else 0.0
+
+    def send(self, announcement: Announcement, host: str, port: int, source: str) -> None:
+        """Send from the listening socket at `source`, or if that is empty, from each one of the host's family."""
+        for address, sock in self._sockets.items():
+            if address == source or (not source and (":" in address) == (":" in host)):
+                try:
+                    sock.sendto(msgspec.msgpack.encode(announcement), _socket_address(host, port)[1])
+                except OSError as error:
+                    log.debug("cannot send an announcement to %s: %s", host, error)
 
     def close(self) -> None:
         self.listen((), 0)
@@ -71,8 +95,13 @@ class HelloListener:
     def _on_readable(self, sock: socket.socket) -> None:
         try:
             data, sender = sock.recvfrom(MAX_HELLO_BYTES)
-            if self._rate_limit.allow(self._loop.time(), rate_limit_key(sender[0])):
-                sock.sendto(msgspec.msgpack.encode(self._respond(_hello_decoder.decode(data), sender[0])), sender)
+            request = _request_decoder.decode(data)
+            if not self._rate_limits[type(request)].allow(self._loop.time(), rate_limit_key(sender[0])):
+                return
+            if isinstance(request, Announcement):
+                self._on_announcement(request, *sender[:2])
+            else:
+                sock.sendto(msgspec.msgpack.encode(self._respond(request, sender[0])), sender)
         except (OSError, *_DECODE_ERRORS) as error:
             log.debug("dropped an enrolment datagram: %s", error)
 
@@ -92,7 +121,7 @@ async def contact_server(host: str, port: int, source: str, key: str, secrets: S
                     return _REJECTION_TEXTS[response.reason]
                 if isinstance(response, Greeting):
                     if secret := verify_greeting(secrets, request, response):
-                        return Contact(response.status, secret, host, sock.getsockname()[0])
+                        return Contact(response.status, secret, host, port, sock.getsockname()[0])
                     return "answered, but did not prove the secret"
     except ConnectionRefusedError:
         # Report this like silence, so that a booting host does not change the reason for waiting.

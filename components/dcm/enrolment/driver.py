@@ -6,10 +6,7 @@ import asyncio
 import logging
 import os
 import random
-from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-
-import msgspec
 
 from ....config.cluster import ClusterSection, Server
 from ....errors import CoveyError, IdentityUnreadable, SecretFileError
@@ -18,23 +15,18 @@ from ..membership.bootstrap import bootstrap
 from ..membership.define_driver import DefineDriver
 from ..model.endpoints import join_endpoint
 from ..model.join_token import NONCE_BYTES
-from ..network.resolver import lookup_host
 from ..node.crash_points import reach_step
 from ..node.state import new_id
 from ..rpc.context import RpcContext
-from ..settings import (
-    ENROL_IDLE_SECONDS,
-    ENROL_TIMEOUT_SECONDS,
-    HELLO_GRACE_SECONDS,
-    MAX_HELLO_ADDRESSES,
-    SERVER_CHANGE_TIMEOUT_SECONDS,
-)
+from ..settings import ENROL_IDLE_SECONDS, ENROL_TIMEOUT_SECONDS, SERVER_CHANGE_TIMEOUT_SECONDS
 from . import machine, messages
-from .addressing import LocalHost
-from .datagrams import Contact, HelloListener, contact_server
+from .announcer import Announcer
+from .datagrams import HelloListener
+from .heard import HeardMember, HeardMembers
 from .local_state import EnrolmentRecord, LocalState
-from .machine import Applicant, ServerProbe
-from .messages import Application, Greeting, Hello, Rejection
+from .machine import Applicant
+from .messages import Announcement, Application, Greeting, Hello, Rejection
+from .survey import Surveyor
 
 log = logging.getLogger(__name__)
 
@@ -48,8 +40,10 @@ class Enroller:
         self._state = state
         self._definer = definer
         self._machine = Applicant(new_id())
-        self._listener = HelloListener(self._respond)
-        self._contacts: dict[str, Contact] = {}
+        self._listener = HelloListener(self._respond, self._on_announcement)
+        self._surveyor = Surveyor(rpc.local_node, state, self._listener)
+        self._announcer = Announcer(rpc.local_node, state, self._listener)
+        self._now = asyncio.get_running_loop().time
         # The keys and addresses that have sent a `Hello` while this node was waiting.
         self._greeted: set[str] = set()
         self._wakeup = asyncio.Event()
@@ -57,9 +51,10 @@ class Enroller:
     async def run(self) -> None:
         """Run until cancelled."""
         self._rpc.on_reload = self._wakeup.set
+        self._rpc.other_clusters = self._other_clusters
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._run_rounds())
+                tasks.create_task(self._run_rounds(tasks))
                 tasks.create_task(self._wake_on_state_change())
         finally:
             self._listener.close()
@@ -68,16 +63,24 @@ class Enroller:
         async for _ in self._local_node.bus.subscribe("dcm.state"):
             self._wakeup.set()
 
-    async def _run_rounds(self) -> None:
+    async def _run_rounds(self, tasks: asyncio.TaskGroup) -> None:
         input: machine.Input = machine.Woken()
-        section = None
+        section: ClusterSection | None = None
+        announcing: asyncio.Task[None] | None = None
         while True:
             if section != self._state.section:
-                section, input = self._state.section, machine.Woken()
+                previous, section, input = section, self._state.section, machine.Woken()
                 self._machine.reset_survey()
+                if previous and section and previous.name != section.name:
+                    # What was heard concerns the other name, so start listening anew.
+                    self._listener.close()
+                    self._surveyor.heard = HeardMembers()
+                if announcing:
+                    announcing.cancel()
+                announcing = tasks.create_task(self._announcer.run(section)) if section else None
             if section is None:
                 self._listener.close()
-                self._machine = Applicant(new_id())
+                self._machine, self._surveyor.heard = Applicant(new_id()), HeardMembers()
                 self._rpc.waiting_for = ""
                 await self._sleep(None)
                 continue
@@ -103,7 +106,7 @@ class Enroller:
                 await self._sleep(min(action.seconds * random.uniform(0.75, 1.25), ENROL_IDLE_SECONDS))
                 return machine.Woken()
             if isinstance(action, machine.Survey):
-                return machine.Surveyed(await self._survey(section))
+                return await self._surveyor.survey(section, self._machine.instance)
             if isinstance(action, machine.Bootstrap):
                 await self._bootstrap(section)
             elif isinstance(action, machine.Record):
@@ -145,56 +148,21 @@ class Enroller:
             self._wakeup.set()
         return response
 
-    async def _survey(self, section: ClusterSection) -> tuple[ServerProbe, ...]:
-        """Probe all listed servers at once, and return one result for each."""
-        local_host, secrets, servers = (
-            self._state.local_host(),
-            self._state.load_secrets(),
-            section.endpoints(self._local_node.port),
-        )
-        addresses = await asyncio.gather(*(lookup_host(server.host) for server in servers))
-        self._contacts = {}
-        tasks = {
-            server: asyncio.ensure_future(self._probe_server(local_host, server, hosts, secrets))
-            for server, hosts in zip(servers, addresses, strict=True)
-        }
-        try:
-            for completed in asyncio.as_completed(tasks.values()):
-                if (status := (await completed).status) and status.cluster_id and status.name == section.name:
-                    # One member is enough, so wait only briefly for the other servers.
-                    await asyncio.wait(tasks.values(), timeout=HELLO_GRACE_SECONDS)
-                    break
-            return tuple(
-                task.result() if task.done() else ServerProbe(str(server), problem="has not answered yet")
-                for server, task in tasks.items()
-            )
-        finally:
-            for task in tasks.values():
-                task.cancel()
+    def _on_announcement(self, announcement: Announcement, host: str, port: int) -> None:
+        section = self._state.section
+        if section is None or announcement.name != section.name:
+            return
+        defined = self._state.snapshot(section).defined
+        if announcement.cluster_id != defined:
+            proved = messages.verify_announcement(self._state.readable_secrets(), announcement)
+            member = HeardMember(Server(host, port - 1), announcement.cluster_id, proved, self._now())
+            if self._surveyor.heard.add(member) and proved and not defined:
+                self._wakeup.set()
 
-    async def _probe_server(
-        self, local_host: LocalHost, server: Server, hosts: Sequence[str], secrets: Sequence[str]
-    ) -> ServerProbe:
-        name = str(server)
-        if local_host.is_server(server, hosts):
-            return ServerProbe(name, own=True)
-        if not hosts:
-            return ServerProbe(name, problem=machine.UNRESOLVED)
-        if not secrets:
-            return ServerProbe(name, problem="was not asked")
-        attempts = [
-            contact_server(host, server.port + 1, local_host.source_for(host), self._local_node.key, secrets)
-            for host in hosts[:MAX_HELLO_ADDRESSES]
-        ]
-        contact = await _first_contact(attempts)
-        if isinstance(contact, str):
-            return ServerProbe(name, problem=contact)
-        if contact.status.instance == self._machine.instance:
-            return ServerProbe(name, own=True)
-        if bool(contact.status.key) != self._local_node.curve:
-            return ServerProbe(name, problem="has a different `security.mode`")
-        self._contacts[name] = contact
-        return ServerProbe(name, status=contact.status)
+    def _other_clusters(self) -> list[str]:
+        section = self._state.section
+        defined = self._state.snapshot(section).defined if section else ""
+        return self._surveyor.heard.other_clusters(defined, self._now()) if defined else []
 
     # --- actions ----------------------------------------------------------------------------------------------
 
@@ -207,7 +175,7 @@ class Enroller:
                 await self._local_node.audit("enrolment", "cluster_define", "done", None, **details)
 
     async def _apply(self, action: machine.Apply) -> None:
-        local_node, contact = self._local_node, self._contacts[action.server]
+        local_node, contact = self._local_node, self._surveyor.contacts[action.status.instance]
         original = await asyncio.to_thread(local_node.read_original_id)
         if original is None:
             raise IdentityUnreadable(local_node.original_id_problem, "see `node: {identity: …}` in the node file")
@@ -217,8 +185,9 @@ class Enroller:
         application = Application(
             status.cluster_id, status.key, local_node.key, os.urandom(NONCE_BYTES), original, local_node.name, endpoints
         )
-        target = join_endpoint(endpoint(contact.host, int(action.server.rpartition(":")[2])), status.key)
-        body, proof = msgspec.msgpack.encode(application), messages.sign_application(contact.secret, application)
+        target = join_endpoint(endpoint(contact.host, contact.port - 1), status.key)
+        body = messages.encode_application(application, messages.Intent(server=action.listed))
+        proof = messages.sign_application(contact.secret, application)
         with self._definer.expect_token(messages.derive_token(contact.secret, application)):
             await local_node.bus.call(
                 "dcm", "enrol", node=target, body=body, proof=proof, timeout=ENROL_TIMEOUT_SECONDS
@@ -231,16 +200,3 @@ class Enroller:
         await local_node.bus.call("registry", "define_server", server=number, timeout=SERVER_CHANGE_TIMEOUT_SECONDS)
         await local_node.audit("enrolment", "registry_define_server", "done", number=number)
         await self._state.save(EnrolmentRecord(section.name, cluster, local_node.require_replica().node.definition_id))
-
-
-async def _first_contact(attempts: Sequence[Awaitable[Contact | str]]) -> Contact | str:
-    """Try a server's addresses at once. Return the first contact, or all the problems."""
-    tasks = [asyncio.ensure_future(attempt) for attempt in attempts]
-    try:
-        for completed in asyncio.as_completed(tasks):
-            if isinstance(result := await completed, Contact):
-                return result
-        return " and ".join(dict.fromkeys(str(task.result()) for task in tasks))
-    finally:
-        for task in tasks:
-            task.cancel()

@@ -9,7 +9,7 @@ import msgspec
 
 from ....config.cluster import ClusterSection
 from ....config.cluster_secret import read_secrets
-from ....errors import LocalDamaged
+from ....errors import LocalDamaged, SecretFileError
 from ..lifecycle.driver import Daemon
 from ..node.state import LocalNode
 from ..storage.store import read_document, remove_file, write_document
@@ -52,6 +52,13 @@ class LocalState:
         """Read the secrets afresh, so that replacing the file takes effect at once. Raises SecretFileError."""
         section = self.section
         return read_secrets(section.secret.file) if section and section.enrol and section.secret else ()
+
+    def readable_secrets(self) -> tuple[str, ...]:
+        """Like `load_secrets`, but return none if the file is unusable. A member can do without it."""
+        try:
+            return self.load_secrets()
+        except SecretFileError:
+            return ()
 
     def local_host(self) -> LocalHost:
         return LocalHost(socket.gethostname(), tuple(self._local_node.selection.present), self._local_node.port)

@@ -6,7 +6,8 @@ only on the node's durable state and that round's responses, so a restart at any
 Invariants (INV-40 to INV-44 in docs/invariants.md):
 
 1. A cluster is bootstrapped only by the first server in sorted order, after every other one has responded in this
-   round, holds no cluster state and consents to this instance.
+   round, holds no cluster state and consents to this instance. No entry may lead to several hosts, no member may have
+   announced itself, and etcd must not have the cluster.
 2. A node records the cluster's id before it applies. From then on it neither bootstraps nor consents.
 3. A node that has a definition never applies, so enrolment cannot undo a move or bring it online.
 4. A listed node makes itself a registry server once per definition, so a removal by an administrator lasts.
@@ -21,7 +22,7 @@ import msgspec
 
 from ....bus.backoff import backoff
 from ....errors import Busy, CoveyError
-from ..settings import ENROL_BACKOFF_SECONDS, ENROL_IDLE_SECONDS, ENROL_REFUSED_BACKOFF_SECONDS
+from ..settings import ENROL_BACKOFF_SECONDS, ENROL_IDLE_SECONDS, ENROL_REFUSED_BACKOFF_SECONDS, HELLO_RESEND_SECONDS
 from .messages import Status
 
 MAX_RECENT_REASONS = 16
@@ -67,12 +68,30 @@ class LocalSnapshot(msgspec.Struct, frozen=True):
 
 
 class ServerProbe(msgspec.Struct, frozen=True):
-    """One listed server in one round: this node itself, its proved `status`, or a `problem`."""
+    """Where an entry led in one round: to this node itself, to a proved `status`, or to a `problem`.
+
+    `address` is the one that was tried. An entry that leads to several hosts has a probe for each.
+    """
 
     server: str
     own: bool = False
     status: Status | None = None
     problem: str = ""
+    address: str = ""
+
+
+def merge_probes(probes: Sequence[ServerProbe]) -> list[ServerProbe]:
+    """Reduce the probes of one entry's addresses to one for each host.
+
+    A silent address beside one that responds may be another address of the same host. Only that host can tell, so
+    silent addresses are kept if the entry is this node's own.
+    """
+    own = [probe for probe in probes if probe.own][:1]
+    responding = list({probe.status.instance: probe for probe in probes if probe.status}.values())
+    silent = [probe for probe in probes if probe.problem]
+    if own or responding:
+        return [*own, *responding, *(silent if own else ())]
+    return [ServerProbe(silent[0].server, problem=" and ".join(dict.fromkeys(probe.problem for probe in silent)))]
 
 
 # --- inputs ---------------------------------------------------------------------------------------------------
@@ -83,9 +102,17 @@ class Woken(msgspec.Struct, frozen=True):
 
 
 class Surveyed(msgspec.Struct, frozen=True):
-    """The result of `Survey`, in file order."""
+    """The result of `Survey`: `probes` of the listed servers in file order, and of the members that were `heard`.
+
+    `listened` is false while a member's announcement may still be on its way. `stored` is why etcd forbids a bootstrap;
+    if it has the cluster but no server is connected, the data is `abandoned`.
+    """
 
     probes: tuple[ServerProbe, ...]
+    heard: tuple[ServerProbe, ...] = ()
+    listened: bool = True
+    stored: str = ""
+    abandoned: bool = False
 
 
 class Finished(msgspec.Struct, frozen=True):
@@ -119,7 +146,7 @@ class Sleep(msgspec.Struct, frozen=True):
 
 
 class Survey(msgspec.Struct, frozen=True):
-    """Send a `Hello` to every listed server. Yields `Surveyed`."""
+    """Send a `Hello` to every listed server and every member that was heard. Yields `Surveyed`."""
 
 
 class Bootstrap(msgspec.Struct, frozen=True):
@@ -134,10 +161,11 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Ask this server to define the node."""
+    """Ask this server to define the node. A `listed` node will then make itself a registry server."""
 
     server: str
     status: Status
+    listed: bool = False
 
 
 class Promote(msgspec.Struct, frozen=True):
@@ -185,7 +213,7 @@ class Applicant:
         else:
             effects = self._decide_locally(local)
             if not effects:
-                effects = self._on_surveyed(local, input.probes) if isinstance(input, Surveyed) else [Survey()]
+                effects = self._on_surveyed(local, input) if isinstance(input, Surveyed) else [Survey()]
         *reports, action = effects
         assert not isinstance(action, StepReached | Report)
         self._action = action
@@ -223,15 +251,22 @@ class Applicant:
             return self._wait("the outcome of an unfinished define", ENROL_BACKOFF_SECONDS[1])
         return []
 
-    def _on_surveyed(self, local: LocalSnapshot, probes: Sequence[ServerProbe]) -> list[Effect]:
-        self._consent = ""
+    def _on_surveyed(self, local: LocalSnapshot, survey: Surveyed) -> list[Effect]:
+        self._consent, probes = "", survey.probes
         if local.defined:
             if any(probe.own for probe in probes):
                 return [Promote()]
             self._unlisted = all(probe.problem != UNRESOLVED for probe in probes)
             return self._idle()
         others = [_check_cluster_name(probe, local.name) for probe in probes if not probe.own]
-        members = [(probe.server, probe.status) for probe in others if probe.status and probe.status.cluster_id]
+        heard = [_check_cluster_name(probe, local.name) for probe in survey.heard]
+        members = _members(others)
+        if not members and survey.abandoned:
+            # A surviving client may still be online, but it cannot admit anyone.
+            return self._wait(f"an administrator: {survey.stored}", ENROL_REFUSED_BACKOFF_SECONDS)
+        if not members and (local.recorded or all(probe.status and not probe.status.holds for probe in others)):
+            # The list may be out of date. Otherwise, the listed servers are the ones to wait for.
+            members = _members(heard)
         if len({status.cluster_id for _, status in members}) > 1:
             details = ", ".join(f"{server} is in {status.cluster_id}" for server, status in members)
             return self._wait(
@@ -239,20 +274,27 @@ class Applicant:
                 ENROL_REFUSED_BACKOFF_SECONDS,
             )
         if not members:
-            return self._decide_without_member(local, probes, others)
+            return self._decide_without_member(local, survey, others, heard)
         server, status = members[self._attempts % len(members)]
         if local.recorded != status.cluster_id:
             return [Record(status.cluster_id)]
         self._attempts += 1
-        return [Apply(server, status)]
+        return [Apply(server, status, any(probe.own for probe in probes))]
 
     def _decide_without_member(
-        self, local: LocalSnapshot, probes: Sequence[ServerProbe], others: Sequence[ServerProbe]
+        self, local: LocalSnapshot, survey: Surveyed, others: Sequence[ServerProbe], heard: Sequence[ServerProbe]
     ) -> list[Effect]:
         """No server can admit this node: bootstrap the cluster, consent to that, or wait."""
+        probes = survey.probes
+        if ambiguous := _ambiguous_entry(probes):
+            return self._wait(f"a corrected `cluster.servers`: {ambiguous}")
         obstacles = self._bootstrap_obstacles(local, others)
         if obstacles:
             return self._wait(f"the servers of {local.name}: {'; '.join(obstacles)}")
+        if heard:
+            return self._wait(f"the existing cluster {local.name}: {_describe_heard(heard[0], local.name)}")
+        if survey.stored:
+            return self._wait(f"a usable etcd: {survey.stored}")
         if duplicates := _duplicate_entries(probes):
             return self._wait(f"a corrected `cluster.servers`: {' and '.join(duplicates)} are the same node")
         first = min(probes, key=lambda probe: probe.server)
@@ -262,6 +304,8 @@ class Applicant:
             return self._wait(f"{first.server} to bootstrap {local.name}")
         if missing := self._servers_without_consent(others):
             return self._wait(f"{', '.join(missing)} to reach all servers; each must have the same `cluster.servers`")
+        if not survey.listened:
+            return self._wait(f"announcements, in case {local.name} exists already", HELLO_RESEND_SECONDS)
         return [Bootstrap()]
 
     def _bootstrap_obstacles(self, local: LocalSnapshot, others: Sequence[ServerProbe]) -> list[str]:
@@ -298,6 +342,35 @@ def _check_cluster_name(probe: ServerProbe, name: str) -> ServerProbe:
     if probe.status is None or probe.status.name == name:
         return probe
     return ServerProbe(probe.server, problem=f"is configured for the cluster {probe.status.name}, not {name}")
+
+
+def _members(probes: Sequence[ServerProbe]) -> list[tuple[str, Status]]:
+    """Return the servers that can admit a node."""
+    return [(probe.server, probe.status) for probe in probes if probe.status and probe.status.cluster_id]
+
+
+def _describe_heard(probe: ServerProbe, name: str) -> str:
+    if probe.status is None:
+        return (
+            f"{probe.server} has announced that it is a member, but {probe.problem}; if {name} is gone for good, stop "
+            "its remaining nodes and restart this one"
+        )
+    return (
+        f"{probe.server} {probe.status.holds}; bring it online or recover the registry, or if {name} is gone for good, "
+        f"run `covey node forget {name}` there"
+    )
+
+
+def _ambiguous_entry(probes: Sequence[ServerProbe]) -> str:
+    """Describe an entry that leads to several hosts, each of which would take itself for that server."""
+    for server in dict.fromkeys(probe.server for probe in probes):
+        hosts = sorted("this host" if probe.own else probe.address for probe in probes if probe.server == server)
+        if len(hosts) > 1:
+            return (
+                f"{server} has the addresses of several hosts ({', '.join(hosts)}); list each server by a name or an "
+                "address of its own"
+            )
+    return ""
 
 
 def _duplicate_entries(probes: Sequence[ServerProbe]) -> list[str]:

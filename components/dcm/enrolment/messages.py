@@ -1,7 +1,8 @@
 """The messages of enrolment and their proofs of the shared secret. Pure: no I/O.
 
 A CURVE client must know the server's key before it connects. An applicant therefore starts with a `Hello` datagram,
-and the `Greeting` in response carries that key. Its `Application` then goes to the join port.
+and the `Greeting` in response carries that key. Its `Application` then goes to the join port. Members also send an
+`Announcement` unasked, so that a wiped server learns of them.
 
 Every proof is HMAC-SHA256 (RFC 2104) of a label and the messages it covers. The secret itself is never sent.
 """
@@ -64,6 +65,17 @@ class Rejection(msgspec.Struct, frozen=True, tag="rejection1"):
     reason: Literal["wrong_secret", "closed", "no_secret"]
 
 
+class Announcement(msgspec.Struct, frozen=True, tag="announcement1"):
+    """Says that its sender is a member of the cluster that its file calls `name`. It has no response.
+
+    It can be replayed, and a member without a secret sends no proofs, so it only ever delays a bootstrap.
+    """
+
+    name: Text
+    cluster_id: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+    proofs: Annotated[tuple[Proof, ...], msgspec.Meta(max_length=MAX_SECRETS)]
+
+
 class Application(msgspec.Struct, frozen=True):
     """Asks the member with `server_key` to define the node that listens at `endpoints`, by calling the first."""
 
@@ -78,6 +90,20 @@ class Application(msgspec.Struct, frozen=True):
     @property
     def endpoint(self) -> str:
         return self.endpoints[0]
+
+
+class Intent(msgspec.Struct, frozen=True):
+    """Fields that travel in the same map as an `Application`. Earlier releases ignore them, so no proof covers them.
+
+    `server` says that the applicant will make itself a registry server.
+    """
+
+    server: bool = False
+
+
+def encode_application(application: Application, intent: Intent) -> bytes:
+    """Return the body of an application, from which each of the two structs can be decoded."""
+    return msgspec.msgpack.encode(msgspec.structs.asdict(application) | msgspec.structs.asdict(intent))
 
 
 def make_hello(secrets: Sequence[str], key: str, nonce: bytes) -> Hello:
@@ -97,6 +123,17 @@ def respond_to_hello(secrets: Sequence[str], request: Hello, status: Status) -> 
 def verify_greeting(secrets: Sequence[str], request: Hello, greeting: Greeting) -> str | None:
     """Return the secret that proves this response to `request`, if any."""
     return _find_secret(secrets, greeting.proof, "greeting", request.key, request.nonce, greeting.status)
+
+
+def make_announcement(secrets: Sequence[str], name: str, cluster_id: str) -> Announcement:
+    """Return an `Announcement` with one proof for each secret."""
+    return Announcement(name, cluster_id, tuple(_mac(secret, "announcement", name, cluster_id) for secret in secrets))
+
+
+def verify_announcement(secrets: Sequence[str], announcement: Announcement) -> bool:
+    """Return whether an announcement proves one of the secrets."""
+    covered = (announcement.name, announcement.cluster_id)
+    return any(_find_secret(secrets, proof, "announcement", *covered) for proof in announcement.proofs)
 
 
 def sign_application(secret: str, application: Application) -> bytes:

@@ -19,7 +19,9 @@ class MemberFacts(msgspec.Struct, frozen=True):
     """What the member knows.
 
     `excluded` is the name under which the applicant was undefined, if it was. `listed` says whether an entry of the
-    member's `cluster.servers` leads to the applicant, and `servers` is the number of entries.
+    member's `cluster.servers` leads to the applicant, and `servers` is the number of entries. No entry leads to
+    the nodes in `unlisted`. `registry_servers` are the actual servers, and `silent` are nodes that do not respond.
+    `lists_itself` is the applicant's word that its own file lists it, which is only ever a reason to refuse it.
     """
 
     nodes: Sequence[NodeDefinition]
@@ -27,6 +29,10 @@ class MemberFacts(msgspec.Struct, frozen=True):
     excluded: str = ""
     listed: bool = False
     servers: int = 1
+    registry_servers: Collection[int] = ()
+    unlisted: Collection[int] = ()
+    silent: Collection[int] = ()
+    lists_itself: bool = False
 
 
 def definition_to_replace(application: Application, facts: MemberFacts) -> NodeDefinition | None:
@@ -41,7 +47,12 @@ def definition_to_replace(application: Application, facts: MemberFacts) -> NodeD
     old = next((node for node in facts.nodes if _is_same_host(application, node, facts.listed)), None)
     for node in facts.nodes:
         if node is not old:
-            _refuse_conflict(application, node)
+            _refuse_conflict(application, node, facts)
+    if old is None and (predecessor := _find_predecessor(application, facts)):
+        raise AlreadyDefined(
+            f"it seems to replace the server {_describe_node(predecessor)}, but has another id and address",
+            f"{_replace_hint(predecessor, facts)}; otherwise {predecessor.name} must run and stay listed",
+        )
     if old is not None and old.number in facts.online:
         raise IdentityClone(
             f"{_describe_node(old)} is online with this node's name or id",
@@ -58,10 +69,33 @@ def _is_same_host(application: Application, node: NodeDefinition, listed: bool) 
     return listed and same_name and node.id == application.id
 
 
-def _refuse_conflict(application: Application, node: NodeDefinition) -> None:
-    replace_hint = (
-        f"if it replaces {node.name}, run `covey node undefine {node.name}` and `covey node readmit {node.name}`"
+def _find_predecessor(application: Application, facts: MemberFacts) -> NodeDefinition | None:
+    """Return the node whose place as a server a new host appears to take, by its name or by its entry in the list.
+
+    If the host were admitted, it would become an additional voter while the lost server still counts.
+    """
+    full = len(facts.registry_servers) >= facts.servers
+    for node in sorted(facts.nodes, key=lambda node: node.name != application.name):
+        server, silent = node.number in facts.registry_servers, node.number in facts.silent
+        displaced = server and facts.listed and node.number in facts.unlisted
+        if node.name == application.name:
+            if displaced or (silent and (server or facts.listed or facts.lists_itself)):
+                return node
+        elif displaced and silent and full:
+            return node
+    return None
+
+
+def _replace_hint(node: NodeDefinition, facts: MemberFacts) -> str:
+    demote = f"`covey registry undefine-server {node.name}`, " if node.number in facts.registry_servers else ""
+    return (
+        f"if it replaces {node.name}, run {demote}`covey node undefine {node.name}` and "
+        f"`covey node readmit {node.name}`"
     )
+
+
+def _refuse_conflict(application: Application, node: NodeDefinition, facts: MemberFacts) -> None:
+    replace_hint = _replace_hint(node, facts)
     same_key = bool(node.key) and node.key == application.key
     if same_key or node.id == application.id:
         raise IdentityClone(

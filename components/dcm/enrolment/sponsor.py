@@ -19,7 +19,7 @@ from ..membership.define_validation import DefineRequest as Wanted
 from ..model import exclusions
 from ..model.join_token import Token
 from ..network.resolver import lookup_host
-from ..node.cluster_queries import online_members, read_global, read_value
+from ..node.cluster_queries import is_reachable, online_members, read_global, read_value
 from ..node.crash_points import reach_step
 from ..rpc.context import RpcContext
 from ..settings import (
@@ -30,7 +30,7 @@ from ..settings import (
 )
 from . import messages, policy
 from .local_state import LocalState
-from .messages import Application
+from .messages import Application, Intent
 
 
 class SponsorHandlers:
@@ -47,7 +47,7 @@ class SponsorHandlers:
     @verb(anywhere=True)
     async def enrol(self, request: Request, *, body: bytes, proof: bytes) -> None:
         """Define the calling node, which must prove the cluster's shared secret."""
-        section, application, token = await self._verify_application(request.key, body, proof)
+        section, application, intent, token = await self._verify_application(request.key, body, proof)
         local = self._state.snapshot(section)
         if not local.online or local.defined != application.cluster_id:
             raise Busy("the server is not online in the cluster")
@@ -56,7 +56,7 @@ class SponsorHandlers:
         async with self._slots:
             reach_step("e4", self._local_node, logging.DEBUG)
             try:
-                await self._admit(section, application, token)
+                await self._admit(section, application, intent, token)
             except Busy:
                 raise
             except CoveyError as error:
@@ -67,10 +67,11 @@ class SponsorHandlers:
 
     async def _verify_application(
         self, caller_key: str, body: bytes, proof: bytes
-    ) -> tuple[ClusterSection, Application, Token]:
+    ) -> tuple[ClusterSection, Application, Intent, Token]:
         """Check an application's proof and keys, and derive its join token. A rejection is audited and raised."""
         try:
             application = msgspec.msgpack.decode(body, type=Application)
+            intent = msgspec.msgpack.decode(body, type=Intent)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             await self._definer.audit_rejection("malformed", caller_key)
             raise BadArguments(f"invalid application: {error}") from None
@@ -86,10 +87,10 @@ class SponsorHandlers:
         ):
             await self._definer.audit_rejection("enrol_wrong_secret", caller_key)
             raise EnrolmentRefused("wrong secret, or enrolment is switched off")
-        return section, application, messages.derive_token(secret, application)
+        return section, application, intent, messages.derive_token(secret, application)
 
-    async def _admit(self, section: ClusterSection, application: Application, token: Token) -> None:
-        old = policy.definition_to_replace(application, await self._gather_facts(section, application))
+    async def _admit(self, section: ClusterSection, application: Application, intent: Intent, token: Token) -> None:
+        old = policy.definition_to_replace(application, await self._gather_facts(section, application, intent))
         define_request = Wanted(
             application.endpoint,
             number=old.number if old else None,
@@ -111,7 +112,9 @@ class SponsorHandlers:
         )
         await self._watcher.catch_up()
 
-    async def _gather_facts(self, section: ClusterSection, application: Application) -> policy.MemberFacts:
+    async def _gather_facts(
+        self, section: ClusterSection, application: Application, intent: Intent
+    ) -> policy.MemberFacts:
         bus, servers = self._local_node.bus, section.endpoints(self._local_node.port)
         config, online = await asyncio.gather(read_global(bus, application.cluster_id), online_members(bus))
         keys = exclusions.exclusion_keys(application.name, application.id, application.key)
@@ -120,12 +123,25 @@ class SponsorHandlers:
         listed = {
             endpoint(host, server.port) for server, addresses in zip(servers, hosts, strict=True) for host in addresses
         }
+        nodes = [entry.definition for entry in config.entries]
+        local_host, own_number = self._state.local_host(), self._local_node.require_replica().node.number
+        if any(map(local_host.is_server, servers, hosts)):
+            listed |= set(self._local_node.endpoints())
+        unlisted = {node.number for node in nodes if listed.isdisjoint(node.endpoints())}
+        # Only these can be the applicant's predecessor, so an unreachable server does not delay other enrolments.
+        namesakes = {node.number for node in nodes if node.name == application.name}
+        suspects = (namesakes | unlisted.intersection(config.servers.all)) - {own_number}
+        silent = [number for number in suspects if number not in online or not await is_reachable(bus, number)]
         return policy.MemberFacts(
-            nodes=[entry.definition for entry in config.entries],
+            nodes=nodes,
             online=online,
             excluded=next((str(value["name"]) for value, _ in excluded if value), ""),
             listed=not listed.isdisjoint(application.endpoints),
             servers=len(servers),
+            registry_servers=config.servers.all,
+            unlisted=unlisted,
+            silent=silent,
+            lists_itself=intent.server,
         )
 
     async def _remove_server(self, old: NodeDefinition) -> None:

@@ -81,6 +81,7 @@ class Health(msgspec.Struct, frozen=True):
     absent: dict[str, str] = {}
     moving: bool = False
     unit_findings: tuple[Finding, ...] = ()
+    other_clusters: tuple[str, ...] = ()
 
 
 class Survey(msgspec.Struct, frozen=True):
@@ -262,6 +263,14 @@ def _check_responses(survey: Survey) -> Iterator[Finding]:
         )
         message = f"{survey.names.get(number, number)} does not respond: {reason}"
         yield Finding("doctor.silent", "error", number, message, hint)
+
+
+def _check_single_cluster(survey: Survey) -> Iterator[Finding]:
+    for health in survey.health:
+        if health.other_clusters:
+            message = f"{health.name} hears from a second cluster with this name: {', '.join(health.other_clusters)}"
+            hint = "keep one; on each node of the other, stop covey, move the state directory aside and start it again"
+            yield Finding("doctor.second_cluster", "error", health.number or None, message, hint)
 
 
 def _check_node_states(survey: Survey) -> Iterator[Finding]:
@@ -533,6 +542,7 @@ def check_file_limit(node: int | None, subject: str, limit: int) -> Iterator[Fin
 
 DOCTOR_CHECKS: tuple[Callable[[Survey], Iterator[Finding]], ...] = (
     _check_responses,
+    _check_single_cluster,
     _check_node_states,
     _check_registry,
     _check_reachability,

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 
 from ....errors import AlreadyDefined, IdentityUnreadable, NodeOnline
-from ...registry.administration import create
+from ...registry.administration import create, stored_clusters
 from ..definitions import ClusterDefinition, Clusters, NodeDefinition, NodeTable, Replica, ServerList, to_builtins
 from ..lifecycle.driver import Daemon
 from ..model.node_transactions import first_node_items
 from ..node import lifecycle_events
 from ..node.state import LocalNode, new_id
+from .stored_clusters import advice, describe, was_served_by
 from .undefine import IDLE_STATES
 
 
@@ -27,6 +28,9 @@ async def bootstrap(local_node: LocalNode, daemon: Daemon, name: str) -> Replica
     original = await asyncio.to_thread(local_node.read_original_id)
     if original is None:
         raise IdentityUnreadable(local_node.original_id_problem, "see `node: {identity: …}` in this node's YAML")
+    for stored in await asyncio.to_thread(stored_clusters, local_node.settings.get("registry")):
+        if stored.name == name and was_served_by(stored, original, local_node.key, local_node.endpoints()):
+            raise AlreadyDefined(describe(stored), advice(stored))
     node = NodeDefinition(
         1, local_node.name, original, new_id(), local_node.addresses(), local_node.port, local_node.key
     )

@@ -19,11 +19,10 @@ from ..lifecycle.stop_extensions import call_through_stop
 from ..model.endpoints import join_endpoints, other_join_endpoints
 from ..model.node_transactions import Transaction, undefine
 from ..node import lifecycle_events
-from ..node.cluster_queries import DefinitionStatus, online_members, query_definition_status, read_global
+from ..node.cluster_queries import DefinitionStatus, is_reachable, online_members, query_definition_status, read_global
 from ..node.crash_points import reach_step
 from ..node.state import LocalNode
 from ..settings import (
-    PEER_TIMEOUT_SECONDS,
     RESPONSE_GRACE_SECONDS,
     SERVER_CHANGE_TIMEOUT_SECONDS,
     UNDEFINE_LEAVE_TIMEOUT_SECONDS,
@@ -117,7 +116,8 @@ class Undefiner:
                 "take them offline first, or use --force; nothing was changed",
             )
         others = [number for number in replica.servers.all if number != own_number]
-        reachable = dict(zip(others, await asyncio.gather(*map(self._is_reachable, others)), strict=True))
+        responses = await asyncio.gather(*(is_reachable(local_node.bus, number) for number in others))
+        reachable = dict(zip(others, responses, strict=True))
         # Remove unreachable servers first. While they count towards the quorum, removing a live one could lose it.
         for number in sorted(others, key=reachable.__getitem__):
             await local_node.bus.call(
@@ -143,14 +143,6 @@ class Undefiner:
             await self.erase(cluster.id, proof, "the cluster was undefined")
         report.append({"number": own_number, "name": replica.node.name, "erased": True, "error": None})
         return {"name": cluster.name, "id": cluster.id, "nodes": sorted(report, key=lambda row: int(row["number"]))}
-
-    async def _is_reachable(self, number: int) -> bool:
-        """Return whether a node responds now. The view still lists a dead node for a few seconds."""
-        try:
-            await self._local_node.bus.call("bus", "ping", node=number, timeout=PEER_TIMEOUT_SECONDS)
-        except CoveyError:
-            return False
-        return True
 
     async def _undefine_self(self, own_number: int, cluster_id: str) -> DefinitionStatus:
         """Remove this node's definition, which must be the last one. Return the tombstone as proof."""

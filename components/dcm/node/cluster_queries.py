@@ -159,6 +159,15 @@ async def online_members(bus: Client) -> dict[int, dict[str, Any]]:
 # --- other DCMs -----------------------------------------------------------------------------------------------
 
 
+async def is_reachable(bus: Client, number: int) -> bool:
+    """Return whether a node responds now. The view still lists a dead node for a few seconds."""
+    try:
+        await bus.call("bus", "ping", node=number, timeout=PEER_TIMEOUT_SECONDS)
+    except CoveyError:
+        return False
+    return True
+
+
 def decode_define_message(body: bytes) -> DefineMessage:
     """Decode a define protocol message. Raises BadArguments."""
     try:

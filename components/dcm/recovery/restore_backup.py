@@ -1,4 +1,4 @@
-"""Restores a backup, making this host the only registry server of a new registry generation.
+"""Restores a backup or adopts the data in etcd, making this host the only server of a new registry generation.
 
 This host replaces one node's definition; the other nodes stay defined. The last write commits the restore, and the next
 start cleans up an interrupted one.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,8 @@ from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
-from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, install, next_generation
+from ...registry import administration
+from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
 from ...registry.keys import SERVERS_KEY, unpack_value
 from ...registry.messages import Comparison, Operation
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
@@ -133,10 +134,16 @@ def _node_entries(backup: Backup) -> dict[int, NodeEntry]:
 
 
 def _own_number(nodes: Mapping[int, NodeEntry], host: HostIdentity) -> int | None:
-    for number, entry in sorted(nodes.items()):
-        if host.key and entry.definition.key == host.key:
-            return number
-    return next((number for number, entry in sorted(nodes.items()) if entry.definition.id == host.id), None)
+    """Return the number of the node with this host's key, or else with its id, or else with its name and address."""
+    hosts = {address.partition("/")[0] for address in host.addresses}
+    criteria: tuple[Callable[[NodeDefinition], bool], ...] = (
+        lambda node: bool(host.key) and node.key == host.key,
+        lambda node: node.id == host.id,
+        lambda node: node.name == host.name and not hosts.isdisjoint(node.hosts()),
+    )
+    return next(
+        (number for matches in criteria for number, entry in sorted(nodes.items()) if matches(entry.definition)), None
+    )
 
 
 def _check_no_conflict(other: NodeDefinition, host: HostIdentity) -> None:
@@ -172,6 +179,15 @@ def check_empty(directory: StoppedNode) -> None:
 
 def restore(directory: StoppedNode, plan: RestorePlan, section: Section = None) -> None:
     """Restore to the engine that `section` selects. On failure, remove what was written and raise CoveyError."""
+    _commit(directory, plan, "registry_restore", lambda path: administration.install(path, section, plan.copy))
+
+
+def adopt(directory: StoppedNode, plan: RestorePlan, section: Section, stored: Backup) -> None:
+    """Become the server of the `stored` data in etcd. After a failure, the adoption can be repeated."""
+    _commit(directory, plan, "registry_adopt", lambda path: administration.adopt(path, section, stored, plan.copy))
+
+
+def _commit(directory: StoppedNode, plan: RestorePlan, action: str, install: Callable[[Path], None]) -> None:
     check_empty(directory)
     store, replica = directory.store, plan.replica
     cluster = replica.cluster
@@ -181,10 +197,10 @@ def restore(directory: StoppedNode, plan: RestorePlan, section: Section = None) 
             "move it away; nothing was changed, and nothing removed",
         )
     details = {"cluster": cluster.id, "name": cluster.name, "number": replica.node.number, "taken": plan.label.taken_at}
-    with directory.audited("registry_restore", **details, incarnation=list(plan.label.incarnation)):
+    with directory.audited(action, **details, incarnation=list(plan.label.incarnation)):
         try:
             store.make_cluster(cluster)
-            install(directory.layout.cluster(cluster.id).directory, section, plan.copy)
+            install(directory.layout.cluster(cluster.id).directory)
             store.commit_replica(replica)
             store.commit_cluster(cluster)
         except BaseException as error:

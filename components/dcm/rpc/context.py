@@ -31,6 +31,8 @@ class RpcContext:
         self.cluster_lock = asyncio.Lock()  # held while deciding which cluster this node is in
         self.waiting_for = ""
         """What enrolment is waiting for, if anything."""
+        self.other_clusters: Callable[[], list[str]] = list
+        """Describes the nodes that have announced another cluster with the name and secret of this node's."""
         self.on_reload: Callable[[], None] = lambda: None
 
     @asynccontextmanager

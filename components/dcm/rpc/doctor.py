@@ -205,6 +205,7 @@ class DoctorHandlers:
             operator=local_node.clusters.offline,
             problem=local_node.problem,
             enrolment=self._rpc.waiting_for,
+            other_clusters=tuple(self._rpc.other_clusters()),
             identity=verdict.code if verdict is not None else "",
             addresses=local_node.addresses(),
             port=local_node.port,

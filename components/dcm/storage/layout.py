@@ -6,6 +6,7 @@ import re
 from functools import cache
 from pathlib import Path
 
+from ....config.cluster import ENROLMENT_RECORD
 from ....errors import UsageError
 
 _ID_PATTERN = re.compile(r"[0-9a-f]{32}")
@@ -52,7 +53,7 @@ class Layout:
         self.logs = self.dcm / "logs"
         self.clusters_file = self.configuration / "clusters.json"
         self.blocked_file = self.configuration / "blocked.json"
-        self.enrolment_file = self.configuration / "enrolment.json"
+        self.enrolment_file = self.state_dir / ENROLMENT_RECORD
         self.identity_file = self.dcm / "identity.json"
         self.verdict_file = self.dcm / "verdict.json"
         self.audit_log = self.logs / "audit.log"

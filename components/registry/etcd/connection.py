@@ -129,6 +129,15 @@ class Connection:
         """Return the condition that a key was created at an etcd revision."""
         return {"key": self.key(name), "target": rpc.Compare.CREATE, "create_revision": revision}
 
+    def unchanged_since(self, revision: int) -> Any:
+        """Return the condition that no key under the root was written after an etcd revision."""
+        return {
+            **self.root_range(),
+            "target": rpc.Compare.MOD,
+            "result": rpc.Compare.LESS,
+            "mod_revision": revision + 1,
+        }
+
     def to_row(self, pair: Any, deleted: bool = False) -> Row:
         """Convert an etcd key-value pair."""
         name = pair.key[len(self._root) :].decode(errors="surrogateescape")
@@ -167,6 +176,18 @@ class Connection:
             if not response.more:
                 return rows
             request.key = response.kvs[-1].key + b"\0"
+
+    async def list_directories(self) -> list[str]:
+        """Return the distinct first parts of the names that contain a slash, with one call for each."""
+        directories = []
+        request = rpc.RangeRequest(**self.root_range(), limit=1, keys_only=True)
+        while pairs := (await self._call("Range", request, timeout=4 * ATTEMPT_TIMEOUT_SECONDS)).kvs:
+            directory, slash, _ = pairs[0].key[len(self._root) :].partition(b"/")
+            if slash:
+                directories.append(directory.decode(errors="replace"))
+            # "0" is the character after the slash.
+            request.key = self._root + directory + (b"0" if slash else b"\0")
+        return directories
 
     async def retains(self, revision: int) -> bool:
         """Whether the member in use has not compacted a revision. It needs no quorum, since history never changes."""

@@ -108,9 +108,34 @@ class LeaseRecord(msgspec.Struct, frozen=True):
     ended: bool = False
 
 
+class StoredServer(msgspec.Struct, frozen=True):
+    """The part of a registry server's node definition that identifies its host."""
+
+    name: str
+    id: str
+    addresses: tuple[str, ...] = ()
+    port: int = 0
+    key: str = ""
+
+
+class StoredCluster(NamedTuple):
+    """A cluster whose keys are under `root`. It is `running` while one of its servers is connected to etcd."""
+
+    id: str
+    name: str
+    root: str
+    servers: tuple[StoredServer, ...]
+    running: bool
+
+
+def prefix_of(prefix: str) -> str:
+    """Return the prefix of all clusters' etcd keys."""
+    return f"{prefix.rstrip('/')}/"
+
+
 def root_of(prefix: str, cluster_id: str) -> str:
     """Return the prefix of all of a cluster's etcd keys."""
-    return f"{prefix.rstrip('/')}/{cluster_id}/"
+    return f"{prefix_of(prefix)}{cluster_id}/"
 
 
 def entry_name(kind: str, unique: str) -> str:

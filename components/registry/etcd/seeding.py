@@ -24,22 +24,23 @@ from .session import parse_header
 
 async def seed(options: Options, store: Store) -> None:
     """Copy a store to etcd. Raises AlreadyDefined if the cluster has data there, or another CoveyError."""
-    async with _connect(options, store.cluster_id) as etcd:
+    async with connect(options, layout.root_of(options.prefix, store.cluster_id)) as etcd:
         await _check_empty(etcd)
         await _seed(etcd, store)
 
 
 async def check(options: Options, cluster_id: str) -> None:
     """Raise the CoveyError with which `seed` would refuse to start. Nothing is written."""
-    async with _connect(options, cluster_id) as etcd:
+    async with connect(options, layout.root_of(options.prefix, cluster_id)) as etcd:
         await _check_empty(etcd)
         # etcd checks permission and space even for a write whose condition never holds.
         await etcd.txn([etcd.modified_at(layout.LOADING, -1)], [etcd.put(layout.LOADING, b"true")])
 
 
 @asynccontextmanager
-async def _connect(options: Options, cluster_id: str) -> AsyncIterator[Connection]:
-    etcd = Connection(options, layout.root_of(options.prefix, cluster_id))
+async def connect(options: Options, root: str) -> AsyncIterator[Connection]:
+    """Yield a connection for use outside a server. A Fault becomes a CoveyError."""
+    etcd = Connection(options, root)
     try:
         yield etcd
     except Fault as fault:
@@ -53,7 +54,8 @@ async def _check_empty(etcd: Connection) -> None:
     if layout.LOADING not in rows and await etcd.list_all(revision):
         raise AlreadyDefined(
             f"etcd already has data for this cluster under {etcd.root}",
-            f"nothing was changed; use another `registry.prefix`, or stop the cluster and run "
+            "nothing was changed; continue from that data with `covey registry adopt`, use another `registry.prefix`, "
+            "or stop the cluster and run "
             f"`etcdctl del --prefix {etcd.root}`",
         )
 
@@ -127,13 +129,16 @@ async def accept_rollback(etcd: Connection, seen: Progress, node: int, now: floa
     new_generation, index, epoch = generation.next_counters(
         max(seen.generation, old_header.generation), index, epoch, node, now
     )
-    then = [
-        etcd.put(
-            layout.CLUSTER, layout.encode(Header(layout.FORMAT, new_generation, index - revision, epoch - revision))
-        ),
+    header = Header(layout.FORMAT, new_generation, index - revision, epoch - revision)
+    await etcd.txn([etcd.modified_at(layout.CLUSTER, header_revision)], generation_operations(etcd, header, index))
+    return {"generation": new_generation, "revision": index}
+
+
+def generation_operations(etcd: Connection, header: Header, index: int) -> list[Any]:
+    """Return the operations that start a new generation at `index` from the data in etcd."""
+    return [
+        etcd.put(layout.CLUSTER, layout.encode(header)),
         etcd.put(layout.FORGOTTEN, b"%d" % index),
         etcd.delete(layout.HALTED),
         etcd.delete(layout.PRIMARY),
     ]
-    await etcd.txn([etcd.modified_at(layout.CLUSTER, header_revision)], then)
-    return {"generation": new_generation, "revision": index}

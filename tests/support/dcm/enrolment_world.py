@@ -63,6 +63,7 @@ class Host:
     applicant: Applicant | None = None  # None: the daemon is not running
     expected: Token | None = None
     query_at: float = 0.0
+    servers: tuple[str, ...] = SERVERS  # the list in its file
 
     @property
     def endpoint(self) -> str:
@@ -211,9 +212,12 @@ class World:
         if isinstance(action, machine.Sleep):
             return machine.Woken()
         if isinstance(action, machine.Survey):
-            probes = tuple(self._probe_server(host, name) for name in SERVERS)
+            probes = tuple(self._probe_server(host, name) for name in host.servers)
+            hears = host.name in SERVERS and not disk.node
+            announcers = [name for name, other in self.named.items() if hears and other.applicant and other.disk.node]
+            heard = tuple(self._probe_server(host, name) for name in announcers if name not in host.servers)
             yield self._latency()
-            return machine.Surveyed(probes)
+            return machine.Surveyed(probes, heard)
         if isinstance(action, machine.Bootstrap):
             self._bootstrap(host)
         elif isinstance(action, machine.Record):

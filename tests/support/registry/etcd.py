@@ -36,10 +36,11 @@ class Etcd:
         """Return the `registry` section of a node file."""
         return {"engine": "etcd", "endpoints": [member.url for member in self.members], **overrides}
 
-    def configure(self, cluster: Cluster) -> None:
+    def configure(self, cluster: Cluster, prefix: str = "") -> None:
         """Add the section to the files of a cluster that has not started yet."""
+        section = layout.registry_section(self.members) + (f"  prefix: {prefix}\n" if prefix else "")
         for node in cluster:
-            node.file.write_text(node.file.read_text() + layout.registry_section(self.members))
+            node.file.write_text(node.file.read_text() + section)
 
     def start(self, *numbers: int) -> None:
         """Start these members, or all, without waiting."""

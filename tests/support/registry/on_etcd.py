@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterator
 from typing import Any
 
@@ -18,7 +19,7 @@ def _clusters_on_etcd() -> Iterator[None]:
 
         def create_on_etcd(cluster: Cluster, *arguments: Any, **options: Any) -> None:
             create(cluster, *arguments, **options)
-            etcd.configure(cluster)
+            etcd.configure(cluster, f"/covey/{uuid.uuid4().hex}")  # The clusters of many tests have the same name.
 
         patch.setattr(Cluster, "__init__", create_on_etcd)
         yield

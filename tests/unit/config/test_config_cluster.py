@@ -5,11 +5,13 @@ from __future__ import annotations
 import socket
 import stat
 from pathlib import Path
+from typing import Any
 
 import jsonschema
 import pytest
 import yaml
 from covey.bus.transport.keys import key_file_problem
+from covey.components.dcm.storage.layout import Layout
 from covey.config import check_node, cluster_secret, load_node, node_schema
 from covey.config.cluster import Server, parse_server
 from covey.errors import KeyExists, SecretFileError, WeakSecret
@@ -73,6 +75,18 @@ def test_invalid_cluster_section_is_reported(secret: Path, old: str, new: str, c
 def test_an_inline_secret_is_refused_without_repeating_it(secret: Path) -> None:
     (finding,) = check_node(write_node_file(secret, FILE.replace("{file: cluster.secret}", "hunter2")))
     assert "separate file" in finding.message and "hunter2" not in finding.message + finding.hint
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda file: file.write_text(""), lambda file: file.chmod(0o644)])
+def test_an_unusable_secret_is_only_a_warning_once_the_node_has_enrolled(secret: Path, damage: Any) -> None:
+    damage(secret)
+    file = write_node_file(secret, FILE + "node: {state_dir: data}\n")
+    assert [finding.severity for finding in check_node(file, check_key=key_file_problem)] == ["error"]
+    record = Layout(file.parent / "data").enrolment_file
+    record.parent.mkdir(parents=True)
+    record.touch()
+    assert [finding.severity for finding in check_node(file, check_key=key_file_problem)] == ["warning"]
+    assert load_node(file, check_key=key_file_problem).cluster
 
 
 def test_no_secret_is_needed_once_enrolment_is_off(secret: Path) -> None:

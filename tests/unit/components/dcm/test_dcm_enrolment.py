@@ -65,6 +65,7 @@ def test_an_applications_proof_and_token_cover_every_field(field: str) -> None:
     assert token != messages.derive_token("secret", changed).secret and token not in proof
 
 
+TWO_SERVERS = {"servers": 2, "registry_servers": (1, 2)}
 AT_THE_OLD_ADDRESS = {"endpoints": ("127.1.0.2:7400",)}
 
 
@@ -83,6 +84,14 @@ AT_THE_OLD_ADDRESS = {"endpoints": ("127.1.0.2:7400",)}
         ({"key": OTHER_KEY}, {}, IdentityClone),
         (AT_THE_OLD_ADDRESS, {}, AlreadyDefined),
         ({}, {"excluded": "new"}, Excluded),
+        ({"name": "n2"}, {**TWO_SERVERS, "silent": {2}}, AlreadyDefined),
+        ({"name": "n2"}, {**TWO_SERVERS, "listed": True, "unlisted": {2}}, AlreadyDefined),
+        ({}, {**TWO_SERVERS, "listed": True, "unlisted": {2}, "silent": {2}}, AlreadyDefined),
+        ({"name": "n2"}, {"lists_itself": True, "silent": {2}}, AlreadyDefined),  # n2 is no longer a server
+        ({"name": "n2"}, {"silent": {2}}, None),  # a client with the name of another
+        ({}, {**TWO_SERVERS, "listed": True, "unlisted": {2}}, None),  # n2 runs, and can be removed afterwards
+        ({}, {**TWO_SERVERS, "unlisted": {2}, "silent": {2}}, None),  # a client
+        ({"name": "n2"}, {**TWO_SERVERS, "listed": True, "servers": 3}, None),  # all hosts have the same name
     ],
 )
 def test_which_definition_an_applicant_may_replace(applicant: Any, facts: Any, outcome: Any) -> None:
@@ -148,7 +157,7 @@ def test_a_member_surveys_again_after_a_failed_lookup() -> None:
 
 def test_the_listener_survives_invalid_datagrams() -> None:
     async def exchange() -> tuple[Contact | str, Contact | str]:
-        listener = HelloListener(lambda hello, _: messages.respond_to_hello(["secret"], hello, STATUS))
+        listener = HelloListener(lambda hello, _: messages.respond_to_hello(["secret"], hello, STATUS), lambda *_: None)
         listener.listen(["127.0.0.1"], 0)
         try:
             address = listener._sockets["127.0.0.1"].getsockname()
@@ -162,5 +171,5 @@ def test_the_listener_survives_invalid_datagrams() -> None:
             listener.close()
 
     right, wrong = asyncio.run(exchange())
-    assert right == Contact(STATUS, "secret", "127.0.0.1", "127.0.0.1")
+    assert right == Contact(STATUS, "secret", "127.0.0.1", right.port, "127.0.0.1")
     assert "wrong secret" in wrong
