@@ -48,29 +48,26 @@ def describe_change(before: Status, after: Status) -> Iterator[tuple[str, str]]:
 async def read_history(bus: covey.Connection, service: str) -> tuple[list[Event], int]:
     """Return a service's events, oldest first, and the revision of their key."""
     try:
-        entry = await bus.call("registry", "get", key=HISTORY + service)
+        entry = await bus.registry.get(HISTORY + service)
     except covey.NotFound:
         return [], 0
-    return msgspec.convert(entry["value"], list[Event]), entry["mod_revision"]
+    return entry.value_as(list[Event]), entry.mod_revision
 
 
 async def append_event(bus: covey.Connection, service: str, event: Event) -> None:
     """Add an event, unless the service has been undefined. Repeating this does no harm."""
     while True:
         try:
-            defined_at = (await bus.call("registry", "get", key=SERVICES + service))["mod_revision"]
+            definition = await bus.registry.get(SERVICES + service)
         except covey.NotFound:
             return
         events, revision = await read_history(bus, service)
         if event in events:
             return
         events = sorted([*events, event], key=lambda each: each.at)[-MAX_EVENTS:]
-        compare = [
-            {"key": SERVICES + service, "mod_revision": defined_at},
-            {"key": HISTORY + service, "mod_revision": revision},
-        ]
+        compare = [definition.guard, {"key": HISTORY + service, "mod_revision": revision}]
         put = {"op": "put", "key": HISTORY + service, "value": msgspec.to_builtins(events)}
-        if (await bus.call("registry", "txn", compare=compare, then=[put]))["succeeded"]:
+        if await bus.registry.txn(compare, [put]):
             return
 
 

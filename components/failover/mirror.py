@@ -49,11 +49,11 @@ class Mirror:
 
     async def load(self) -> Mirror:
         """Read everything, linearizably."""
-        listed = await self._bus.call("registry", "ls", prefix=PREFIX)
-        holders = await self._holders() if listed["items"] else {}
+        listed = await self._bus.registry.ls(PREFIX)
+        holders = await self._holders() if listed else {}
         self._clear()
-        for item in listed["items"]:
-            self._set(item["key"], item["value"], item["mod_revision"])
+        for entry in listed:
+            self._set(entry.key, entry.value, entry.mod_revision)
         self.holders = holders
         return self
 

@@ -27,13 +27,12 @@ async def suggest_requirement(bus: covey.Connection, name: str, definition: Defi
 
 async def _find_interface(bus: covey.Connection, address: ResourceRef) -> str:
     """Return the interface that the agent would choose on the first node that has the resource."""
-    listed = await bus.call("resources", "ls", cls=address.cls, timeout=LIST_TIMEOUT_SECONDS)
-    row = next((row for row in listed["items"] if row["key"].get("Name") == address.key), None)
-    if row is None or row["attributes"].get("nic"):
-        return str(row["attributes"]["nic"]) if row else ""
-    floating = ip_address(row["attributes"].get("ip") or row["attributes"].get("ipv6addr") or "")
-    adapters = await bus.call("resources", "ls", cls="Adapter", of_node=row["node"], timeout=LIST_TIMEOUT_SECONDS)
-    for adapter in adapters["items"]:
-        if any(floating in ip_interface(each).network for each in adapter["attributes"].get("Addresses") or ()):
-            return str(adapter["key"]["Name"])
+    rows = await bus.resources.ls(address.cls, timeout=LIST_TIMEOUT_SECONDS)
+    row = next((row for row in rows if row.key.get("Name") == address.key), None)
+    if row is None or row.attributes.get("nic"):
+        return str(row.attributes["nic"]) if row else ""
+    floating = ip_address(row.attributes.get("ip") or row.attributes.get("ipv6addr") or "")
+    for adapter in await bus.resources.ls("Adapter", node=row.node, timeout=LIST_TIMEOUT_SECONDS):
+        if any(floating in ip_interface(each).network for each in adapter.attributes.get("Addresses") or ()):
+            return str(adapter.key["Name"])
     return ""

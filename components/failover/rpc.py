@@ -181,7 +181,7 @@ class FailoverService:
             raise covey.Refused(
                 f"the paused service {paused[0]} runs on {node}", f"run `covey failover resume {paused[0]}`"
             )
-        await self._bus.call("registry", "put", key=STANDBY + node, value={})
+        await self._bus.registry.put(STANDBY + node, {})
         await self._audit(request, "standby", node=node)
 
         def settled(situation: Situation) -> bool:
@@ -203,7 +203,7 @@ class FailoverService:
     async def unstandby(self, request: covey.Request, *, name: str | int) -> list[Row]:
         """Let a node run services again."""
         node = str(name) if name in (await self._load()).standby else await self._node_name(name)
-        await self._bus.call("registry", "txn", then=[{"op": "delete", "key": STANDBY + node}])
+        await self._bus.registry.delete(STANDBY + node)
         await self._audit(request, "unstandby", node=node)
         return await self.ls()
 

@@ -28,7 +28,7 @@ class Inspection(msgspec.Struct, frozen=True):
 async def advertise_version(bus: covey.Connection, node: str) -> None:
     """Record this node's version, for the times when it cannot be reached."""
     if (await _advertised_versions(bus)).get(node) != VERSION:
-        await bus.call("registry", "put", key=VERSIONS + node, value=VERSION)
+        await bus.registry.put(VERSIONS + node, VERSION)
 
 
 async def inspect_nodes(
@@ -79,5 +79,4 @@ async def _inspect_node(bus: covey.Connection, number: int, services: Any) -> In
 
 
 async def _advertised_versions(bus: covey.Connection) -> dict[str, int]:
-    listed = await bus.call("registry", "ls", prefix=VERSIONS)
-    return {item["key"].removeprefix(VERSIONS): item["value"] for item in listed["items"]}
+    return {entry.key.removeprefix(VERSIONS): entry.value for entry in await bus.registry.ls(VERSIONS)}
