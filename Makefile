@@ -106,7 +106,8 @@ check: $(INSTALLED)
 	$(BIN)/ruff format --check .
 	@mkdir -p $(VENV)/src && ln -sfn "$(CURDIR)" $(VENV)/src/covey
 	cd $(VENV)/src && MYPYPATH=. ../bin/mypy --strict --explicit-package-bases --exclude '/(tests|examples|bench|docs|build|\.venv)/' covey
-	cd $(VENV)/src && MYPYPATH=. ../bin/mypy --strict --disallow-any-expr --follow-imports=silent $(CURDIR)/examples/webapp
+	cd $(VENV)/src && MYPYPATH=.:$(CURDIR)/examples/webapp ../bin/mypy --strict --disallow-any-expr --follow-imports=silent \
+		--cache-dir=.mypy_cache/webapp -m app -m worker -m shop
 	$(BIN)/pytest -q tests/test_meta.py
 
 # Installed separately, so that `make demo` does not wait for Sphinx.

@@ -35,11 +35,11 @@ class CoveyError(Exception):
     failed_call: str = ""
     """The topic of the bus operation that raised this error in this process, if one did."""
 
-    def __init__(self, message: str, hint: str = "", **details: Any) -> None:
+    def __init__(self, message: str, hint: str = "", **details: object) -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint
-        self.details = details
+        self.details: dict[str, Any] = details
 
     def __init_subclass__(cls) -> None:
         by_code[cls.code] = cls

@@ -27,6 +27,7 @@ async def test_a_node_that_cannot_probe_does_not_hold_up_the_others(
     reports: asyncio.Queue[Any] = asyncio.Queue()
     context = Mock(refresh=AsyncMock(side_effect=covey.Timeout("no response")))
     context.bus.call = AsyncMock(return_value={"items": []})
+    context.bus.registry = AsyncMock(ls=AsyncMock(return_value=[]))
     context.local.state_dir, context.local.node_name = str(tmp_path), "n2"
     context.bus.lease.return_value = AsyncMock(when_lost=Mock(), put=lambda _, value: reports.put(value))
     mirror = Mirror(context.bus)
