@@ -36,6 +36,18 @@ Route = Literal["local", "inbound", "outbound"]
 """A request's way through a broker. A request between two members is outbound on one and inbound on the other."""
 
 
+def with_source(address: str, public_key: str, source: str) -> str:
+    """Return the key of a link to `address` that starts from `source` ("": any), whatever the current routes say."""
+    return f"{address}#{public_key}#{source}"
+
+
+def split_link_address(key: str) -> tuple[str, str, str | None]:
+    """Split `HOST:PORT[#KEY[#SOURCE]]` into its address, public key and source."""
+    address, _, rest = key.partition("#")
+    public_key, has_source, source = rest.partition("#")
+    return address, public_key, source if has_source else None
+
+
 class Connection(NamedTuple):
     """A send target. `port` is `local` (a client), `peer` (inbound), `link` (outbound) or `join`."""
 

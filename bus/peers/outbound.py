@@ -23,7 +23,7 @@ from ..transport.keys import Keys, is_key
 from ..transport.sockets import Context, new_context
 from ..transport.traffic import Traffic, host_of
 from .dialer import AdoptProbe, CloseProbe, Connect, Dialer, DialerEffect, Disconnect, OpenProbe, State
-from .endpoints import LinkKey, count_malformed, node_of
+from .endpoints import LinkKey, count_malformed, node_of, split_link_address
 from .session import ACK_DELAY_SECONDS, END_REJECTED, END_SHUTDOWN, Closed, Deliver, Down, Transmit, Up, parse_frame
 from .tcp_connection import TcpConnection
 
@@ -39,6 +39,7 @@ class Link:
         self.peer = peer
         self.dialer = Dialer(key, peer.addresses, links.random, links.hello)
         self._links = links
+        self._source = split_link_address(key)[2] if isinstance(key, str) else None
         self._loop = asyncio.get_running_loop()
         self._connection: TcpConnection | None = None
         self._probe: TcpConnection | None = None  # A second connection, while a preferred address is being probed.
@@ -129,7 +130,7 @@ class Link:
             address, links.curve_options(self.peer), self._on_message, self._on_state, links.on_drained
         )
         if links.traffic.allows_outbound(connection.host) and links.traffic.allows_inbound(connection.host):
-            connection.connect(links.context, links.source_for(address))
+            connection.connect(links.context, links.source_for(address, self._source))
         return connection  # In a simulated partition the attempt just times out, as it would on a real network.
 
     def _on_message(self, connection: TcpConnection, frames: list[bytes]) -> None:
@@ -383,10 +384,11 @@ class Links:
         """Whether this node may connect to an address. Open mode allows only loopback."""
         return self._keys is not None or ipaddress.ip_address(host_of(address)).is_loopback
 
-    def source_for(self, address: str) -> str:
-        """Return this node's address on the same network as `address`, or "" if there is none."""
+    def source_for(self, address: str, source: str | None = None) -> str:
+        """Return this node's address on the same network as `address`, or "". `source` overrides the routes."""
         host = ipaddress.ip_address(host_of(address))
-        source = self.traffic.source_for(str(host))
+        if source is None:
+            source = self.traffic.source_for(str(host))
         for adapter in self._adapters:
             if str(adapter.ip) == source or (not source and host in adapter.network):
                 return str(adapter.ip)

@@ -41,7 +41,7 @@ from ..messages import (
     SubnetRoute,
 )
 from ..peers.authorization import Authorizer
-from ..peers.endpoints import Lane, LinkKey, Output, count_malformed, node_of
+from ..peers.endpoints import Lane, LinkKey, Output, count_malformed, node_of, split_link_address
 from ..peers.inbound import InboundLinks
 from ..peers.join_port import JoinPort
 from ..peers.outbound import Links, endpoint, parse_endpoint
@@ -450,7 +450,7 @@ class Broker:
         if isinstance(key, Lane):
             peer = self.router.peers[key.node]
             return msgspec.structs.replace(peer, addresses=peer.lists.get(key.service, peer.addresses), lists={})
-        address, _, public_key = key.partition("#")
+        address, public_key, _ = split_link_address(key)
         address = parse_endpoint(address)
         if self.authorizer and not is_key(public_key):
             hint = "write HOST:PORT#KEY, with the 64 characters of its public key"

@@ -83,6 +83,11 @@ class BrokerService:
         """Record the capacity of each balanced service on the calling node. Called by its broker."""
         self._broker.set_capacities(request.node, capacities)
 
+    @verb(Role.COMPONENT)
+    def echo(self, *, data: bytes) -> bytes:
+        """Return `data`. The DCM tests a network path with this."""
+        return data
+
     @verb(Role.ADMIN)
     def cut(self, *, out: tuple[str, ...], into: tuple[str, ...]) -> None:
         """Lab nodes only: drop traffic to and from these hosts, in addition to earlier cuts."""

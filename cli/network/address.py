@@ -10,6 +10,7 @@ from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
+from .changes import run_change
 
 command = CommandGroup(
     "address",
@@ -47,7 +48,7 @@ def define(address: str, node: str, subnet: str | None) -> int:
 @click.option("--to", metavar="ADDRESS/BITS", required=True, help="New address and prefix length.")
 def modify(address: str, to: str) -> int:
     """Change a node's address or its prefix length."""
-    return run_query(lambda session: session.call("dcm", "address_modify", address=address, to=to), _render_one)
+    return run_change("address_modify", _render_one, address=address, to=to)
 
 
 @command.subcommand("undefine", examples=["covey address undefine 10.1.0.7"])
@@ -57,10 +58,7 @@ def undefine(address: str) -> int:
 
     A node must keep at least one address.
     """
-    return run_query(
-        lambda session: session.call("dcm", "address_undefine", address=address),
-        lambda data: [f"address {address} removed"],
-    )
+    return run_change("address_undefine", lambda data: [f"address {address} removed"], address=address)
 
 
 def _render_one(data: dict[str, Any]) -> list[Block]:

@@ -11,6 +11,7 @@ from ..core.node_names import NODE, node_number
 from ..core.options import Converter, settings
 from ..core.output import Block, Fields, Stream, Table
 from ..core.session import Session, run_in_session, run_query
+from .changes import run_change
 
 command = CommandGroup(
     "network",
@@ -65,9 +66,7 @@ def define(name: str, priorities: tuple[tuple[str, int | None], ...]) -> int:
     Add subnets to it with `covey subnet modify`.
     """
     by_service = dict(priorities) or None
-    return run_query(
-        lambda session: session.call("dcm", "network_define", name=name, priorities=by_service), _render_network
-    )
+    return run_change("network_define", _render_network, name=name, priorities=by_service)
 
 
 @command.subcommand("modify", examples=["covey network modify fast --name front"])
@@ -78,18 +77,14 @@ def modify(name: str, new_name: str) -> int:
 
     It keeps its subnets. To change priorities, use `covey network priority`.
     """
-    return run_query(
-        lambda session: session.call("dcm", "network_modify", name=name, new_name=new_name), _render_network
-    )
+    return run_change("network_modify", _render_network, name=name, new_name=new_name)
 
 
 @command.subcommand("undefine", examples=["covey network undefine fast"])
 @click.argument("name", metavar="NAME")
 def undefine(name: str) -> int:
     """Remove a network that has no subnets."""
-    return run_query(
-        lambda session: session.call("dcm", "network_undefine", name=name), lambda data: [f"network {name} removed"]
-    )
+    return run_change("network_undefine", lambda data: [f"network {name} removed"], name=name)
 
 
 @command.subcommand(
@@ -103,13 +98,11 @@ def priority(name: str, priorities: tuple[tuple[str, int | None], ...]) -> int:
     SERVICE is dcm, registry, liveness, groups, resources, bulk or a plugin's service. Higher priorities are tried
     first, and 0 means never. SERVICE= unsets the priority, so the network is tried last.
 
-    Established links switch immediately without losing messages. Priority 0 is rejected if it would make a node
-    unreachable.
+    Established links switch immediately without losing messages. Before a network gets priority 0, the nodes try
+    the remaining ones, and the change is refused if it would make a node unreachable.
     """
     by_service = dict(priorities)
-    return run_query(
-        lambda session: session.call("dcm", "network_priority", name=name, priorities=by_service), _render_network
-    )
+    return run_change("network_priority", _render_network, name=name, priorities=by_service)
 
 
 @command.subcommand(

@@ -10,6 +10,7 @@ from ..core.command_types import CommandGroup
 from ..core.options import Converter
 from ..core.output import Block, Table, print_note
 from ..core.session import run_query
+from .changes import run_change
 
 command = CommandGroup(
     "subnet",
@@ -48,9 +49,7 @@ def define(name: str, prefix: str, network: str) -> int:
 
     Its prefix must not overlap another subnet's.
     """
-    return run_query(
-        lambda session: session.call("dcm", "subnet_define", name=name, prefix=prefix, network=network), _render_one
-    )
+    return run_change("subnet_define", _render_one, name=name, prefix=prefix, network=network)
 
 
 @command.subcommand(
@@ -81,7 +80,7 @@ def modify(
     changes: dict[str, Any] = {"name": name, "prefix": prefix, "network": network, "hops": counts or None}
     if not any(changes.values()):
         raise click.UsageError("pass --name, --prefix, --network or --hops", click.get_current_context())
-    return run_query(lambda session: session.call("dcm", "subnet_modify", subnet=subnet, **changes), _render_one)
+    return run_change("subnet_modify", _render_one, subnet=subnet, **changes)
 
 
 @command.subcommand("undefine", examples=["covey subnet undefine front"])
@@ -91,9 +90,7 @@ def undefine(subnet: str) -> int:
 
     A subnet that has addresses must first be moved to the network `default`, where the addresses remain.
     """
-    return run_query(
-        lambda session: session.call("dcm", "subnet_undefine", subnet=subnet), lambda data: [f"subnet {subnet} removed"]
-    )
+    return run_change("subnet_undefine", lambda data: [f"subnet {subnet} removed"], subnet=subnet)
 
 
 def _render_one(data: dict[str, Any]) -> list[Block]:

@@ -367,7 +367,7 @@ async def test_a_failed_connect_reports_its_reason(source: str, reason: str) -> 
     with socket.socket() as not_listening:
         not_listening.bind((HOST, 0))
         first = Side(f"{HOST}:{not_listening.getsockname()[1]}")
-        first.links.source_for = lambda address: source  # type: ignore[method-assign]
+        first.links.source_for = lambda *_: source  # type: ignore[method-assign]
         first.send("a0")
         await wait_until(lambda: first.downs)
         assert reason in first.downs[0][1] and not first.downs[0][2]

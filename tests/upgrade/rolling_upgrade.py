@@ -563,3 +563,16 @@ def test_new_failover_features_are_refused_until_the_last_node_is_upgraded() -> 
             assert accepted.code == 0, (words, accepted)
         block_until(lambda: not any(flag.endswith((".a", ".b")) for flag in flags.active), "the service to stop")
         check_one_owner_at_a_time(["start n2.a", "start n2.b", *flags.journal()])
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_registry_loses_a_network_only_once_most_servers_can_try_the_rest(release: str) -> None:
+    with nodes_of(CURRENT, release, release, isolation="inline") as cluster:
+        first, second, _ = form_with_three_servers(cluster)
+        first.call("dcm", "network_define", name="spare", priorities={"registry": 0})
+        change = {"subnet": first.call("dcm", "subnet_ls")[0]["prefix"], "network": "spare"}
+        with pytest.raises(errors.Refused, match="2 registry servers must confirm the new routes, but only 1 can"):
+            first.call("dcm", "subnet_modify", **change)
+        upgrade(second)
+        result = first.wait("the change", lambda _: True, ask=("dcm", "subnet_modify"), **change)
+        assert result["warnings"] == ["it is unknown whether the new routes work for n3 (older release)"]

@@ -12,6 +12,7 @@ from ..definitions import NetworkTable
 from ..lifecycle.watcher import Watcher
 from ..network.topology import DEFAULT_NETWORK, Networks
 from ..network.transactions import GUARD_KEY, update_table
+from ..network.trial_driver import confirm_routes
 from ..node.cluster_queries import read_global, read_value
 from ..node.state import LocalNode, new_id
 
@@ -67,6 +68,10 @@ class NetworkSections:
                     for member in current.addresses_in_subnet(id)
                 )
             ]
+            if not any(finding.severity == "error" for finding in plan.findings):
+                servers = self._local_node.require_replica().servers.servers
+                planned = Networks(draft.table, current.nodes)
+                plan.warnings += await confirm_routes(self._local_node.bus, current, planned, servers)
         return plan
 
     async def applied(self, changes: list[Change]) -> None:

@@ -88,11 +88,20 @@ async def modify_definition(
     decide: Callable[[Data], tuple[Transaction | None, Result]],
     subject: str,
     submit: Submit | None = None,
+    *,
+    confirm: Callable[[Data, Result], Awaitable[None]] | None = None,
 ) -> Result:
-    """Apply an administrator's change to `subject` by compare-and-swap, passing the crash points c1 to c3."""
+    """Apply an administrator's change to `subject` by compare-and-swap, passing the crash points c1 to c3.
+
+    `confirm` runs before each write, and raises to prevent it.
+    """
 
     async def plan() -> tuple[Transaction | None, Result]:
-        return decide(await read())
+        data = await read()
+        transaction, result = decide(data)
+        if transaction is not None and confirm:
+            await confirm(data, result)
+        return transaction, result
 
     conflict_error = Refused(f"too many concurrent changes to {subject}", "try again")
     on_step = partial(reach_step, local_node=local_node)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from ....bus.messages import Peer, SubnetRoute
-from ..definitions import endpoint
+from ..definitions import SubnetDefinition, endpoint
 from .address_order import Candidate, order_candidates
 from .topology import DEFAULT_NETWORK, Networks
 
@@ -65,18 +65,17 @@ def _ordered_endpoints(candidates: Iterable[Candidate], own_number: int, port: i
     return tuple(endpoint(candidate.address, port) for candidate in order_candidates(candidates, own_number))
 
 
-def compute_paths(networks: Networks, own_number: int) -> dict[str, SubnetRoute]:
-    """Return the network and source address for each subnetwork prefix.
+def source_address(networks: Networks, own_number: int, subnet: SubnetDefinition) -> str:
+    """Return a node's address in a subnetwork, or else in its network. Across `default`, the kernel chooses: ""."""
+    own = networks.addresses(own_number)
+    candidates = [address for address in own if networks.subnet_of(address).id == subnet.id]
+    if subnet.network != DEFAULT_NETWORK:
+        candidates += [address for address in own if networks.network_of(address) == subnet.network]
+    return candidates[0].partition("/")[0] if candidates else ""
 
-    The source is in the same subnetwork or else the same network. Across `default`, the kernel chooses it.
-    """
-    node = networks.nodes.get(own_number)
-    source_by_subnet: dict[str, str] = {}
-    source_by_network: dict[str, str] = {DEFAULT_NETWORK: ""}
-    for address in node.addresses if node else ():
-        subnet, host = networks.subnet_of(address), address.partition("/")[0]
-        source_by_subnet.setdefault(subnet.id, host)
-        source_by_network.setdefault(subnet.network, host)
+
+def compute_paths(networks: Networks, own_number: int) -> dict[str, SubnetRoute]:
+    """Return the network and source address for each subnetwork prefix."""
     disabled_services = {
         network.name: tuple(sorted(service for service, priority in network.priorities.items() if priority == 0))
         for network in networks.networks()
@@ -84,7 +83,7 @@ def compute_paths(networks: Networks, own_number: int) -> dict[str, SubnetRoute]
     return {
         subnet.prefix: SubnetRoute(
             subnet.network,
-            source_by_subnet.get(subnet.id) or source_by_network.get(subnet.network, ""),
+            source_address(networks, own_number, subnet),
             disabled_services.get(subnet.network, ()),
         )
         for subnet in networks.subnets()

@@ -1,6 +1,7 @@
 """RPC methods for networks, subnetworks and node addresses.
 
-Changes are compare-and-set transactions in the registry. Queries use the local copy, so they work offline.
+Changes are compare-and-set transactions in the registry, submitted once the nodes have confirmed the new routes. A
+result has `warnings` if some could not. Queries use the local copy, so they work offline.
 """
 
 from __future__ import annotations
@@ -28,12 +29,16 @@ from ..network import validation as changes
 from ..network.topology import CORE_SERVICES, DEFAULT_NETWORK, Networks
 from ..network.traceroute import measure_hops
 from ..network.transactions import GUARD_KEY, update_table
+from ..network.trial_driver import confirm_routes, responding_targets
 from ..node.cluster_queries import GlobalConfig, read_global, read_value
 from ..node.state import new_id
 from ..settings import STATUS_TIMEOUT_SECONDS
 from .context import RpcContext
 
 TRAFFIC_COUNTERS = ("messages_out", "messages_in", "bytes_out", "bytes_in")
+
+Warnings = dict[str, list[str]]
+"""The field `warnings` of a result, or nothing if there are none."""
 
 
 class NetworkHandlers:
@@ -75,26 +80,26 @@ class NetworkHandlers:
         id = new_id()
         validated = changes.validate_priorities(priorities, await self.services()) if priorities else {}
         initial = {service: priority for service, priority in validated.items() if priority is not None}
-        table = await self._change_networks(
+        table, warnings = await self._change_networks(
             request,
             "network_define",
             lambda topology: changes.define_network(topology, name, id, initial),
             network=name,
             priorities=priorities,
         )
-        return dict(to_builtins(table.networks[name]))
+        return dict(to_builtins(table.networks[name])) | warnings
 
     @verb(Role.ADMIN)
     async def network_modify(self, request: Request, *, name: str, new_name: str) -> dict[str, Any]:
         """Rename a network, keeping its subnetworks, and return it."""
-        table = await self._change_networks(
+        table, warnings = await self._change_networks(
             request,
             "network_modify",
             lambda topology: changes.rename_network(topology, name, new_name),
             network=name,
             new_name=new_name,
         )
-        return dict(to_builtins(table.networks[new_name]))
+        return dict(to_builtins(table.networks[new_name])) | warnings
 
     @verb(Role.ADMIN)
     async def network_priority(
@@ -102,22 +107,22 @@ class NetworkHandlers:
     ) -> dict[str, Any]:
         """Set a network's priorities by service: the highest is tried first, 0 means never, and null clears one."""
         validated = changes.validate_priorities(priorities, await self.services())
-        table = await self._change_networks(
+        table, warnings = await self._change_networks(
             request,
             "network_priority",
             lambda topology: changes.set_priorities(topology, name, validated),
             network=name,
             priorities=priorities,
         )
-        return dict(to_builtins(table.networks[name]))
+        return dict(to_builtins(table.networks[name])) | warnings
 
     @verb(Role.ADMIN)
     async def network_undefine(self, request: Request, *, name: str) -> dict[str, Any]:
         """Remove a network that has no subnetworks. Returns `{name}`."""
-        await self._change_networks(
+        _, warnings = await self._change_networks(
             request, "network_undefine", lambda topology: changes.undefine_network(topology, name), network=name
         )
-        return {"name": name}
+        return {"name": name, **warnings}
 
     @verb()
     async def network_explain(self, *, service: str, number: int | None = None) -> dict[str, Any]:
@@ -193,6 +198,11 @@ class NetworkHandlers:
 
         return list(await asyncio.gather(*(measure_pair(*pair) for pair in pairs)))
 
+    @verb(Role.COMPONENT)
+    async def network_try(self, *, targets: list[str]) -> list[str]:
+        """Return those of the link addresses that this node can reach. Its routes stay as they are."""
+        return await responding_targets(self._local_node.bus, targets)
+
     # --- subnetworks ------------------------------------------------------------------------------------------
 
     @verb()
@@ -217,7 +227,7 @@ class NetworkHandlers:
     ) -> dict[str, Any]:
         """Define a subnetwork PREFIX/BITS of a network; return it."""
         id = new_id()
-        table = await self._change_networks(
+        table, warnings = await self._change_networks(
             request,
             "subnet_define",
             lambda topology: changes.define_subnet(topology, name, id, prefix, network),
@@ -225,7 +235,7 @@ class NetworkHandlers:
             prefix=prefix,
             network=network,
         )
-        return dict(to_builtins(table.subnets[id]))
+        return dict(to_builtins(table.subnets[id])) | warnings
 
     @verb(Role.ADMIN)
     async def subnet_modify(
@@ -254,16 +264,16 @@ class NetworkHandlers:
             subnet_id = old if old in topology.table.subnets else id
             return changes.modify_subnet(topology, subnet, id, fields)
 
-        table = await self._change_networks(request, "subnet_modify", update, subnet=subnet, **fields)
-        return dict(to_builtins(table.subnets[subnet_id]))
+        table, warnings = await self._change_networks(request, "subnet_modify", update, subnet=subnet, **fields)
+        return dict(to_builtins(table.subnets[subnet_id])) | warnings
 
     @verb(Role.ADMIN)
     async def subnet_undefine(self, request: Request, *, subnet: str) -> dict[str, Any]:
         """Remove a subnetwork that has no addresses or is in the network `default`. Returns `{subnet}`."""
-        await self._change_networks(
+        _, warnings = await self._change_networks(
             request, "subnet_undefine", lambda topology: changes.undefine_subnet(topology, subnet), subnet=subnet
         )
-        return {"subnet": subnet}
+        return {"subnet": subnet, **warnings}
 
     # --- addresses --------------------------------------------------------------------------------------------
 
@@ -318,14 +328,14 @@ class NetworkHandlers:
     async def address_undefine(self, request: Request, *, address: str) -> dict[str, Any]:
         """Remove an address, other than the last, from a node's definition. Returns `{address}`."""
         host = address.partition("/")[0]
-        await self._change_addresses(
+        warnings = await self._change_addresses(
             request,
             "address_undefine",
             lambda topology: (node := _require_owner(topology, host), changes.remove_address(node, host)),
             "",
             address=host,
         )
-        return {"address": host}
+        return {"address": host} | warnings
 
     # --- helpers ----------------------------------------------------------------------------------------------
 
@@ -342,7 +352,7 @@ class NetworkHandlers:
 
     async def _change_networks(
         self, request: Request, action: str, update: Callable[[Networks], NetworkTable], **details: Any
-    ) -> NetworkTable:
+    ) -> tuple[NetworkTable, Warnings]:
         """Replace the network table by the result of `update`. Return it once this node's local copy has it."""
         async with self._rpc.audited(request, action, **details):
             self._rpc.require_online("change the networks")
@@ -365,10 +375,20 @@ class NetworkHandlers:
                 planned[:] = table_changes(config.networks, table)
                 return update_table(config.networks, table, guard_revision, guard_value), table
 
+            async def confirm(state: tuple[Any, int, GlobalConfig], table: NetworkTable) -> None:
+                await self._confirm_routes(state[2], Networks(table, state[2].node_table().nodes), warnings)
+
+            warnings: Warnings = {}
             submit = partial(self._history.commit, changes=planned, origin=origin)
-            table = await modify_definition(local_node, read, decide, "the networks", submit)
+            table = await modify_definition(local_node, read, decide, "the networks", submit, confirm=confirm)
             await self._watcher.catch_up()
-            return table
+            return table, warnings
+
+    async def _confirm_routes(self, config: GlobalConfig, new: Networks, warnings: Warnings) -> None:
+        """Raise Refused unless the nodes can reach each other in `new`. Put what is unknown in `warnings`."""
+        old, servers = Networks(config.networks, config.node_table().nodes), self._local_node.require_replica().servers
+        if unknown := await confirm_routes(self._local_node.bus, old, new, servers.servers):
+            warnings["warnings"] = unknown
 
     async def _change_addresses(
         self,
@@ -395,11 +415,16 @@ class NetworkHandlers:
                 assert entry is not None
                 return None if new == node else modify(entry, addresses=addresses), (after, node.number)
 
+            warnings: Warnings = {}
             after, number = await modify_definition(
-                local_node, lambda: read_global(local_node.bus, cluster_id), decide, "the nodes"
+                local_node,
+                lambda: read_global(local_node.bus, cluster_id),
+                decide,
+                "the nodes",
+                confirm=lambda config, result: self._confirm_routes(config, result[0], warnings),
             )
             await self._watcher.catch_up()
-            return _address_row(after, number, returned_address) if returned_address else {}
+            return (_address_row(after, number, returned_address) if returned_address else {}) | warnings
 
 
 def _require_node(topology: Networks, number: int) -> NodeDefinition:

@@ -77,6 +77,14 @@ def test_command_sends_its_request_and_prints_the_response(
     assert json.loads(covey(*words.split(), "-o", "json").stdout)["data"] == response
 
 
+def test_unconfirmed_routes_are_a_warning_and_not_part_of_the_data(covey, bus) -> None:
+    bus.responses["dcm", "network_priority"] = NETWORK | {"warnings": ["n3 is unknown"]}
+    assert "warning: n3 is unknown" in covey("network", "priority", "fast", "bulk=0").stderr
+    bus.responses["dcm", "network_priority"] = NETWORK | {"warnings": ["n3 is unknown"]}
+    output = json.loads(covey("network", "priority", "fast", "bulk=0", "-o", "json").stdout)
+    assert (output["data"], output["warnings"]) == (NETWORK, ["n3 is unknown"])
+
+
 def test_explain_shows_order_and_rejected_addresses(covey, bus) -> None:
     first = {"address": "10.2.0.1", "node": 1, "subnet": "back", "network": "slow", "priority": None, "hops": 2}
     explanation = {

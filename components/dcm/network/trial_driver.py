@@ -1,0 +1,75 @@
+"""Has the nodes try new routes before they are committed. `trial` makes the decisions.
+
+The routes are tried on separate links, which close by themselves when idle. Traffic stays on the committed routes and
+nothing is stored, so neither a refusal nor a crash leaves anything to undo.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Collection
+from contextlib import suppress
+
+from ....bus.peers.endpoints import with_source
+from ....bus.rpc.client import Client
+from ....errors import CoveyError, NoVerb, Refused
+from ..definitions import endpoint
+from .topology import Networks
+from .trial import Path, Report, Trial
+
+PATH_TIMEOUT_SECONDS = 2.5
+
+REPORT_TIMEOUT_SECONDS = 4.0
+"""Seconds for a node to try all its paths. Two attempts fit in a call's default timeout."""
+
+PAYLOAD_BYTES = 10_000
+"""More than a jumbo frame holds, so that a path that loses full-size packets fails."""
+
+
+async def confirm_routes(bus: Client, old: Networks, new: Networks, servers: Collection[int]) -> list[str]:
+    """Raise Refused unless the nodes can still reach each other in `new`. Return warnings about what is unknown."""
+    # A node that has just failed is still in the view, and a busy one can miss the timeout.
+    with suppress(Refused):
+        return await _run_trial(bus, old, new, servers)
+    return await _run_trial(bus, old, new, servers)
+
+
+async def _run_trial(bus: Client, old: Networks, new: Networks, servers: Collection[int]) -> list[str]:
+    status = await bus.call("liveness", "status", timeout=REPORT_TIMEOUT_SECONDS)
+    online = {member["number"] for member in (status.get("view") or {}).get("members", ())}
+    trial = await asyncio.to_thread(Trial, old, new, online, servers)
+    requests = trial.requests()
+    reports = await asyncio.gather(*(_request_report(bus, new, *request) for request in requests.items()))
+    return trial.evaluate(dict(zip(requests, reports, strict=True)))
+
+
+async def _request_report(bus: Client, networks: Networks, number: int, paths: Collection[Path]) -> Report:
+    by_target = {}
+    for path in paths:
+        node = networks.nodes[path.node]
+        by_target[with_source(endpoint(path.host, node.port), node.key, path.source)] = path
+    try:
+        working = await bus.call(
+            "dcm", "network_try", node=number, targets=sorted(by_target), timeout=REPORT_TIMEOUT_SECONDS
+        )
+    except NoVerb:
+        return Report(too_old=True)
+    except CoveyError as error:
+        return Report(error=error.message)
+    return Report(frozenset(by_target[target] for target in working))
+
+
+async def responding_targets(bus: Client, targets: Collection[str]) -> list[str]:
+    """Return those of the link addresses at which a broker responds."""
+    payload = os.urandom(PAYLOAD_BYTES)  # Compression must not shrink it.
+
+    async def responds(target: str) -> bool:
+        try:
+            await bus.call("bus", "echo", node=target, data=payload, timeout=PATH_TIMEOUT_SECONDS)
+        except CoveyError as error:
+            return isinstance(error, NoVerb)  # An older release has received the request too.
+        return True
+
+    results = await asyncio.gather(*map(responds, targets))
+    return [target for target, result in zip(targets, results, strict=True) if result]

@@ -1,0 +1,75 @@
+"""Changes of the networks on three nodes with a virtual clock, while one of their two networks is down."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import pytest
+from covey.bus.peers.dialer import JOIN_IDLE_TIMEOUT_SECONDS
+from covey.bus.server.broker_service import BrokerService
+from covey.bus.transport.traffic import Traffic
+from covey.components.dcm.rpc.networks import NetworkHandlers
+from covey.errors import NoVerb, Refused
+from covey.testing import clock, cluster
+
+__all__ = ["clock", "cluster"]
+
+
+def test_no_command_leaves_the_nodes_with_only_a_failed_network(cluster, clock, monkeypatch) -> None:
+    first, second, _ = nodes = cluster(3)
+    good, bad = first.call("dcm", "subnet_ls")
+    addresses = {row["subnet"]: row["address"] for row in first.call("dcm", "address_ls", number=2)}
+    failed = {row["address"] for row in first.call("dcm", "address_ls") if row["subnet"] == bad["name"]}
+    first.call("dcm", "network_define", name="good")
+    first.call("dcm", "network_define", name="unused", priorities={"registry": 0})
+    first.call("dcm", "subnet_modify", subnet=good["prefix"], name="front", network="good")
+    first.call("dcm", "network_priority", name="good", priorities={"bulk": 0}, timeout=60)
+    version = first.call("dcm", "cluster_history")[-1]["version"]
+    first.call("dcm", "network_priority", name="good", priorities={"bulk": None})
+    monkeypatch.setattr(Traffic, "allows_outbound", lambda _, host: host not in failed)
+
+    text = "covey: 1\nnetworks:\n  good: {priorities: {registry: 0}}\n"
+    changes: list[tuple[str, dict[str, Any]]] = [
+        ("cluster_apply", {"text": text, "plan": True}),
+        ("cluster_apply", {"text": text}),
+        ("cluster_rollback", {"version": version}),
+        ("network_priority", {"name": "good", "priorities": {"liveness": 0}}),
+        ("subnet_modify", {"subnet": "front", "network": "unused"}),
+        ("address_undefine", {"address": addresses[good["name"]]}),
+    ]
+    before = first.call("dcm", "cluster_dump"), first.call("dcm", "address_ls")
+    for method, arguments in changes:
+        with pytest.raises(Refused, match=f"n1 cannot reach n2 at {addresses[bad['name']]} "):
+            second.call("dcm", method, timeout=60, **arguments)
+    assert (first.call("dcm", "cluster_dump"), first.call("dcm", "address_ls")) == before
+
+    result = second.call("dcm", "network_priority", name="default", priorities={"registry": 0}, timeout=60)
+    assert result == {"name": "default", "id": "default", "priorities": {"registry": 0}}
+    clock.advance(2 * JOIN_IDLE_TIMEOUT_SECONDS)
+    for node in nodes:
+        node.call("registry", "put", key="/app/written", value=node.number)
+        assert not [link for link in node.call("bus", "status")["links"] if "#" in link["peer"]]
+
+
+def test_an_older_node_is_reported_as_unknown(cluster, monkeypatch) -> None:
+    def unknown_to_node_2(original: Any, number_of: Any) -> Any:
+        def method(self: Any, **arguments: Any) -> Any:
+            if number_of(self) == 2:
+                raise NoVerb("no such method")
+            return original(self, **arguments)
+
+        return functools.wraps(original)(method)
+
+    network_try = unknown_to_node_2(NetworkHandlers.network_try, lambda self: self._local_node.bus.node.number)
+    monkeypatch.setattr(NetworkHandlers, "network_try", network_try)
+    monkeypatch.setattr(
+        BrokerService, "echo", unknown_to_node_2(BrokerService.echo, lambda self: self._broker.router.node.number)
+    )
+    first = cluster(2)[1]
+    first.call("dcm", "network_define", name="spare", priorities={"registry": 0})
+    subnet = first.call("dcm", "subnet_ls")[1]["prefix"]
+    warnings = ["it is unknown whether the new routes work for n2 (older release)"]
+    text = f"covey: 1\nsubnets:\n  back: {{prefix: {subnet}, network: spare}}\n"
+    assert first.call("dcm", "cluster_apply", text=text, plan=True)["warnings"] == warnings
+    assert first.call("dcm", "subnet_modify", subnet=subnet, network="spare")["warnings"] == warnings
