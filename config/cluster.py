@@ -15,6 +15,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 from ..errors import SecretFileError
 from .cluster_secret import read_secrets
 from .fields.field_types import Name, ResolvedPath, resolve_path
+from .file_modes import source_of
 from .loading.error_locator import Problem
 from .loading.error_messages import as_yaml, validation_error
 from .loading.findings import quoted
@@ -184,7 +185,9 @@ def cluster_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Problem]
     if isinstance(file, str) and file and "\0" not in file:
         path, directory = ("cluster", "secret", "file"), context.get("folder", Path.cwd())
         try:
-            read_secrets(resolve_path(file, directory))
+            with source_of(resolve_path(file, directory)) as source:
+                if source is not None:
+                    read_secrets(source)
         except SecretFileError as error:
             if os.path.lexists(resolve_path(_state_path(data, ENROLMENT_RECORD), directory)):
                 message = f"{error.message}; this node can run without it, but cannot enrol or admit other nodes"

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from ..errors import KeyExists, SecretFileError, WeakSecret
 from .atomic_files import write_atomic
-from .file_modes import is_exposed
+from .file_modes import is_exposed, read_obstacle
 from .known_secrets import remember_secret
 
 MIN_SECRET_LENGTH = 32
@@ -80,6 +80,8 @@ def _read_file(path: Path) -> str:
         if is_exposed(status):
             message = f"{path} has mode {stat.S_IMODE(status.st_mode):04o}, so others can read or change the secret"
             raise SecretFileError(message, f"chmod 600 {quoted}")
+        if obstacle := read_obstacle(path, status):
+            raise SecretFileError(*obstacle)
         with path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
         if len(data) > MAX_FILE_BYTES:

@@ -44,6 +44,7 @@ from .fields.field_types import (
     resolve_path,
 )
 from .fields.quantities import Duration, Size, between
+from .file_modes import source_of
 from .host.local_users import known_names, uids_of
 from .loading.error_locator import Part, Problem
 from .loading.error_messages import as_yaml, closest_repair, suggestion_hint, validation_error
@@ -431,7 +432,8 @@ def _non_loopback_addresses(adapters: Any, setting: str) -> Iterator[Problem]:
 def _key_file_problems(value: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     if not isinstance(value, str) or not value or "\0" in value:
         return  # The model reports an invalid path.
-    problem = context["check_key"](resolve_path(value, context.get("folder", Path.cwd())))
+    with source_of(resolve_path(value, context.get("folder", Path.cwd()))) as source:
+        problem = context["check_key"](source) if source else None
     if problem is not None:
         yield Problem(("security", "key", "file"), problem.code, problem.message, problem.hint)
 

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
 from .fields.field_types import ResolvedPath, resolve_path
+from .file_modes import read_obstacle, source_of
 from .loading.error_locator import Problem
 from .loading.error_messages import validation_error
 from .loading.findings import quoted
@@ -146,6 +147,11 @@ class RegistrySection(_Section):
         return self
 
 
+def _is_readable(path: Path) -> bool:
+    # Unlike `Path.is_file`, this never raises.
+    return os.path.isfile(path) and os.access(path, os.R_OK) and not read_obstacle(path, path.stat())  # noqa: PTH113
+
+
 def registry_problems(section: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     """Check that the files which a section of any shape names are readable. Only a host check reads them."""
     if not isinstance(section, dict) or section.get("engine") != "etcd" or context.get("check_key") is None:
@@ -153,7 +159,8 @@ def registry_problems(section: Any, context: Mapping[str, Any]) -> Iterator[Prob
     for outer, inner in (("tls", "ca"), ("tls", "cert"), ("tls", "key"), ("password", "file")):
         file = section[outer].get(inner) if isinstance(section.get(outer), dict) else None
         if isinstance(file, str) and file and "\0" not in file:
-            path = resolve_path(file, context.get("folder", Path.cwd()))
-            if not (os.path.isfile(path) and os.access(path, os.R_OK)):  # noqa: PTH113 - it never raises
+            with source_of(resolve_path(file, context.get("folder", Path.cwd()))) as path:
+                is_unreadable = path is not None and not _is_readable(path)
+            if is_unreadable:
                 hint = "give the path of a file that the daemon's user may read"
                 yield Problem(("registry", outer, inner), "bad_value", f"{path} cannot be read", hint)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...config.atomic_files import write_atomic
-from ...config.file_modes import is_exposed, shared_with_own_group
+from ...config.file_modes import daemon_user, is_exposed, shared_with_own_group
 from ...errors import (
     CoveyError,
     KeyExists,
@@ -113,9 +113,10 @@ def _read_key_file(name: str) -> str:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
             raise KeyUnreadable(f"{name} is not a file", "use the file that `covey node init` created")
-        if status.st_uid != os.geteuid() and not shared_with_own_group(status):
-            message = f"{name} belongs to user {status.st_uid}, the daemon runs as user {os.geteuid()}"
-            raise KeyOwner(message, f"chown {os.geteuid()} {shlex.quote(name)}")
+        if status.st_uid != (user := daemon_user()).uid and not shared_with_own_group(status):
+            message = f"{name} belongs to user {status.st_uid}, the daemon runs as user {user.uid}"
+            alternative = "" if user.uid else ", or run the daemon as its owner"
+            raise KeyOwner(message, f"chown {user.name} {shlex.quote(name)}{alternative}")
         mode = stat.S_IMODE(status.st_mode)
         if mode & (stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX | stat.S_IXUSR) or is_exposed(status):
             message = f"{name} has mode {mode:04o}; it must be 0600, or 0440 for the daemon's group"

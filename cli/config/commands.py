@@ -65,7 +65,16 @@ def check(file: str, deep: bool, fix: bool) -> int:
 
     With -o json, findings include a `fix` where one is known. --fix applies and reports those marked `sure`, such as a
     misspelled key. Use - as FILE to read standard input.
+
+    If a systemd unit starts FILE, its variables and credentials are used, and root checks the files for its user.
     """
+    from .daemon_view import as_daemon
+
+    with as_daemon(file):
+        return _check(file, deep, fix)
+
+
+def _check(file: str, deep: bool, fix: bool) -> int:
     from ...config import check_node, render_findings
     from ...config.loading.drop_ins import list_drop_ins
     from ...config.loading.loader import apply_safe_fixes
@@ -120,6 +129,13 @@ def show(file: str, origin: bool) -> int:
     --origin adds each setting's file position and the variables it uses, or `cluster` or `default`, and marks the
     settings that override the cluster. Exits with code 10 if the file is invalid.
     """
+    from .daemon_view import as_daemon
+
+    with as_daemon(file):
+        return _show(file, origin)
+
+
+def _show(file: str, origin: bool) -> int:
     from ...components.dcm.node import cluster_controllers
     from ...config.fields.quantities import AS_WRITTEN
     from ...config.overrides import leaf_settings

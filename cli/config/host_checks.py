@@ -17,6 +17,7 @@ from ...components.dcm.node.cluster_controllers import cached_controllers, with_
 from ...components.dcm.node.defined_name import ignored_name_warning
 from ...components.dcm.storage.layout import Layout
 from ...components.dcm.storage.store import Store
+from ...config.file_modes import daemon_user
 from ...config.host.adapter_selection import AUTO
 from ...config.host.host_addresses import non_loopback, scan_addresses
 from ...config.loading.error_locator import Problem
@@ -35,8 +36,11 @@ def check_host(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     yield from _check_agents(with_cluster_controllers(config, cached_controllers(config.node.state_dir)))
     directory = Path(config.node.state_dir).absolute()
     existing = next(path for path in (directory, *directory.parents) if path.exists())
-    if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
-        message = f"{existing} is not writable by user {os.geteuid()}"
+    user, access = daemon_user(), os.W_OK | os.X_OK
+    # For another user, only an existing directory tells anything, because `StateDirectory=` creates it.
+    is_denied = user.uid != os.geteuid() and existing == directory and not user.may(access, existing.stat())
+    if not existing.is_dir() or not os.access(existing, access) or is_denied:
+        message = f"{existing} is not writable by user {user.uid}"
         yield Problem(("node", "state_dir"), "doctor.state_dir", message, "choose another directory or user")
     if lock_holder(Layout(directory).lock):
         return  # The node is running and holds its own ports.

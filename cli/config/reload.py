@@ -29,7 +29,7 @@ def command(plan: bool, force: bool) -> int:
     Nothing is applied if the file is invalid (exit code 10), or if an action is still running or a change needs a
     restart (exit code 5). All other settings need a restart.
 
-    SIGHUP also triggers a reload; see `covey log show` for the result.
+    `systemctl reload` runs this command. SIGHUP also triggers a reload; see `covey log show` for the result.
     """
 
     def render(data: dict[str, Any]) -> list[Block]:
@@ -39,6 +39,8 @@ def command(plan: bool, force: bool) -> int:
         when = "on reload" if plan else "now"
 
         def effect(change: dict[str, Any]) -> str:
+            if change.get("enrolment_only"):
+                return "at the next enrolment"
             if not change.get("at_once", True):
                 return "on restart"
             services = change.get("services", ())
@@ -49,6 +51,8 @@ def command(plan: bool, force: bool) -> int:
         return [Table(("setting", "takes effect"), rows)]
 
     async def request(session: Session) -> Any:
+        # systemd may ask for a reload as soon as the node has started.
+        await session.bus.wait_for_service("dcm")
         async with session.allowing_for_stops(None):
             result = await session.call("dcm", "reload", plan=plan, **force_argument(force))
         session.warnings += result.pop("warnings")

@@ -265,7 +265,8 @@ answers:
   tap.dissector: text
   metrics --once: [{name: text, type: text, help: text,
     samples: [{name: text, labels: {<label>: text}, value: number}]}]
-  reload: {file: text, applied: bool, changed: [{setting: text, at_once: bool, (services): [text]}],
+  reload: {file: text, applied: bool, changed: [{setting: text, at_once: bool, (enrolment_only): bool,
+    (services): [text]}],
     (plugins): [{name: text, group: text, change: added|removed|updated, (services): [text]}],
     (actions): [{controller: text, id: text, class: text, key: any, action: text, seconds: number}]}
   doctor: [{code: text, severity: error|warning, node~: int, message: text, hint: text}]

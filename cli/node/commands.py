@@ -127,14 +127,17 @@ def start(file: str) -> int:
 def install(file: Path, unit: Path | None) -> int:
     """Write a systemd unit that starts the node at boot and restarts it on failure.
 
-    Validates FILE first. Updates a unit that an earlier release wrote, and never overwrites any other. Start the
-    service with `systemctl enable --now`. The unit uses systemd's readiness notification and watchdog. Daemons that
-    actions have started keep running when it stops.
+    Validates FILE as `config check` does. Updates a unit that an earlier release wrote, and never overwrites any other.
+    Start the service with `systemctl enable --now`. The unit uses systemd's readiness notification and watchdog.
+    Daemons that actions have started keep running when it stops.
     """
     from ..config.commands import load_or_fail
+    from ..config.daemon_view import as_daemon
     from .systemd_unit import write
 
-    result = write(file, load_or_fail(str(file)).node.name, unit)
+    with as_daemon(str(file), unit):
+        node = load_or_fail(str(file)).node
+    result = write(file, node.name, node.state_dir, unit)
     if unit is None:
         print_note(f"next: systemctl daemon-reload && systemctl enable --now {Path(result['unit']).name}")
     elif result["written"]:

@@ -36,6 +36,9 @@ _MIGRATIONS = (
 )
 """Patterns and replacements that turn the unit of any earlier release into the current one, oldest first."""
 
+_RELOAD = re.compile(r"^ExecReload=(/bin/kill -HUP \$MAINPID|.* -m covey\.cli --state .* reload)$", re.MULTILINE)
+"""The line of a release, whose signal could not report a failure, or the line for another state directory."""
+
 _TEXT = """\
 [Unit]
 Description=covey node {name}
@@ -44,7 +47,7 @@ Documentation=man:systemd.service(5)
 [Service]
 Type=notify
 ExecStart={command}
-ExecReload=/bin/kill -HUP $MAINPID
+ExecReload={reload}
 Restart=on-failure
 RestartSec=2s
 WatchdogSec=30s
@@ -56,24 +59,29 @@ WantedBy=multi-user.target
 """
 
 
-def write(file: Path, name: str, unit: Path | None) -> dict[str, Any]:
+def write(file: Path, name: str, state_dir: Path, unit: Path | None) -> dict[str, Any]:
     """Write the unit and return `{unit, written}`; `written` is False if an equivalent unit exists.
 
     An unmodified unit of an earlier release is updated. Raises Refused if a different unit exists,
     and CoveyError if writing fails.
     """
-    if not str(file.absolute()).isprintable():
-        raise UsageError(f"cannot use {str(file)!r} in a systemd unit", "use only printable characters in the path")
+    for used in (file, state_dir):
+        if not str(used.absolute()).isprintable():
+            raise UsageError(f"cannot use {str(used)!r} in a systemd unit", "use only printable characters in the path")
     path = unit or UNITS / f"covey-{name}.service"
-    words = [sys.executable, "-P", "-m", "covey.cli", "node", "start", str(file.absolute())]
-    command = " ".join(_quoted(word) for word in words)
+    command, reload = _command("node", "start", str(file.absolute())), _command("--state", str(state_dir), "reload")
     text = _TEXT.format(
-        name=name, command=command, dependencies=_DEPENDENCIES, spare_daemons=_SPARE_DAEMONS, delegation=_DELEGATION
+        name=name,
+        command=command,
+        reload=reload,
+        dependencies=_DEPENDENCIES,
+        spare_daemons=_SPARE_DAEMONS,
+        delegation=_DELEGATION,
     )
     try:
         if path.exists():
             present = path.read_text(encoding="utf-8", errors="replace")
-            updated = _migrate(present)
+            updated = _RELOAD.sub(lambda _: f"ExecReload={reload}", _migrate(present))
             if _directives(updated) != _directives(text):
                 hint = "remove it, or choose another path with --unit"
                 raise Refused(f"{path} already exists with different content", hint)
@@ -85,6 +93,10 @@ def write(file: Path, name: str, unit: Path | None) -> dict[str, Any]:
         hint = "run as root, or choose another path with --unit"
         raise CoveyError(f"cannot write {path}: {why.strerror}", hint) from None
     return {"unit": str(path), "written": True}
+
+
+def _command(*arguments: str) -> str:
+    return " ".join(_quoted(word) for word in (sys.executable, "-P", "-m", "covey.cli", *arguments))
 
 
 def _migrate(unit: str) -> str:

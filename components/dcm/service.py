@@ -127,9 +127,7 @@ async def main(context: DcmContext) -> None:
         HistoryHandlers(rpc, history, files),
         ClusterHandlers(rpc, undefiner),
         ComponentHandlers(rpc, plugins, host),
-        DoctorHandlers(
-            rpc, plugins, nodes.cluster_status, networks.network_measure, lambda: host.machine.functions, drift.findings
-        ),
+        DoctorHandlers(rpc, plugins, nodes.cluster_status, networks.network_measure, host, drift.findings),
         LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
         ServerHandlers(rpc),

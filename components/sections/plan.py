@@ -17,6 +17,9 @@ FUNCTION = "section."
 SERVICE = "dcm.section."
 """Prefix of the services that owners provide. The broker reserves it, since the DCM commits what they plan."""
 
+BUILT_IN_SECTIONS = ("controllers", "networks", "subnets", "conditions", "responses", "resources")
+"""The sections of core components. A plugin that was written before one of them existed may use its name."""
+
 GUARDS = "/guards/"
 """A comparison cannot cover keys that do not exist yet, so writers of a section compare and rewrite a guard key."""
 
@@ -52,6 +55,16 @@ class ClusterFile(msgspec.Struct, frozen=True):
     prune: bool = False
     role: Role = Role.OPERATOR
     classes: dict[str, PlannedClass] = {}
+
+
+def hidden_sections(offered_by: Mapping[str, str]) -> dict[str, str]:
+    """Explain each plugin's section that a built-in one hides. `offered_by` maps functions to components."""
+    return {
+        name: f"the section '{name}' of the component {offered_by[FUNCTION + name]} is ignored, because covey has a "
+        "section of that name"
+        for name in BUILT_IN_SECTIONS
+        if FUNCTION + name in offered_by
+    }
 
 
 class Change(msgspec.Struct, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, ClassVar
 
 from pydantic import BaseModel
@@ -17,7 +17,19 @@ from ...config.fields.quantities import AS_WRITTEN
 from ...config.loading.error_locator import Problem
 from ..context import ComponentContext
 from ..registry.client import read_all
-from .plan import FUNCTION, GUARDS, SERVICE, Change, ClusterFile, Origin, Plan, PlannedClass, Stored, changes_in
+from .plan import (
+    BUILT_IN_SECTIONS,
+    FUNCTION,
+    GUARDS,
+    SERVICE,
+    Change,
+    ClusterFile,
+    Origin,
+    Plan,
+    PlannedClass,
+    Stored,
+    changes_in,
+)
 from .service import OwnerService, commit_settings, revision_of
 
 
@@ -110,7 +122,11 @@ class Section:
     @asynccontextmanager
     async def serve(self, context: ComponentContext) -> AsyncIterator[None]:
         """Provide the section for the duration of the context, and report the function `section.NAME` as ready."""
-        async with context.bus.serve(SERVICE + self.name, OwnerService(_SectionOwner(self, context))):
+        async with AsyncExitStack() as stack:
+            # The DCM reports a name that is taken. The rest of the component keeps working.
+            if self.name not in BUILT_IN_SECTIONS:
+                owner = OwnerService(_SectionOwner(self, context))
+                await stack.enter_async_context(context.bus.serve(SERVICE + self.name, owner))
             await context.ready(FUNCTION + self.name)
             yield
 

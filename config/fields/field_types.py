@@ -14,7 +14,7 @@ from uuid import NAMESPACE_OID, uuid5
 
 from pydantic import AfterValidator, BeforeValidator, SecretStr, ValidationInfo, WithJsonSchema
 
-from ..file_modes import is_exposed
+from ..file_modes import is_exposed, read_obstacle, source_of
 from ..host.adapter_selection import AUTO
 from ..known_secrets import REDACTED, remember_secret
 from ..loading.error_messages import as_yaml, closest_repair, suggestion_hint, validation_error
@@ -92,7 +92,9 @@ def _validate_path(path: Path, info: ValidationInfo) -> Path:
 
 
 def _require_file(path: Path, info: ValidationInfo) -> Path:
-    if not (info.context or {}).get(ANY_HOST) and not path.is_file():
+    with source_of(path) as source:
+        is_missing = source is not None and not source.is_file()
+    if is_missing and not (info.context or {}).get(ANY_HOST):
         raise validation_error(
             "bad_value", f"there is no file {quoted(os.fspath(path), 4096)}", "paths are relative to this file"
         )
@@ -107,7 +109,8 @@ def _read_secret(value: Any, info: ValidationInfo) -> Any:
     if not is_file_reference(value):
         raise validation_error("wrong_type", "a secret must be stored in a separate file", SECRET_FILE_HINT)
     path = _validate_path(Path(str(value["file"])), info)
-    return REDACTED if (info.context or {}).get(ANY_HOST) else read_secret_file(path)
+    with source_of(path) as source:
+        return REDACTED if source is None or (info.context or {}).get(ANY_HOST) else read_secret_file(source)
 
 
 def is_file_reference(value: Any) -> bool:
@@ -125,6 +128,8 @@ def read_secret_file(path: Path) -> str:
         if is_exposed(status):
             message = f"{name} has mode {status.st_mode & 0o7777:04o}, so others can read or change the secret"
             raise validation_error("bad_value", message, f"chmod 600 {path}", at=("file",))
+        if obstacle := read_obstacle(path, status):
+            raise validation_error("bad_value", *obstacle, at=("file",))
         secret = path.read_text(encoding="utf-8-sig").rstrip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is not UTF-8 text"

@@ -126,7 +126,7 @@ FINDINGS: dict[str, str] = {
     "doctor.name": "`node.name` applies only when a node is defined. Rename it with `covey node modify`.",
     "doctor.open_files": "The daemon's limit on open files is low or nearly used up, so it refuses new clients. Raise "
     "the hard limit (`ulimit -n`, or `LimitNOFILE=` in a systemd unit) and restart the node.",
-    "doctor.systemd_unit": "The node's systemd unit lacks a setting that failover or the daemons of actions depend on. "
+    "doctor.systemd_unit": "The node's systemd unit lacks a setting that failover, actions or reloads depend on. "
     "Run `covey node install` again, or edit a unit of your own, and run `systemctl daemon-reload`.",
     "doctor.port_taken": "A required port is in use. A node needs its port and the next one, for TCP and UDP.",
     "doctor.no_daemon": "No daemon is using the state directory. Run `covey node start`, or start its service.",

@@ -294,3 +294,23 @@ def test_only_a_component_can_serve_a_section() -> None:
     check_names((), (), None, hello, Role.COMPONENT)
     with pytest.raises(Denied, match="reserved"):
         check_names((), (), None, hello, Role.ADMIN)
+
+
+@pytest.mark.parametrize("name", ["controllers", "conditions"])
+def test_a_plugin_whose_section_has_a_built_in_name_runs_and_is_reported(
+    name: str, cluster: Callable[..., HostedCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    source = PLUGIN.replace('"greetings"', f'"{name}"').replace("section.greetings", f"section.{name}")
+    put_component(tmp_path, "greeter", source)
+    try:
+        node = cluster()[1]
+    finally:
+        sys.modules.pop("covey_greeter", None)
+    report = f"the section '{name}' of the component greeter is ignored"
+    assert node.call("dcm", "plugin_why", name="greeter")["state"] == "running"
+    assert any(report in finding["message"] for finding in node.call("dcm", "doctor", timeout=60))
+    assert report in apply(node, "covey: 1\n")["warnings"][0]
+    with pytest.raises(InvalidFile) as caught:
+        apply(node, "covey: 1\n" + GREETING.replace("greetings", name))
+    assert report in caught.value.hint

@@ -42,10 +42,15 @@ def test_doctor_reports_an_old_unit_until_it_is_migrated(systemd_shell: SystemdS
     systemd_shell.start_node()
     unit = "/run/systemd/system/covey.service"
     downgrade = "/^#/d; /^Delegate/d; /^OOMPolicy/d; s/KillMode=.*/KillMode=mixed/; s/\\(online.target\\).*/\\1/"
-    systemd_shell.run(f"sed -i '{downgrade}' {unit}; systemctl daemon-reload")
+    systemd_shell.run(f"sed -i '{downgrade}; s|^ExecReload=.*|ExecReload=/bin/kill -HUP $MAINPID|' {unit}")
+    systemd_shell.run("systemctl daemon-reload")
     findings = unit_findings()
-    assert [severity for severity, _ in findings] == ["error", "warning", "warning"]
+    assert [severity for severity, _ in findings] == ["error", "warning", "warning", "warning"]
     assert findings[0][1].startswith("covey.service on n1 has KillMode=mixed")
 
     systemd_shell.run(f"covey node install n1.yaml --unit {unit}; systemctl daemon-reload")
     assert unit_findings() == []
+
+    systemd_shell.run("systemctl reload covey; echo 'controlers: {}' >> n1.yaml")
+    assert "failed" in systemd_shell.run("systemctl reload covey 2>/dev/null || echo failed")
+    assert systemd_shell.show("covey", "ActiveState") == "active"

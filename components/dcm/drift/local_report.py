@@ -79,7 +79,7 @@ class LocalReporter:
             return [*differences, Difference("invalid_file", message, f"run `covey config check {file}` there")]
         if plan["changed"]:
             message = f"{file} differs from what runs: {enumerate_some(each['setting'] for each in plan['changed'])}"
-            is_reloadable = all(each["at_once"] for each in plan["changed"])
+            is_reloadable = all(each["at_once"] or "enrolment_only" in each for each in plan["changed"])
             hint = "run `covey reload` there" if is_reloadable else "see `covey reload --plan` there"
             differences.append(Difference("file", message, hint))
         for name, change in {each["name"]: each["change"] for each in plan["plugins"]}.items():

@@ -26,7 +26,7 @@ def check_own_unit(node: int | None, node_name: str) -> tuple[Finding, ...]:
         units = [name for name in cgroups if name.endswith(".service")]
         if not units or "INVOCATION_ID" not in os.environ:
             return ()
-        command = ["systemctl", "show", "--property=Id,MainPID,KillMode,Delegate,After", "--", units[-1]]
+        command = ["systemctl", "show", "--property=Id,MainPID,KillMode,Delegate,After,ExecReload", "--", units[-1]]
         output = subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL, timeout=SHOW_TIMEOUT_SECONDS)
     except (OSError, subprocess.SubprocessError):
         return ()
@@ -44,6 +44,8 @@ def _find_problems(properties: Mapping[str, str]) -> Iterator[tuple[Severity, st
         yield "error", f"has KillMode={mode}, so stopping it kills the failover guard and the daemons of actions"
     if properties["Delegate"] != "yes":
         yield "warning", "lacks Delegate=yes, which failover needs to track and kill the processes of a service"
+    if "kill -HUP" in properties.get("ExecReload", ""):
+        yield "warning", "reloads with a signal, so `systemctl reload` succeeds even if the node file is invalid"
     after = set(properties["After"].split())
     missing = [name for name in ORDERED_AFTER if name not in after]
     if not after & DBUS_UNITS:

@@ -18,7 +18,7 @@ from ....bus.rpc.service import Request, verb
 from ....config.loading.findings import Finding, render_findings, sort_findings
 from ....errors import Busy, CoveyError, Denied, InvalidFile, NoService, NotOnline, TooLarge
 from ...registry.settings import MAX_OPERATIONS
-from ...sections.plan import FUNCTION, Change, ClusterFile, Origin, Owner, Plan
+from ...sections.plan import FUNCTION, Change, ClusterFile, Origin, Owner, Plan, hidden_sections
 from ...sections.service import RemoteOwner
 from ..history.recorder import SettingsHistory
 from ..history.versions import Settings
@@ -179,7 +179,8 @@ class ClusterFileHandlers:
 
         known = [name for owner in owners for name in owner.sections]
         present, findings = await asyncio.to_thread(read_outline, file.text, file.name, known)
-        combined = Plan(findings)
+        hidden = hidden_sections(self._host.graphs().offered_by)
+        combined = Plan(findings, warnings=[f"{message}; the plugin must rename it" for message in hidden.values()])
         for owner in owners:
             try:
                 if set(present) & set(owner.sections):
@@ -188,7 +189,8 @@ class ClusterFileHandlers:
                 raise _not_running_error(owner) from None
         findings = _without_duplicates(combined.findings)
         if any(finding.severity == "error" for finding in findings):
-            raise InvalidFile(render_findings(findings), findings=[finding.as_dict() for finding in findings])
+            hint = "; ".join(message for name, message in hidden.items() if name in present)
+            raise InvalidFile(render_findings(findings), hint, findings=[finding.as_dict() for finding in findings])
         combined.warnings[:0] = [
             f"{finding.file}:{finding.line}:{finding.column}: {finding.message}" for finding in findings
         ]

@@ -17,7 +17,7 @@ from ....bus.rpc.service import verb
 from ....config.overrides import merge_settings
 from ....controllers.api.base import Node
 from ....controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
-from ....errors import CoveyError
+from ....errors import CoveyError, NoService
 from ...sections.plan import ClusterFile
 from ..hosting.inspector import call_in_new_process, call_on_thread
 from ..node.cluster_controllers import ControllerEntries, overrides, own_entries
@@ -57,6 +57,7 @@ class ControllerSettingsHandlers:
         self._reload = reload
         self._obstacle = ""
         self._switching = False
+        self._last_changed: list[str] = []
 
     async def follow_cluster(self) -> None:
         """Switch to the cluster's settings whenever they change, until cancelled."""
@@ -66,7 +67,7 @@ class ControllerSettingsHandlers:
                 await self._daemon.wait_for_change()
             self._switching = True
             try:
-                changed = await self._reload.switch_to_cluster_settings()
+                changed = self._last_changed = await self._reload.switch_to_cluster_settings()
             except (CoveyError, OSError) as error:
                 self._obstacle = getattr(error, "message", str(error))
                 log.warning("cannot apply the cluster's controller settings, will retry: %s", self._obstacle)
@@ -83,7 +84,7 @@ class ControllerSettingsHandlers:
 
     @verb()
     def settings_status(self) -> dict[str, Any]:
-        """Return `{controllers, pending, overrides, not_installed, reload_failure}`.
+        """Return `{controllers, pending, overrides, not_installed}`.
 
         `controllers` is the cluster's section as this node runs it, and `pending` says why that is not the newest.
         `overrides` names the settings in which the node file departs from it.
@@ -94,7 +95,6 @@ class ControllerSettingsHandlers:
             "pending": "" if self._is_current() else self._obstacle or "the node is switching to them",
             "overrides": [".".join(keys) for keys in overrides(self._local_node.config, entries)],
             "not_installed": sorted(entries.keys() - set(self._plugins.controller_names())),
-            "reload_failure": self._reload.last_failure,
         }
 
     @verb(Role.COMPONENT)
@@ -114,7 +114,7 @@ class ControllerSettingsHandlers:
                     await self._daemon.wait_for_change()
                 configured = self._local_node.cluster_controllers.keys() - set(self._plugins.controller_names())
                 missing = [f"the controller {name} is not installed" for name in names if name in configured]
-                return missing + await self._reload.controller_warnings(names)
+                return [*missing, *await self._reload.controller_warnings(names), *await self._pending_restarts()]
         return ["the controllers do not run with the new settings yet; see `covey cluster drift`"]
 
     async def try_entry(self, name: str, entry: dict[str, Any], file: ClusterFile | None = None) -> NodeTrial:
@@ -140,6 +140,22 @@ class ControllerSettingsHandlers:
             return NodeTrial(disabled=disabled)
         row = self._plugins.row(name, daemon.crashed, daemon.machine.running) or {}
         return NodeTrial(trial, running=row.get("state") == "running")
+
+    async def _pending_restarts(self) -> list[str]:
+        """Name the failover services here that still run with the settings from before the last switch."""
+        try:
+            services = await self._local_node.bus.call(
+                "failover", "dependents", settings=self._last_changed, controllers=[]
+            )
+        except NoService:
+            return []  # The component has no process while no service is defined.
+        except CoveyError as error:
+            return [f"it is unknown whether a failover service needs a restart: {error.message}"]
+        return [
+            f"the failover service {service['name']} needs a restart, since it keeps the settings that it was started "
+            f"with; {service['hint']}"
+            for service in services
+        ]
 
     def _is_current(self) -> bool:
         return self._local_node.cluster_controllers == self._local_node.newest_controllers

@@ -16,7 +16,9 @@ from ....bus.transport.prefix_table import Prefixes
 from ....bus.transport.traffic import host_of
 from ....config.host.adapter_selection import is_fixed
 from ....errors import CoveyError, Timeout
+from ...sections.plan import hidden_sections
 from ..health import checks, probes, systemd_unit, udp_paths
+from ..hosting.host import ComponentHost
 from ..messages import NodeReport
 from ..model.endpoints import peer_endpoints
 from ..network.routes import compute_paths
@@ -40,7 +42,7 @@ class DoctorHandlers:
         plugins: PluginList,
         status: Callable[[], Awaitable[dict[str, Any]]],
         measure: Callable[[], Awaitable[list[dict[str, Any]]]],
-        functions: Callable[[], set[str]],
+        host: ComponentHost,
         drift: Callable[[Collection[int], Collection[int]], Awaitable[list[checks.Finding]]],
     ) -> None:
         self._rpc = rpc
@@ -49,7 +51,7 @@ class DoctorHandlers:
         self._plugins = plugins
         self._status = status
         self._measure = measure
-        self._functions = functions
+        self._host = host
         self._drift = drift
 
     @verb(Role.COMPONENT)
@@ -70,6 +72,10 @@ class DoctorHandlers:
         findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey), *resource_findings]
         online = [each.number for each in survey.health if each.state == "online" and survey.status["quorate"]]
         findings += await self._drift([each.number for each in survey.health], online)
+        findings += [
+            checks.Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
+            for message in hidden_sections(self._host.graphs().offered_by).values()
+        ]
         errors = [finding for finding in plugin_findings if finding.severity == "error"]
         findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
         result: list[dict[str, Any]] = msgspec.to_builtins(findings)
@@ -87,7 +93,9 @@ class DoctorHandlers:
                 return [checks.Finding("doctor.plugin", "warning", None, message, "see `covey plugin ls`")]
 
         services = sorted(
-            name.removeprefix(FUNCTION_PREFIX) for name in self._functions() if name.startswith(FUNCTION_PREFIX)
+            name.removeprefix(FUNCTION_PREFIX)
+            for name in self._host.machine.functions
+            if name.startswith(FUNCTION_PREFIX)
         )
         if not services or not (await self._status())["quorate"]:
             return []

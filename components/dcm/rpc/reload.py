@@ -21,6 +21,7 @@ from ..hosting.controllers import ControllerProcesses, describe_actions
 from ..hosting.host import ComponentHost
 from ..node import config_file
 from ..node.cluster_controllers import ControllerEntries, with_cluster_controllers
+from ..node.cluster_section import enrolment_only_settings
 from ..node.crash_points import reach_step
 from ..node.plugin_status import COMPONENTS, CONTROLLERS, PluginList
 from ..settings import DRAIN_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS, STOP_TIMEOUT_SECONDS
@@ -73,14 +74,13 @@ class ReloadHandlers:
         self._host = host
         self._controllers = controllers
         self._lock = lock
-        self.last_failure = ""
-        """Why the last reload failed, if it did."""
 
     @verb(Role.ADMIN)
     async def reload(self, request: Request, *, plan: bool = False, force: bool = False) -> dict[str, Any]:
         """Apply the changes in the node file and in the installed plugins, or with `plan` only list them.
 
         Returns `{file, applied, changed: [{setting, at_once}], plugins: [{name, group, change}], actions, warnings}`.
+        A setting with `enrolment_only` does not change the cluster that this node is in, and has a warning.
         Raises InvalidFile, Refused if a change requires a restart, or Busy if running actions do not finish in time
         and `force` is not set; nothing is applied in these cases.
         """
@@ -132,9 +132,7 @@ class ReloadHandlers:
             result = await self._reread_file(force=force)
         except (CoveyError, OSError) as error:
             log.warning("reload failed, keeping the current settings: %s", error)
-            self.last_failure = str(error)
             raise
-        self.last_failure = ""
         log.info("configuration reloaded; changed: %s", ", ".join(_changed_names(result)) or "nothing")
         # After a SIGHUP there is no caller to show the warnings to.
         for warning in result["warnings"]:
@@ -150,6 +148,7 @@ class ReloadHandlers:
             # Reading a pipe could block forever.
             raise Refused(f"{file} is no longer a regular file", "restore the file")
         async with self._lock:
+            previous = self._local_node.config
             installed = await asyncio.to_thread(discovery.rescan)
             new, warnings = await asyncio.to_thread(
                 config_file.load_node_file, file, PluginManager(), self._local_node.sources
@@ -184,10 +183,16 @@ class ReloadHandlers:
             warnings += [
                 f"{name}: {INLINE_CODE_WARNING}" for (_, name), change in changes.plugins.items() if change == "updated"
             ]
+        notes = enrolment_only_settings(previous.cluster, new.cluster, self._local_node.replica)
+        warnings += [f"{name}: {note}" for name, note in notes.items()]
         return {
             "file": str(file),
             "applied": applied,
-            "changed": [{"setting": name, "at_once": name not in needs_restart} for name in names],
+            "changed": [
+                {"setting": name, "at_once": name not in (*needs_restart, *notes)}
+                | ({"enrolment_only": True} if name in notes else {})
+                for name in names
+            ],
             "plugins": [
                 {"name": name, "group": kind, "change": change} for (kind, name), change in changes.plugins.items()
             ],

@@ -1,0 +1,30 @@
+"""Explains the edits of a node file's `cluster` section that do not change the cluster that the node is in."""
+
+from __future__ import annotations
+
+from ....config.cluster import ClusterSection
+from ..definitions import Replica
+
+
+def enrolment_only_settings(
+    old: ClusterSection | None, new: ClusterSection | None, replica: Replica | None
+) -> dict[str, str]:
+    """Return what to run instead, by the name of each changed setting that only a later enrolment will use."""
+    if new is None or replica is None:
+        return {}
+    notes, current = {}, replica.cluster.name
+    if new.name != current and (old is None or old.name != new.name):
+        notes["cluster.name"] = (
+            f"this node stays in the cluster {current}. To rename that, run `covey cluster modify --name {new.name}`. "
+            f"To join {new.name} instead, run `covey node undefine {replica.node.name}`, or `covey node move --to "
+            f"{new.name}` if the node is defined there"
+        )
+    listed = set(old.servers if old else ())
+    # A member that finds itself in the list of its own cluster becomes a server, so an addition needs no command.
+    if listed - set(new.servers) or (new.name != current and set(new.servers) != listed):
+        servers = ", ".join(node.name for number, node in replica.nodes.nodes.items() if number in replica.servers.all)
+        notes["cluster.servers"] = (
+            f"the registry servers of {current} are {servers}, and this list removes none of them. To change them, run "
+            "`covey registry define-server NODE` or `covey registry undefine-server NODE`"
+        )
+    return notes
