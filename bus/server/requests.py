@@ -91,7 +91,13 @@ REQUEST, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a
 class Exchange:
     """Forward requests to services and responses to callers."""
 
-    def __init__(self, counters: Counter[str], find_client: Callable[[Hashable], LocalClient | None]) -> None:
+    def __init__(
+        self,
+        counters: Counter[str],
+        find_client: Callable[[Hashable], LocalClient | None],
+        is_reserved: Callable[[str], bool],
+    ) -> None:
+        """`find_client` takes a connection's key. `is_reserved` tells whether a topic is that of a component."""
         self.node = NodeInfo()
         self.peers: dict[int, Peer] = {}
         self.services: dict[str, LocalClient] = {}  # For a shared service, one of its workers.
@@ -99,7 +105,7 @@ class Exchange:
         """Returns the monotonic time, for the inputs that do not carry it."""
         self.locator = Locator(self.send_own, self._send_located, self._reject, self.set_capacities)
         self.pools: Pools = Pools(self, self.locator.is_surveying)
-        self._find_client = find_client
+        self._find_client, self._is_reserved = find_client, is_reserved
         self.node_numbers: dict[str, int] = {}  # By node name.
         self.pending: dict[str, dict[int, Pending]] = {}
         self.counters = counters
@@ -434,6 +440,8 @@ class Exchange:
         if pending is None:
             self.locator.cancel((source, number), self.clock())
             return []
+        if self._is_reserved(pending.topic):
+            return []  # Components finish what they have begun, so their node need not be told.
         target, node = pending.target, node_of(pending.target.key) if pending.target.port == "link" else None
         if node is not None:
             # This is a request, because an older broker would count an unknown control message as a fault.
