@@ -614,6 +614,7 @@ class Router:
                 endpoint, normalized, MAX_PEER_SUBSCRIPTIONS if isinstance(endpoint, InboundPeer) else MAX_SUBSCRIPTIONS
             )
         except CoveyError as rejection:
+            self.counters["subscribe_refused"] += 1
             rejection.details = {"topic": spec.topic[: 2 * MAX_NAME_LENGTH], "node": spec.node}
             return self._reject_subscription(endpoint, header, rejection)
         if not node:
@@ -632,13 +633,13 @@ class Router:
         node = request.node or 0
         if isinstance(node, str):
             if node not in self.exchange.node_numbers:
+                self.counters["subscribe_refused"] += 1
                 topic, node = request.topic[: 2 * MAX_NAME_LENGTH], node[:MAX_NAME_LENGTH]
                 raise UnknownNode(f"unknown node '{node}'", "`covey node ls` lists the nodes", topic=topic, node=node)
             node = self.exchange.node_numbers[node]
         return Subscribe(request.topic, node, request.since, request.reader)
 
     def _reject_subscription(self, endpoint: Endpoint, header: Header, error: CoveyError) -> list[Output]:
-        self.counters["subscribe_refused"] += 1
         error_header = Header(Kind.ERROR, header.ids, f"bus@{self.node.number}", topic=SUBSCRIBE)
         return broker_message(endpoint, error_header, codec.encode_error(error))
 
