@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 from covey.bus.peers.dialer import JOIN_IDLE_TIMEOUT_SECONDS
+from covey.bus.peers.endpoints import with_source
+from covey.bus.peers.tcp_connection import TcpConnection
 from covey.bus.server.broker_service import BrokerService
 from covey.bus.transport.traffic import Traffic
 from covey.components.dcm.rpc.networks import NetworkHandlers
@@ -50,6 +52,21 @@ def test_no_command_leaves_the_nodes_with_only_a_failed_network(cluster, clock, 
     for node in nodes:
         node.call("registry", "put", key="/app/written", value=node.number)
         assert not [link for link in node.call("bus", "status")["links"] if "#" in link["peer"]]
+
+
+def test_a_path_is_tried_from_its_own_source_address(cluster, monkeypatch) -> None:
+    first, second = cluster(2)
+    sources, connect = [], TcpConnection.connect
+
+    def record_source(self: TcpConnection, context: Any, source: str) -> None:
+        sources.append((self.host, source))
+        connect(self, context, source)
+
+    monkeypatch.setattr(TcpConnection, "connect", record_source)
+    _, other_network, host, _ = (row["address"] for row in first.call("dcm", "address_ls"))
+    port = second.call("dcm", "local")["nodes"][2]["port"]
+    first.run(first.bus.call("bus", "traffic", node=with_source(f"{host}:{port}", "", other_network)))
+    assert (host, other_network) in sources
 
 
 def test_an_older_node_is_reported_as_unknown(cluster, monkeypatch) -> None:
