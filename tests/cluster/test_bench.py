@@ -136,6 +136,12 @@ def test_liveness_benchmark_measures_detection_time(run: Bench) -> None:
 
 
 @pytest.mark.cluster
+def test_declared_resources_converge_and_a_second_apply_writes_nothing(run: Bench) -> None:
+    report = run("declared.py", "--nodes", "1", "--resources", "40", "--rounds", "1", "--json")
+    assert min(report[figure]["median"] for figure in ("define", "set", "unchanged")) > 0
+
+
+@pytest.mark.cluster
 def test_boot_benchmark_times_a_restart(run: Bench, forked: None) -> None:
     report = run("boot.py", "--nodes", "2", "--rounds", "1", "--isolation", "inline", "-o", "json")
     assert 0 < report["seconds"]["answers"]["min"] <= report["seconds"]["online"]["median"]
