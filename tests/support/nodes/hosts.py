@@ -50,13 +50,13 @@ class Host(NetNode):
 
 
 class Hosts(NetCluster):
-    """The hosts of `NAMES`, on one switch. `up` creates them and starts no daemon."""
+    """The first `count` hosts of `NAMES`, on one switch. `up` creates them and starts no daemon."""
 
-    def __init__(self) -> None:
-        super().__init__(len(NAMES), 3, node_type=Host)
+    def __init__(self, count: int = len(NAMES)) -> None:
+        super().__init__(count, 3, node_type=Host)
         (self.folder / "node.yaml").write_text(NODE_FILE)
         cluster_secret.create(self.folder / "cluster.secret")
-        for host, name in zip(self, NAMES, strict=True):
+        for host, name in zip(self, NAMES[:count], strict=True):
             host.name, host.file = name, self.folder / "node.yaml"
             host.state = self.folder / name / "lib" / "covey"
             host.environment["COVEY_STATE"] = str(host.state)

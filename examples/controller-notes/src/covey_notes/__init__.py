@@ -18,7 +18,10 @@ class Notes(Controller):
     description = "notes.yaml"
 
     def __init__(self) -> None:
-        self.folder = Path(os.environ.get("COVEY_NOTES", "~/.covey-notes")).expanduser()
+        folder = os.environ.get("COVEY_NOTES", "~/.covey-notes")
+        if "{node}" in folder:  # The nodes of a lab share their environment.
+            folder = folder.replace("{node}", self.node.name)
+        self.folder = Path(folder).expanduser()
 
     def discover(self) -> Iterator[Found]:
         """Yield one note per file. Colour is not reported, so it keeps its registry value."""
