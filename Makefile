@@ -143,7 +143,7 @@ sim-hours: $(INSTALLED)
 soak: $(INSTALLED)
 	$(BIN)/python bench/checks/soak.py
 
-ETCD_TESTS := apply define enrolment failover groups locks move
+ETCD_TESTS := apply declared define enrolment failover groups locks move
 
 chaos: $(INSTALLED)
 	$(BIN)/python bench/checks/registry_chaos.py --engine $(or $(ENGINE),embedded)
