@@ -48,7 +48,7 @@ class FailoverSection(covey.Section):
         changed = [name for name in draft.changed if name in draft.entries]
         if not changed:
             return
-        await self._bus.call("registry", "lease_revoke", lease=await self._trial_lease())
+        await self._bus.call("registry", "lease_check")
         definitions = {name: msgspec.convert(value, Definition) for name, value in draft.after.items()}
         classes = [entry["class"] for entry in (await self._bus.call("resources", "classes"))["items"]]
         classes += draft.classes
@@ -120,10 +120,6 @@ class FailoverSection(covey.Section):
         elif planned.has_key(ref.key) is False:
             message = f"the section `controllers` has no {ref.cls} '{ref.key}'"
             draft.error((*path, "key"), message, _suggestion(ref.key, planned.key_texts()))
-
-    async def _trial_lease(self) -> str:
-        """Raises LeasesUnavailable until all registry servers are upgraded."""
-        return str((await self._bus.call("registry", "lease_grant", ttl=1))["lease"])
 
     async def _check_key(self, draft: covey.SectionDraft, path: Path, ref: ResourceRef, action: str) -> None:
         if is_unit(ref):  # disabled units are not listed

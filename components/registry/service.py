@@ -250,6 +250,11 @@ class RegistryService:
         registry_request = messages.GrantLease(request.request_id, ttl, _resolve_caller(request, caller), single_use)
         return self._engine.execute(registry_request, request)
 
+    @verb(Role.COMPONENT)
+    async def lease_check(self, request: Request) -> None:
+        """Raise LeasesUnavailable if a grant would. Unlike the first grant, this does not upgrade the log format."""
+        await self._engine.check_lease_support(request)
+
     @verb(Role.OPERATOR)
     def lease_renew(self, request: Request, *, lease: str, caller: Caller | None = None) -> Any:
         """Restart a lease's time to live. Only its owner and administrators may."""

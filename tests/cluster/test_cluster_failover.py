@@ -145,6 +145,8 @@ def test_bad_definitions_are_refused_with_their_positions(start_flags) -> None:
         with pytest.raises(InvalidFile, match=r"web\.yaml:1:\d+") as refused:
             node.call("dcm", "cluster_apply", text=Path(flags.file(**settings)).read_text(), file="web.yaml")
         assert message in refused.value.message
+    assert node.call("dcm", "cluster_apply", text=Path(flags.file()).read_text(), plan=True)["changed"]
+    assert node.call("registry", "status")["format"] == 1, "neither a refused file nor a plan grants a lease"
     assert node.covey("failover", "why", "web").code == 4
     failover(node, "define", flags.file(resources=[flag | {"running": "Running == true"}], stop_timeout="1m"))
     assert flags.wait(node, "running", "n1")["lease_s"] == 120

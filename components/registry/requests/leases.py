@@ -24,17 +24,22 @@ def check_supported(now: float, raft: Raft) -> None:
     not_upgraded = [
         server for server in membership.all_servers(raft.log.configuration) if server not in raft.upgraded_servers
     ]
-    if outdated := [server for server in not_upgraded if raft.leadership.responded_recently(now, server)]:
+    outdated = [server for server in not_upgraded if raft.leadership.responded_recently(now, server)]
+    require_upgraded(outdated, not_upgraded)
+
+
+def require_upgraded(outdated: list[int], unknown: list[int]) -> None:
+    """Raise LeasesUnavailable if any servers run a release without leases, or one that is not known."""
+    if outdated:
         raise LeasesUnavailable(
             f"leases and locks need all registry servers upgraded; an older release runs on {_format_nodes(outdated)}",
             "finish the upgrade, then try again",
         )
-    if not_upgraded:
+    if unknown:
         raise LeasesUnavailable(
-            "leases and locks need all registry servers upgraded; "
-            f"the release on {_format_nodes(not_upgraded)} is unknown",
+            f"leases and locks need all registry servers upgraded; the release on {_format_nodes(unknown)} is unknown",
             "bring that server online, or remove it with `covey registry undefine-server`",
-            unknown=not_upgraded,
+            unknown=unknown,
         )
 
 

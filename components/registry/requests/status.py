@@ -143,6 +143,8 @@ def _describe_server(now: float, raft: Raft, number: int) -> dict[str, Any]:
     leadership = raft.leadership
     if leadership and leadership.format > BASE_FORMAT and state != "offline" and number not in raft.upgraded_servers:
         row["outdated"] = True
+    if leadership and leadership.format == BASE_FORMAT and state == "offline" and number in raft.upgraded_servers:
+        row["outdated"] = False  # The first lease need not wait for this server.
     return row | {"disk_full": disk_full_reason} if disk_full_reason else row
 
 

@@ -146,6 +146,10 @@ class RequestRouter:
             return self._define_server(request, rpc)
         return self._route(request, rpc)
 
+    async def check_lease_support(self, rpc: Request) -> None:
+        """Raise LeasesUnavailable unless all servers can store leases."""
+        await older_nodes.check_lease_support(self._bus, await self._route(messages.Status(), rpc))
+
     async def _define_server(self, request: Any, rpc: Request) -> Any:
         await older_nodes.check_new_server(self._bus, request.server)
         return await self._route(request, rpc)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Mapping
 from typing import Any
 
 from ....bus.rpc.client import Client
 from ....errors import BadArguments, CoveyError, LeasesUnavailable, NoVerb, Refused
 from ..messages import SERVICE, RegistryRequest
+from ..requests.leases import require_upgraded
+from ..settings import BASE_FORMAT, LEASE_FORMAT
 
 PROBE_TIMEOUT_SECONDS = 2.0
 
@@ -21,6 +25,24 @@ def explain_rejection(request: RegistryRequest[Any], primary: int, error: NoVerb
         f"leases and locks need all registry servers upgraded; an older release runs on node {primary}",
         "finish the upgrade, then try again",
     )
+
+
+async def check_lease_support(bus: Client, status: Mapping[str, Any]) -> None:
+    """Raise LeasesUnavailable unless a registry with this status would grant a lease."""
+    if status.get("engine") == "etcd" or status.get("format", BASE_FORMAT) >= LEASE_FORMAT:
+        return
+    servers = [row["number"] for row in status["servers"] if row.get("outdated") is not False]
+
+    async def probe(server: int) -> CoveyError | None:
+        try:
+            await bus.call(SERVICE, "newest_format", node=server, timeout=PROBE_TIMEOUT_SECONDS)
+        except CoveyError as error:
+            return error
+        return None
+
+    errors = dict(zip(servers, await asyncio.gather(*map(probe, servers)), strict=True))
+    outdated = [server for server, error in errors.items() if isinstance(error, NoVerb)]
+    require_upgraded(outdated, [server for server, error in errors.items() if error is not None])
 
 
 async def check_new_server(bus: Client, node: int) -> None:
