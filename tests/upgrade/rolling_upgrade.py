@@ -521,6 +521,36 @@ def test_a_managed_resource_is_protected_if_either_node_is_upgraded() -> None:
         assert flags.journal() == ["start n2.a"]
 
 
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_history_has_the_settings_that_old_nodes_write(release: str) -> None:
+    def define(node: Node, name: str) -> None:
+        text = f"covey: 1\nconditions: {{{name}: {{class: Host, event: 'false', for: 90s}}}}\n"
+        node.wait(f"{name} to be defined", lambda _: True, ask=("resources", "condition_define"), text=text)
+
+    with nodes_of(release, release, isolation="inline", hardware=True) as cluster:
+        server, old = cluster
+        bootstrap(server)
+        join(server, old)
+        define(old, "before")
+        old.call("dcm", "network_define", name="fast")
+        upgrade(server)
+        cluster.wait_online()
+        server.wait("version 1", lambda _: True, ask=("registry", "get"), key="/history/versions/1")
+        define(old, "during")
+        server.wait("version 2", lambda _: True, ask=("registry", "get"), key="/history/versions/2")
+        define(server, "after")
+        history = server.covey("-o", "json", "cluster", "history").data
+        assert [(row["by"] == "unknown", [each["name"] for each in row["changes"]]) for row in history] == [
+            (True, ["fast", "before"]),
+            (True, ["during"]),
+            (False, ["after"]),
+        ]
+        assert server.covey("cluster", "rollback", "1", "--yes").code == 0
+        assert [row["name"] for row in old.call("resources", "condition_ls")] == ["before"]
+        drift = server.covey("cluster", "drift")
+        assert drift.code == 3 and "unknown: n2: the node could not be compared: it runs an older release" in drift.out
+
+
 def test_new_failover_features_are_refused_until_the_last_node_is_upgraded() -> None:
     with released_service(CURRENT, LATEST) as flags:
         new, old = flags.cluster
