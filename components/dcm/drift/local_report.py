@@ -15,7 +15,7 @@ import msgspec
 
 from ....bus.transport.keys import load_keys
 from ....config.cluster import Server
-from ....errors import CoveyError, InvalidFile, NoVerb, Refused, SecretFileError
+from ....errors import CoveyError, InvalidFile, Refused, SecretFileError
 from ..definitions import endpoint
 from ..enrolment.local_state import LocalState
 from ..health.probes import installed_version
@@ -123,10 +123,7 @@ class LocalReporter:
     async def _check_controllers(self) -> list[Difference]:
         if self._local_node.replica is None:
             return []
-        try:
-            status = await self._call("dcm", "settings_status")
-        except NoVerb:
-            return []
+        status = await self._call("dcm", "settings_status")
         hint = "remove it from the node file, and run `covey reload`"
         differences = [
             Difference("override", f"the node file overrides the cluster's {name}", hint, name)
@@ -143,10 +140,7 @@ class LocalReporter:
     async def _check_resources(self, rediscover: bool, corrected: list[Correction]) -> list[Difference]:
         if self._local_node.replica is None:
             return []
-        try:
-            response = await self._call("resources", "declared", fresh=rediscover)
-        except NoVerb:
-            return []
+        response = await self._call("resources", "declared", fresh=rediscover)
         corrected += msgspec.convert(response["corrected"], list[Correction])
         items = sorted(response["items"], key=lambda item: item["state"] == "unknown")
         differences = [
