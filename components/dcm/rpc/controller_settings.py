@@ -57,7 +57,7 @@ class ControllerSettingsHandlers:
         self._reload = reload
         self._obstacle = ""
         self._switching = False
-        self._last_changed: list[str] = []
+        self._restart_warnings: list[str] = []
 
     async def follow_cluster(self) -> None:
         """Switch to the cluster's settings whenever they change, until cancelled."""
@@ -67,7 +67,8 @@ class ControllerSettingsHandlers:
                 await self._daemon.wait_for_change()
             self._switching = True
             try:
-                changed = self._last_changed = await self._reload.switch_to_cluster_settings()
+                self._restart_warnings = await self._find_dependent_services()
+                changed = await self._reload.switch_to_cluster_settings()
             except (CoveyError, OSError) as error:
                 self._obstacle = getattr(error, "message", str(error))
                 log.warning("cannot apply the cluster's controller settings, will retry: %s", self._obstacle)
@@ -114,7 +115,7 @@ class ControllerSettingsHandlers:
                     await self._daemon.wait_for_change()
                 configured = self._local_node.cluster_controllers.keys() - set(self._plugins.controller_names())
                 missing = [f"the controller {name} is not installed" for name in names if name in configured]
-                return [*missing, *await self._reload.controller_warnings(names), *await self._pending_restarts()]
+                return [*missing, *await self._reload.controller_warnings(names), *self._restart_warnings]
         return ["the controllers do not run with the new settings yet; see `covey cluster drift`"]
 
     async def try_entry(self, name: str, entry: dict[str, Any], file: ClusterFile | None = None) -> NodeTrial:
@@ -141,12 +142,12 @@ class ControllerSettingsHandlers:
         row = self._plugins.row(name, daemon.crashed, daemon.machine.running) or {}
         return NodeTrial(trial, running=row.get("state") == "running")
 
-    async def _pending_restarts(self) -> list[str]:
-        """Name the failover services here that still run with the settings from before the last switch."""
+    async def _find_dependent_services(self) -> list[str]:
+        """Return a warning for each failover service that runs here with settings that are about to change."""
+        local_node = self._local_node
+        changed = await self._reload.changed_controller_settings(local_node.config, local_node.newest_controllers)
         try:
-            services = await self._local_node.bus.call(
-                "failover", "dependents", settings=self._last_changed, controllers=[]
-            )
+            services = await local_node.bus.call("failover", "dependents", settings=changed, controllers=[])
         except NoService:
             return []  # The component has no process while no service is defined.
         except CoveyError as error:

@@ -108,7 +108,7 @@ class ReloadHandlers:
         local_node = self._local_node
         async with self._lock:
             boot_id, entries = local_node.boot_id, local_node.newest_controllers
-            changes = _Changes(await self._changed_controller_settings(local_node.config, entries), {})
+            changes = _Changes(await self.changed_controller_settings(local_node.config, entries), {})
             async with self._controllers.drained(self._stopping_controllers(changes)):
                 # A join reads the settings by itself, possibly those of another cluster.
                 if local_node.boot_id == boot_id:
@@ -116,7 +116,8 @@ class ReloadHandlers:
                     await self._apply_or_roll_back(local_node.config, entries, changes, self._plugins.installed())
         return changes.settings
 
-    async def _changed_controller_settings(self, config: Any, entries: ControllerEntries) -> list[str]:
+    async def changed_controller_settings(self, config: Any, entries: ControllerEntries) -> list[str]:
+        """Return the controller settings that would change with this node file and this section of the cluster."""
         effective = with_cluster_controllers(config, entries)
         flat = await asyncio.to_thread(config_file.flatten_settings, effective, "controllers")
         return config_file.changed_settings(self._local_node.flat_controllers, flat)
@@ -155,7 +156,7 @@ class ReloadHandlers:
             )
             names = config_file.changed_settings(self._local_node.flat_settings, config_file.flatten_settings(new))
             entries = self._local_node.cluster_controllers
-            names = sorted({*names, *await self._changed_controller_settings(new, entries)})
+            names = sorted({*names, *await self.changed_controller_settings(new, entries)})
             changes = _Changes(names, _plugin_differences(self._plugins.installed(), installed))
             needs_restart = [name for name in names if not name.startswith(RELOADABLE_PREFIXES)]
             if needs_restart and not plan:

@@ -24,7 +24,7 @@ from .hosts import SERVICE_INTERFACE, SUBNETS, Hosts
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "failover-postgresql"
 SERVICE = "db"
-CLASSES = ("Adapter", "OcfHeartbeatIPaddr2", "OcfHeartbeatPgsql", "PostgresqlQuery", "Service")
+CLASSES = ("Adapter", "Service")
 FENCE_AGENT = Path("/usr/sbin/fence_dummy")
 
 WAIT_TIMEOUT_SECONDS = 420
