@@ -416,7 +416,10 @@ class Exchange:
     ) -> list[Output]:
         """Send a request to `target`, or route it anew. `receipt` is an id for a one-way request. May reject it."""
         sender = job.origin, job.source, job.role, job.uid
-        return self._forward(*sender, header, job.body, now, job.public_key, target, receipt)
+        outputs = self._forward(*sender, header, job.body, now, job.public_key, target, receipt)
+        if header.ids and (pending := self.pending.get(job.source, {}).get(header.ids[0])):
+            pending.sent_at = job.arrived_at  # Its latency includes the wait for a worker.
+        return outputs
 
     def withdraw(self, key: JobKey) -> None:
         """Stop tracking a request that was sent but reached no handler."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..core.output import Block, Table, one_line
 from ..core.session import Session
-from ..tap.brokers import Brokers, Histograms
+from ..tap.brokers import Brokers, Histograms, Measurement
 from ..tap.latency import latency_rows
 from ..tap.long_polls import is_long_poll
 
@@ -19,29 +19,27 @@ async def list_services(session: Session, node: str, seconds: float) -> list[dic
     """Return one row for each service, those of programs first. Rates are measured for `seconds`."""
     brokers = await Brokers.select(session, node)
     statuses = await brokers.statuses()
-    totals, recent = await brokers.histograms_since(await brokers.histograms("provider"), "provider", seconds)
     services: dict[str, list[_Share]] = {}
-    for number in totals:
+    for number, measurement in (await brokers.measure("provider", seconds)).items():
         status = statuses[number]
         names = {name for client in status["parties"] for name in client["services"]}
-        total, gained = _by_service(totals[number], names), _by_service(recent[number], names)
+        total, recent = _by_service(measurement.total, names), _by_service(measurement.recent, names)
+        pools = {pool["service"]: pool for pool in status.get("pools", ())}
         for name in names:
-            services.setdefault(name, []).append(_Share(name, status, total[name], gained[name]))
-    rows = [_service_row(name, shares, seconds) for name, shares in services.items()]
+            clients = [client for client in status["parties"] if name in client["services"]]
+            figures = Measurement(total[name], recent[name], measurement.seconds)
+            services.setdefault(name, []).append(_Share(status["node"], clients, pools.get(name, {}), figures))
+    rows = [_service_row(name, shares) for name, shares in services.items()]
     return sorted(rows, key=lambda row: (row["builtin"], row["service"]))
 
 
-class _Share:
-    """One node's part in a service: its providers, their pool if they share it, and their histograms."""
+class _Share(NamedTuple):
+    """One node's part in a service: its providers, their pool if they share it, and their requests."""
 
-    def __init__(self, service: str, status: Mapping[str, Any], total: Histograms, recent: Histograms) -> None:
-        self.node = status["node"]
-        self.clients = [client for client in status["parties"] if service in client["services"]]
-        self.pool: Mapping[str, Any] = next(
-            (pool for pool in status.get("pools", ()) if pool["service"] == service), {}
-        )
-        self.total = total
-        self.recent = recent
+    node: Mapping[str, Any]
+    clients: list[Mapping[str, Any]]
+    pool: Mapping[str, Any]
+    requests: Measurement
 
 
 def _by_service(histograms: Histograms, names: Iterable[str]) -> dict[str, dict[str, Any]]:
@@ -56,33 +54,33 @@ def _by_service(histograms: Histograms, names: Iterable[str]) -> dict[str, dict[
     return split
 
 
-def _service_row(name: str, shares: list[_Share], seconds: float) -> dict[str, Any]:
+def _service_row(name: str, shares: list[_Share]) -> dict[str, Any]:
     pools = [share.pool for share in shares if share.pool]
     is_shared = pools or any(len(share.clients) > 1 for share in shares)  # An older broker reports no pools.
     return {
         "service": name,
         "builtin": all(client["role"] == "component" for share in shares for client in share.clients),
         "shared": "cluster" if any(pool["balanced"] for pool in pools) else "node" if is_shared else None,
-        **_figures(shares, seconds),
+        **_figures(shares),
         "nodes": [
             {
                 "node": share.node["number"],
                 "name": share.node["name"],
                 "providers": [{"client": client["name"], "pid": client["pid"] or None} for client in share.clients],
-                **_figures([share], seconds),
+                **_figures([share]),
             }
             for share in shares
         ],
     }
 
 
-def _figures(shares: list[_Share], seconds: float) -> dict[str, Any]:
-    total = _merge(histogram for share in shares for histogram in share.total.values())
-    recent = _merge(histogram for share in shares for histogram in share.recent.values())
-    prompt = _merge(part for share in shares for topic, part in share.total.items() if not is_long_poll(topic))
+def _figures(shares: list[_Share]) -> dict[str, Any]:
+    total = _merge(histogram for share in shares for histogram in share.requests.total.values())
+    recent = [(_merge(share.requests.recent.values()), share.requests.seconds) for share in shares]
+    prompt = _merge(part for share in shares for topic, part in share.requests.total.items() if not is_long_poll(topic))
     return {
-        "rate": round((recent["count"] + recent["unanswered"]) / seconds, 2),
-        "error_rate": round((recent["errors"] + recent["unanswered"]) / seconds, 2),
+        "rate": round(sum((row["count"] + row["unanswered"]) / seconds for row, seconds in recent), 2),
+        "error_rate": round(sum((row["errors"] + row["unanswered"]) / seconds for row, seconds in recent), 2),
         "requests": total["count"] + total["unanswered"],
         "errors": total["errors"],
         "unanswered": total["unanswered"],

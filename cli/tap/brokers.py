@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...errors import BadArguments, CoveyError
 from ..core.node_names import node_number
@@ -20,12 +21,21 @@ TIMEOUT_SHARE = 0.3
 """The part of a command's remaining time that it waits for one of several brokers."""
 
 
+class Measurement(NamedTuple):
+    """A broker's histograms, and what they gained in the last `seconds`."""
+
+    total: Histograms
+    recent: Histograms
+    seconds: float
+
+
 class Brokers:
     """Calls brokers at the same time. One that fails is left out from then on, with a warning, unless all fail."""
 
     def __init__(self, session: Session, numbers: list[int]) -> None:
         self._session = session
         self._numbers = numbers
+        self._responded_at: dict[int, float] = {}
 
     @classmethod
     async def select(cls, session: Session, node: str | None) -> Brokers:
@@ -53,15 +63,18 @@ class Brokers:
 
         return await self._gather(fetch)
 
-    async def histograms_since(
-        self, before: Mapping[int, Histograms], side: Side, seconds: float
-    ) -> tuple[dict[int, Histograms], dict[int, Histograms]]:
-        """Wait, then return the histograms by node, and what they have gained since `before`."""
+    async def measure(self, side: Side, seconds: float) -> dict[int, Measurement]:
+        """Read the histograms twice, at least `seconds` apart, and return the results by node."""
         import asyncio
 
+        before, began_at = await self.histograms(side), dict(self._responded_at)
         await asyncio.sleep(seconds)
-        after = await self.histograms(side)
-        return after, {number: subtract_histograms(after[number], before[number]) for number in after}
+        return {
+            node: Measurement(
+                after, subtract_histograms(after, before[node]), self._responded_at[node] - began_at[node]
+            )
+            for node, after in (await self.histograms(side)).items()
+        }
 
     async def _call(self, number: int, method: str, **arguments: Any) -> Any:
         timeout = self._session.remaining_seconds * (TIMEOUT_SHARE if len(self._numbers) > 1 else 1.0)
@@ -77,6 +90,7 @@ class Brokers:
         async def store(number: int) -> None:
             try:
                 results[number] = await fetch(number)
+                self._responded_at[number] = time.monotonic()
             except CoveyError as error:
                 errors.append(error)
                 self._warn(f"node {number} is left out: {error.message}")

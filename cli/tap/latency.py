@@ -43,10 +43,10 @@ def hist(node: str | None, duration: float | None, top: int | None, by: str, lon
     async def request(session: Session) -> list[dict[str, Any]]:
         brokers = await Brokers.select(session, node)
         side: Side = "caller" if node == "all" else "both"
-        histograms = await brokers.histograms(side)
-        parts = list(histograms.values())
-        if duration is not None:
-            parts = list((await brokers.histograms_since(histograms, side, duration))[1].values())
+        if duration is None:
+            parts = list((await brokers.histograms(side)).values())
+        else:
+            parts = [measurement.recent for measurement in (await brokers.measure(side, duration)).values()]
         rows = [row for row in latency_rows(parts) if long_polls or not is_long_poll(row["topic"])]
         return sorted(rows, key=lambda row: -(row[by] or 0))[:top]
 

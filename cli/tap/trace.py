@@ -6,7 +6,7 @@ message seen by several brokers is shown once.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -124,8 +124,22 @@ def _error_of(record: Record) -> dict[str, str] | None:
 
 def build_trace(records: Iterable[Record], processes: Processes) -> list[Span]:
     """Build the trace tree from ordered records and return its roots. `processes` learns from the trace."""
-    spans: dict[tuple[Any, ...], Span] = {}
+    spans = _merge_sightings(records)
+    for span in spans:
+        if span.response is not None and span.first.kind == "request" and not is_from_broker(span.response):
+            processes.add_call(span.first, span.response)
+            span.handler = processes.process_of(span.response.source)
+    return _link_spans(spans, processes)
+
+
+def _merge_sightings(records: Iterable[Record]) -> list[Span]:
+    """Return one span for each request or event, however many brokers saw it and its response."""
+    from ...bus.messages import FIRST_RECEIPT_ID
+
+    spans: list[Span] = []
+    by_key: dict[tuple[Any, ...], Span] = {}
     occurrences: Counter[tuple[Any, ...]] = Counter()
+    one_way: defaultdict[tuple[str, str], deque[Span]] = defaultdict(deque)  # Without a receipt, by caller and topic.
     for record in records:
         is_response = record.kind in ("reply", "error")
         caller = record.destination if is_response else record.source
@@ -134,19 +148,20 @@ def build_trace(records: Iterable[Record], processes: Processes) -> list[Span]:
             key = (record.kind, caller, record.destination, record.topic)
             occurrences[record.node, key] += 1
             key = (*key, occurrences[record.node, key])
-        span = spans.get(key)
+        elif record.id >= FIRST_RECEIPT_ID and key not in by_key and one_way[caller, record.topic]:
+            # A broker gives a one-way request an id on its way to a worker, which responds when it has finished.
+            by_key[key] = one_way[caller, record.topic].popleft()
+        span = by_key.get(key)
         if span is None:
-            spans[key] = Span(record, [record.node])
+            spans.append(by_key.setdefault(key, Span(record, [record.node])))
+            if record.kind == "request" and not record.id:
+                one_way[caller, record.topic].append(spans[-1])
         elif is_response:
-            if record.node == span.first.node:
+            if record.node == span.first.node or not span.first.id:
                 span.response = record
         elif record.node not in span.nodes:
             span.nodes.append(record.node)
-    for span in spans.values():
-        if span.response is not None and span.first.kind == "request" and not is_from_broker(span.response):
-            processes.add_call(span.first, span.response)
-            span.handler = processes.process_of(span.response.source)
-    return _link_spans(list(spans.values()), processes)
+    return spans
 
 
 def _link_spans(spans: list[Span], processes: Processes) -> list[Span]:

@@ -35,6 +35,8 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
     --recording shows the first node in a recording and does not need a running node. Each sample covers --every of
     recorded time; the screen shows one per second.
     """
+    import asyncio
+
     stream = Stream(settings())
     screen = count is None and stream.output_format == "table" and sys.stdin.isatty() and sys.stderr.isatty()
     if screen:
@@ -54,6 +56,9 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
             return 0
         app = Top(take_sample, interval or 1.0)
         await app.run_async()
+        task = asyncio.current_task()
+        if task and task.cancelling():  # The screen absorbs the cancellation that SIGINT causes.
+            raise asyncio.CancelledError
         return app.return_code or 0
 
     async def watch(session: Session) -> int:
@@ -63,8 +68,6 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
         return await show(sampler.sample, every)
 
     if recording is not None:
-        import asyncio
-
         from .playback import RecordingSampler
 
         # `asyncio.run` would postpone Ctrl-C until a blocking read of the recording has returned.

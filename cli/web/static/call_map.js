@@ -43,7 +43,17 @@ function columnsOf(edges) {
       depths.set(callee, Math.max(depths.get(callee), depths.get(name) + 1));
     }
   }
-  return Array.from({ length: Math.max(...depths.values()) + 1 }, (_, depth) => names.filter((name) => depths.get(name) === depth));
+  // Placing each box at the average height of its callers keeps the lines from crossing.
+  const heights = new Map();
+  const wanted = (name) => {
+    const callers = edges.filter((edge) => edge.to === name && heights.has(edge.from)).map((edge) => heights.get(edge.from));
+    return callers.reduce((sum, height) => sum + height, 0) / (callers.length || 1);
+  };
+  return Array.from({ length: Math.max(...depths.values()) + 1 }, (_, depth) => {
+    const column = names.filter((name) => depths.get(name) === depth).sort((a, b) => wanted(a) - wanted(b));
+    column.forEach((name, row) => heights.set(name, (row + 0.5) / column.length));
+    return column;
+  });
 }
 
 function diagram(edges) {

@@ -80,6 +80,11 @@ function diagram(steps) {
     groups.map(band), lanes.map(lifeline), arrows.filter((one) => one.call).map(activity), arrows.map(arrow));
 }
 
+function outcome({ kind, id, answer, latency_ms }) {
+  if (kind !== "request") return kind;
+  return id || latency_ms != null ? OUTCOMES[answer] ?? answer : "one-way";
+}
+
 /** Each step opens to show its bodies. An error's code and message are always visible. */
 function stepList(steps) {
   const body = (step, name, size) =>
@@ -90,7 +95,7 @@ function stepList(steps) {
         h("span.number.muted", `+${ms(step.start)}`),
         h("span.topic", { style: `padding-left: ${Math.min(step.depth, 12)}em` }, step.topic),
         h("span.way", step.from, step.to && [muted(" → "), step.to]),
-        h("span", badge(step.id && step.answer ? OUTCOMES[step.answer] ?? step.answer : step.kind === "request" ? "one-way" : step.kind)),
+        h("span", badge(outcome(step))),
         h("span.latency.number", step.latency_ms != null && ms(step.latency_ms)),
         step.error && h("span.cause", { style: `padding-left: ${Math.min(step.depth, 12)}em` }, h("b", step.error.code), `: ${clip(step.error.message, 500)}`)),
       facts([

@@ -9,6 +9,7 @@ from covey.bus import codec
 from covey.bus.messages import CANCEL, Header, Hello, Kind, Role, WorkerOptions
 from covey.bus.peers.endpoints import Output
 from covey.bus.server import locator, pools
+from covey.bus.server.latencies import percentile
 from covey.bus.server.router import Router
 from support.bus.router import errors_in, header_of, make_router, reply, request
 
@@ -75,6 +76,16 @@ def test_a_waiting_request_gets_the_timeout_that_remains_or_expires(router: Rout
     router.sweep(5.5)
     assert routes(router.from_client("w", reply(CALLER, 2), b"\xc0", 5.5)) == []
     assert router.counters["expired"] == 1
+
+
+def test_latency_includes_the_wait_for_a_worker(router: Router) -> None:
+    add_worker(router, "w", WorkerOptions(1))
+    for number in (1, 2):
+        call(router, number)
+    for number in (1, 2):
+        router.from_client("w", reply(CALLER, number), b"\xc0", float(number))
+    (histogram,) = router.exchange.latencies.state("provider").values()
+    assert percentile(histogram["steps"], 1.0) == pytest.approx(2.0, rel=0.07)
 
 
 def test_workers_that_state_no_limit_are_chosen_by_their_load(router: Router) -> None:

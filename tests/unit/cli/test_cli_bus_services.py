@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from covey.cli.tap import brokers
 from covey.errors import BadArguments, Unreachable
 from support.nodes.output_schema import check
 
@@ -17,7 +19,7 @@ def histogram(count: int, errors: int = 0, step: int = 40) -> dict[str, Any]:
 
 
 @pytest.fixture
-def readings(bus: Any) -> Scripts:
+def readings(bus: Any, monkeypatch: pytest.MonkeyPatch) -> Scripts:
     """Set up two nodes with the services `shop` and `shop.admin`. Return the responses of each to `bus.latencies`."""
     scripts: Scripts = {}
 
@@ -30,6 +32,11 @@ def readings(bus: Any) -> Scripts:
         pools = [{"service": "shop", "balanced": True, "queued": number}]
         return {"node": {"number": number, "name": f"n{number}"}, "parties": parties, "pools": pools}
 
+    def reading_time() -> float:
+        """The last reading of each node comes two seconds after the others."""
+        return 0.0 if scripts[1] else 2.0
+
+    monkeypatch.setattr(brokers, "time", SimpleNamespace(monotonic=reading_time))
     bus.responses |= {
         ("dcm", "node_ls"): [{"number": number, "state": "online"} for number in (1, 2)],
         ("bus", "status"): status,
@@ -50,7 +57,7 @@ def test_services_have_the_figures_of_all_nodes_even_if_a_broker_restarts(covey:
     readings[1] = [{"shop.buy": histogram(10)} | others, {"shop.buy": histogram(14, 1)} | others]
     readings[2] = [{"shop.buy": histogram(500)}, {"shop.buy": histogram(2)}]
     shop, admin, registry = run(covey, "bus", "services", "--for", "10ms")["data"]
-    assert [shop[name] for name in ("requests", "errors", "rate", "error_rate")] == [16, 1, 600.0, 100.0]
+    assert [shop[name] for name in ("requests", "errors", "rate", "error_rate")] == [16, 1, 3.0, 0.5]
     assert [(node["name"], node["requests"]) for node in shop["nodes"]] == [("n1", 14), ("n2", 2)]
     assert (shop["shared"], shop["queued"], admin["shared"], admin["requests"]) == ("cluster", 3, None, 3)
     assert registry["builtin"] and registry["requests"] == 6 and registry["p99_ms"] < 1

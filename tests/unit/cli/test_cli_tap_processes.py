@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from covey.bus import codec
 from covey.bus.capture.record import Record
+from covey.bus.messages import FIRST_RECEIPT_ID
 from covey.cli.web import call_map
 from covey.cli.web.tap_views import MAX_BODY_BYTES, StepsView
 from covey.errors import Denied, NotFound
@@ -57,6 +58,14 @@ def test_two_workers_of_a_service_have_two_lanes(covey: Any, bus: Any) -> None:
     second = call(1.5, USER, "shop", id=2)
     records = [BUY, second, answer(2.0, SHOP, BUY), answer(3.0, STOCK, second)]
     assert steps(covey, bus, records) == [(0, USER, "shop@1"), (0, USER, "shop/2@1")]
+
+
+def test_a_one_way_request_and_its_receipt_are_one_step(covey: Any, bus: Any) -> None:
+    receipt = answer(4.0, SHOP, BUY, id=FIRST_RECEIPT_ID)
+    assert steps(covey, bus, [BUY | {"id": 0}, *NESTED[1:3], receipt]) == [
+        (0, USER, "shop@1"),
+        (1, "shop@1", "stock@1"),
+    ]
 
 
 def test_a_trace_shows_errors_without_being_asked_for_payloads(covey: Any, bus: Any) -> None:
