@@ -161,6 +161,7 @@ config show $file
 config show $file --origin
 config schema
 bus status
+bus services --for 10ms
 log audit --node all
 log show --last 1000
 components
