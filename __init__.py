@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from .controllers.api.base import Node as Node
     from .controllers.api.base import Resource as Resource
     from .controllers.api.base import action as action
+    from .controllers.api.partial_discovery import Undiscovered as Undiscovered
     from .controllers.api.progress import cancelled as cancelled
     from .controllers.api.progress import progress as progress
     from .controllers.api.reporter import Reporter as Reporter
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
     from .controllers.runtime.lifecycle import discovery_deadline as discovery_deadline
     from .controllers.runtime.lifecycle import setup as setup
     from .controllers.runtime.lifecycle import single_threaded as single_threaded
+    from .controllers.runtime.lifecycle import task as task
     from .controllers.runtime.lifecycle import teardown as teardown
     from .controllers.runtime.standalone_resources import StandaloneResource as StandaloneResource
     from .controllers.runtime.standalone_resources import StandaloneResources as StandaloneResources
@@ -107,7 +109,9 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("StandaloneResource", "StandaloneResources"), "controllers.runtime.standalone_resources"),
     **dict.fromkeys(("resource_source", "resource_test"), "controllers.runtime.standalone_resources"),
     "now": "bus.wall_clock",
-    **dict.fromkeys(("discovery_deadline", "setup", "single_threaded", "teardown"), "controllers.runtime.lifecycle"),
+    **dict.fromkeys(("setup", "task", "teardown"), "controllers.runtime.lifecycle"),
+    **dict.fromkeys(("discovery_deadline", "single_threaded"), "controllers.runtime.lifecycle"),
+    "Undiscovered": "controllers.api.partial_discovery",
     **dict.fromkeys(("cancelled", "progress"), "controllers.api.progress"),
     "closest_match": "config.suggestions",
     "register_secret": "config.known_secrets",

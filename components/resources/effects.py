@@ -108,7 +108,13 @@ class EffectRunner:
                 timeout = REPORT_POLL_SECONDS + settings.discover_deadline
                 result = await bus.call(to.service, "reports", timeout=timeout, cause=cause, wait=REPORT_POLL_SECONDS)
                 return Reported(
-                    id, tuple(result["reports"]), current_timestamp(), tuple(result["findings"]), result["lost"]
+                    id,
+                    tuple(result["reports"]),
+                    current_timestamp(),
+                    tuple(result["findings"]),
+                    result["lost"],
+                    result.get("task_failure", ""),
+                    result.get("reread", False),
                 )
             case Change(id, method, deadline, arguments, recheck):
                 if recheck is not None and self.check_change is not None:

@@ -71,13 +71,18 @@ class AwaitReports(Message, frozen=True):
 
 
 class Reported(Message, frozen=True):
-    """Pushed reports with their RFC 3339 time. `lost` means that others were dropped."""
+    """Pushed reports with their RFC 3339 time. `lost` means that others were dropped.
+
+    `task_failure` says why background tasks are down. `reread` means that pushed values may have expired.
+    """
 
     id: str
     reports: tuple[Any, ...]
     at: str
     findings: tuple[Any, ...] = ()
     lost: bool = False
+    task_failure: str = ""
+    reread: bool = False
 
 
 class Read(Message, frozen=True):

@@ -66,6 +66,7 @@ FINDINGS: dict[str, str] = {
     "description.bad_rename": "An earlier name in `renamed_from` is still declared, or belongs to two attributes.",
     "description.bad_depends": "A class cannot depend on itself.",
     "plugin.bad_value": "A controller reported a value of the wrong type. The value was discarded.",
+    "plugin.task_failed": "A controller's background task failed. The values that only it reports are unknown.",
     "plugin.bad_key": "A discovered resource has a key that does not match its class. The resource was discarded.",
     "plugin.unknown_class": "A controller reported a resource of an undeclared class. The resource was discarded.",
     "plugin.duplicate_resource": "A controller reported two resources with the same key. The first is used.",

@@ -96,6 +96,17 @@ class Node:
     name: str = "n1"
     cluster: str = "test"
     state: str = ""
+    reader: Callable[[str], list[Resource]] | None = field(default=None, repr=False, compare=False)
+
+    def resources(self, class_name: str) -> list[Resource]:
+        """Return this node's resources of a class that the description names in `depends`.
+
+        Their `attributes` include the dynamic ones as last read, and no sensitive ones. This blocks, so a coroutine
+        calls it through `asyncio.to_thread`. Raises Retry if the class cannot be listed now.
+        """
+        if self.reader is None:
+            raise Failed(f"cannot read {class_name} without a node", "use the fixture `node` of covey.testing")
+        return self.reader(class_name)
 
 
 class Controller:
@@ -128,6 +139,7 @@ class Controller:
     def discover(self) -> Any:
         """Yield or return a `Found` for every existing resource. Omitted resources are marked as gone.
 
+        Yield an `Undiscovered` for those that cannot be listed now, such as the databases of a server that is down.
         Raise `Unsupported` if this host cannot have any. The controller keeps running and shows the reason.
         """
         raise NotImplementedError

@@ -1,8 +1,10 @@
-"""Lets a built-in controller with independent classes report that only part of a discovery failed."""
+"""Lets a controller report that only part of a discovery failed."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
 
 from ...errors import Failed
 
@@ -10,12 +12,19 @@ CODE = Failed.code
 """The code of the finding that carries the failure to the Resource Manager."""
 
 
-class Undiscovered(NamedTuple):
-    """Yielded by `discover` in place of a class's resources, none of which is then marked as gone.
+@dataclass(frozen=True)
+class Undiscovered:
+    """Yielded by `discover` for resources that it could not list: `Undiscovered("Table", reason, key={"Port": 1})`.
 
-    The rest of the discovery is applied, but the controller counts as failed. `class_name` is "" if the classes could
-    not even be described.
+    It stands for the resources of the class that have these key values, or for all of them without `key`. None of them
+    is marked as gone. The rest of the discovery is applied, but the controller counts as failed and is retried.
     """
 
     class_name: str
     reason: str
+    key: Mapping[str, Any] = field(default_factory=dict)
+
+
+def has_key_values(key: Mapping[str, Any], part: Mapping[str, Any]) -> bool:
+    """Whether a key has all the values of a partial key."""
+    return all(key.get(name) == value for name, value in part.items())

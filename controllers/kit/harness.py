@@ -17,6 +17,7 @@ from ...plugins.tracebacks import find_plugin_root
 from ..api.base import MAX_RESOURCE_BYTES, MAX_RESOURCES, Controller
 from ..runtime.binding import BoundController, add_described_classes, bind
 from ..runtime.executor import Executor
+from ..runtime.inventory import TASK_FAILED_CODE
 from ..runtime.lifecycle import is_single_threaded
 from ..runtime.options import create_controller
 from ..runtime.rpc import MAX_PAGE_RESOURCES, ControllerService
@@ -67,6 +68,9 @@ class Harness:
                 if not response["reports"]:
                     break
         self.problems += [format_covey_error(error) for error in await self._service.close()]
+        self.problems += [
+            _format_problem(TASK_FAILED_CODE, failure.reason, "") for failure in self._service.task_failures
+        ]
 
     def _record_findings(self, response: Mapping[str, Any]) -> None:
         self.problems += [

@@ -21,6 +21,7 @@ from ..api.base import Controller, find_action_methods
 from ..schema.classes import Action, ClassDescription
 from ..schema.description import Description, load_builtin_description, load_description, parse_generated_description
 from ..schema.values import format_value
+from .lifecycle import is_single_threaded, list_plain_tasks
 from .options import format_findings_inline, options_model
 
 log = logging.getLogger(__name__)
@@ -60,6 +61,10 @@ def bind(name: str, controller: Any) -> BoundController:
             f"{label} is not a covey.Controller", "name a subclass of covey.Controller in the entry point"
         )
     options_model(controller)
+    if is_single_threaded(controller) and (tasks := list_plain_tasks(controller)):
+        raise PluginError(
+            f"the task {tasks[0]} would occupy the only thread of {controller.__name__}", "declare it with async def"
+        )
     action_methods = find_action_methods(controller)
     if controller.describe is not Controller.describe:
         problems = list(_check_describing_controller(controller, action_methods))

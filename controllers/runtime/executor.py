@@ -3,7 +3,7 @@
 A synchronous method gets its own thread. Coroutines share one event loop thread per controller, which also runs the
 synchronous methods of a single-threaded controller. Python cannot kill a thread, so a call that times out is abandoned.
 An abandoned `exclusive` call blocks only its own subject, while too many others block their method.
-`wait_until_broken` reports busy loops and memory exhaustion, which require a process restart.
+`wait_until_broken` reports busy loops, a blocked event loop and memory exhaustion, which require a process restart.
 
 Exceptions are passed back as values: futures cannot carry StopIteration, and SystemExit would stop the loop.
 """
@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from types import FrameType
@@ -25,6 +25,7 @@ from typing import Any
 
 from ...bus.threads import thread_policy
 from ...errors import CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
+from ...plugins import log_handlers
 from ...plugins.tracebacks import PluginRoot, format_failure, locate_exception, locate_frame
 from ..api.base import MAX_RESOURCES
 
@@ -42,9 +43,14 @@ DELIBERATE_ERRORS = (Failed, Gone, Retry, Unsupported, PluginError)
 
 ABANDONED_CHECK_INTERVAL_SECONDS = 1.0
 
+LOOP_CHECK_INTERVAL_SECONDS = 5.0
+
+MAX_MISSED_LOOP_CHECKS = 4
+"""Checks in a row that the controller's event loop may miss while no call that it runs is within its deadline."""
+
 
 @dataclass
-class _Call:
+class Call:
     """A call in flight. `frame` returns its current frame for the timeout message."""
 
     method: str
@@ -56,7 +62,7 @@ class _Call:
     result: Any = None
     error: BaseException | None = None
     subject: Hashable = None
-    deadline: float = 0.0  # On the clock of the caller's event loop.
+    deadline: float = 0.0  # On the clock of the caller's event loop. A background call has none.
 
 
 class Executor:
@@ -65,13 +71,15 @@ class Executor:
     def __init__(self, name: str, root: PluginRoot) -> None:
         self._name = name
         self.root = root
-        self._abandoned: dict[int, _Call] = {}
-        self._exclusive: dict[Hashable, _Call] = {}
+        self._abandoned: dict[int, Call] = {}
+        self._exclusive: dict[Hashable, Call] = {}
         self._jobs: deque[Callable[[], None] | None] = deque()  # Work for the loop's thread. None ends the thread.
-        self._blocking_call: _Call | None = None  # The synchronous call that occupies the loop's thread.
+        self._blocking_call: Call | None = None  # The synchronous call that occupies the loop's thread.
+        self._on_loop_thread: dict[int, Call] = {}  # The calls that have begun there.
         self.single_threaded = False
         self._needs_check = asyncio.Event()  # Set while a call is abandoned, or memory or threads ran out.
         self._exhaustion_reason = ""
+        self._has_loop = asyncio.Event()
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -141,6 +149,13 @@ class Executor:
             self._needs_check.set()
         raise PluginError(reason, f"this is a bug in the controller {self._name}") from call.error
 
+    def start_background(
+        self, method: Callable[..., Any], function: Callable[[], Any]
+    ) -> tuple[Call, Callable[[], None]]:
+        """Start `function`, which calls `method`, without a deadline. Return the call and what cancels a coroutine."""
+        start = self._start_on_loop if inspect.iscoroutinefunction(method) else self._start_in_thread
+        return start(_method_name(method), function)
+
     def close(self) -> None:
         """Stop the controller's event loop. Abandoned threads exit with the process."""
         loop, thread = self._loop, self._thread
@@ -154,7 +169,7 @@ class Executor:
 
     # --- starting calls -----------------------------------------------------------------------------------------
 
-    def _start_in_thread(self, label: str, function: Callable[[], Any]) -> tuple[_Call, Callable[[], None]]:
+    def _start_in_thread(self, label: str, function: Callable[[], Any]) -> tuple[Call, Callable[[], None]]:
         caller_loop = asyncio.get_running_loop()
 
         def work() -> None:
@@ -165,7 +180,7 @@ class Executor:
             self._finish(caller_loop, call)
 
         thread = threading.Thread(target=work, name=f"{self._name}.{label}", daemon=True)
-        call = _Call(label, time.monotonic(), asyncio.Event(), lambda: _frame_of_thread(thread), thread)
+        call = Call(label, time.monotonic(), asyncio.Event(), lambda: _frame_of_thread(thread), thread)
         try:
             thread.start()
         except RuntimeError as error:
@@ -174,15 +189,15 @@ class Executor:
             raise Failed(self._exhaustion_reason, "restart the controller") from error
         return call, lambda: None
 
-    def _start_on_one_thread(self, label: str, function: Callable[[], Any]) -> tuple[_Call, Callable[[], None]]:
+    def _start_on_one_thread(self, label: str, function: Callable[[], Any]) -> tuple[Call, Callable[[], None]]:
         """Pause the event loop for the call, so that the method can run a loop of its own."""
         caller_loop = asyncio.get_running_loop()
         loop = self._ensure_loop()
-        call = _Call(label, time.monotonic(), asyncio.Event(), lambda: _frame_of_thread(self._thread), self._thread)
+        call = Call(label, time.monotonic(), asyncio.Event(), lambda: _frame_of_thread(self._thread), self._thread)
         call.cpu_seconds_at_start = _cpu_seconds(self._thread)
 
         def work() -> None:
-            self._blocking_call = call
+            self._blocking_call = self._on_loop_thread[id(call)] = call
             try:
                 call.result = _materialize(function())
             except BaseException as error:
@@ -199,15 +214,16 @@ class Executor:
         loop.call_soon_threadsafe(loop.stop)
         return call, drop
 
-    def _start_on_loop(self, label: str, function: Callable[[], Any]) -> tuple[_Call, Callable[[], None]]:
+    def _start_on_loop(self, label: str, function: Callable[[], Any]) -> tuple[Call, Callable[[], None]]:
         caller_loop = asyncio.get_running_loop()
         loop = self._ensure_loop()
         tasks: list[asyncio.Task[None]] = []
         coroutines: list[Any] = []
-        call = _Call(label, time.monotonic(), asyncio.Event(), lambda: self._frame_on_loop(coroutines), self._thread)
+        call = Call(label, time.monotonic(), asyncio.Event(), lambda: self._frame_on_loop(coroutines), self._thread)
         call.cpu_seconds_at_start = _cpu_seconds(self._thread)
 
         async def work() -> None:
+            self._on_loop_thread[id(call)] = call
             try:
                 coroutines.append(function())
                 call.result = await _materialize_async(coroutines[0])
@@ -222,12 +238,14 @@ class Executor:
         loop.call_soon_threadsafe(begin)
         return call, lambda: _cancel_tasks(loop, tasks)
 
-    def _finish(self, caller_loop: asyncio.AbstractEventLoop, call: _Call) -> None:
+    def _finish(self, caller_loop: asyncio.AbstractEventLoop, call: Call) -> None:
         def mark_finished() -> None:
             self._abandoned.pop(id(call), None)
             self._exclusive.pop(call.subject, None)
             call.finished.set()
 
+        self._on_loop_thread.pop(id(call), None)
+        log_handlers.restore()
         try:
             caller_loop.call_soon_threadsafe(mark_finished)
         except RuntimeError:
@@ -242,17 +260,39 @@ class Executor:
             )
             self._thread.start()
             self._loop = loop
+            self._has_loop.set()
         return self._loop
 
     # --- abandoned calls ----------------------------------------------------------------------------------------
 
-    def _abandon(self, call: _Call) -> None:
+    def _abandon(self, call: Call) -> None:
         if not call.finished.is_set():
             self._abandoned[id(call)] = call
             self._needs_check.set()
 
     async def wait_until_broken(self) -> str:
-        """Wait until the controller runs out of memory or is stuck in a busy loop, and return the reason."""
+        """Wait until the controller's process must be restarted, and return the reason."""
+        return await first_result(self._wait_for_runaway(), self._wait_for_blocked_loop())
+
+    async def _wait_for_blocked_loop(self) -> str:
+        """Wait until the thread of the controller's event loop stops responding, which fails all calls that need it."""
+        await self._has_loop.wait()
+        missed = 0
+        responded = threading.Event()
+        responded.set()
+        while missed < MAX_MISSED_LOOP_CHECKS:
+            if responded.is_set() and self._loop is not None:
+                responded.clear()
+                self._loop.call_soon_threadsafe(responded.set)
+            await asyncio.sleep(LOOP_CHECK_INTERVAL_SECONDS)
+            has_time_left = not all(map(_is_overdue, list(self._on_loop_thread.values())))
+            missed = 0 if responded.is_set() or has_time_left else missed + 1
+        location = locate_frame(_frame_of_thread(self._thread), self.root)
+        seconds = MAX_MISSED_LOOP_CHECKS * LOOP_CHECK_INTERVAL_SECONDS
+        return f"its event loop has been blocked for {seconds:g} s" + (f" (at {location})" if location else "")
+
+    async def _wait_for_runaway(self) -> str:
+        """Wait until the controller runs out of memory or is stuck in a busy loop."""
         while True:
             await self._needs_check.wait()
             if self._exhaustion_reason:
@@ -272,11 +312,11 @@ class Executor:
                 self._needs_check.clear()
             await asyncio.sleep(ABANDONED_CHECK_INTERVAL_SECONDS)
 
-    def _blocked_error(self, text: str, hung: _Call) -> Timeout:
+    def _blocked_error(self, text: str, hung: Call) -> Timeout:
         location = locate_frame(hung.frame(), self.root)
         return Timeout(text + (f" (at {location})" if location else ""), "restart the controller if it does not return")
 
-    def _describe_hung_calls(self, hung: list[_Call]) -> str:
+    def _describe_hung_calls(self, hung: list[Call]) -> str:
         oldest = min(hung, key=lambda call: call.started_at)
         location = locate_frame(oldest.frame(), self.root)
         return (
@@ -292,11 +332,23 @@ class Executor:
         return _find_suspended_frame(coroutines[0], self.root)
 
 
+async def first_result(*awaitables: Awaitable[str]) -> str:
+    """Return the first result, after the others have been cancelled and have cleaned up."""
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return done.pop().result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+
 def _method_name(method: Callable[..., Any]) -> str:
     return getattr(method, "__name__", "method")
 
 
-def _is_overdue(call: _Call) -> bool:
+def _is_overdue(call: Call) -> bool:
     return call.deadline <= asyncio.get_running_loop().time() + 0.001  # Timers may fire a millisecond early.
 
 

@@ -6,19 +6,22 @@ which keeps them across restarts.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from ...errors import PluginError
 from ..api import partial_discovery
 from ..api.base import Found, Resource
-from ..api.reporter import Report
+from ..api.reporter import Report, TaskRun
 from ..schema.classes import ClassDescription, resource_id
 from ..schema.code_values import attributes_for_code
 from ..schema.conformance import Violation, check_key, check_reported, checked_key, redact_attributes
 from ..schema.description import Description
 from ..schema.secret_tracking import register_secrets
 from ..schema.values import format_value
+
+TASK_FAILED_CODE = "plugin.task_failed"
 
 ResourceKey = tuple[str, str]
 """A class name and a resource id."""
@@ -28,6 +31,7 @@ ResourceKey = tuple[str, str]
 class _ResourceState:
     attributes: dict[str, Any] = field(default_factory=dict)
     deadlines: Mapping[str, Any] = field(default_factory=dict)
+    key: Mapping[str, Any] = field(default_factory=dict)
 
 
 class Inventory:
@@ -41,6 +45,7 @@ class Inventory:
         self._known: dict[ResourceKey, _ResourceState] = {}
         self._set_values: dict[ResourceKey, dict[str, Any]] = {}
         self._changed_since_discovery: set[ResourceKey] = set()
+        self._reporting_runs: dict[ResourceKey, dict[str, TaskRun | None]] = {}  # The last source of each pushed value.
 
     def resource(self, cls: ClassDescription, key: dict[str, Any], stored: Mapping[str, Any] | None = None) -> Resource:
         """Return the argument for a controller method. Raises BadAttribute for an invalid key."""
@@ -71,7 +76,8 @@ class Inventory:
         """Record the outcome of a set or define."""
         resource_key = (cls.name, resource.id)
         persistent = _persistent_values(cls, values)
-        self._known.setdefault(resource_key, _ResourceState()).attributes.update(persistent)
+        state = _ResourceState(key=checked_key(cls, dict(resource.key)))
+        self._known.setdefault(resource_key, state).attributes.update(persistent)
         writable = {attribute.name for attribute in cls.attributes if attribute.writable}
         self._set_values.setdefault(resource_key, {}).update(
             {name: persistent[name] for name in writable & persistent.keys()}
@@ -83,6 +89,34 @@ class Inventory:
         self._known.pop((resource.class_name, resource.id), None)
         self._set_values.pop((resource.class_name, resource.id), None)
 
+    def find_expired(self, cls: ClassDescription, resource: Resource, read: Collection[str]) -> list[Violation]:
+        """Return a violation for each dynamic value that a task pushed before it failed, and that was not read."""
+        runs = self._reporting_runs.get((cls.name, resource.id), {})
+        return [
+            Violation(TASK_FAILED_CODE, f"{attribute.name} is unknown: {run.failure}", "", cls.name, attribute.name)
+            for attribute in cls.attributes
+            if attribute.kind == "dynamic" and attribute.name not in read
+            if (run := runs.get(attribute.name)) is not None and run.failure
+        ]
+
+    def check_undiscovered(self, item: partial_discovery.Undiscovered) -> dict[str, Any]:
+        """Return the finding for a failed part of a discovery.
+
+        Raises PluginError if it is not clear which resources are meant, since they would be marked as gone. A built-in
+        controller leaves the class name empty for classes that it could not even describe.
+        """
+        cls = self._description.get(item.class_name)
+        finding: dict[str, Any] = Violation(partial_discovery.CODE, str(item.reason), "", item.class_name).as_dict()
+        if cls is None and (item.class_name or item.key):
+            raise PluginError(f"discover: Undiscovered names the undeclared class {format_value(item.class_name)}")
+        if cls is None or not item.key:
+            return finding
+        key, violations = check_reported(cls, item.key)
+        if violations or not key.keys() <= set(cls.key):
+            problem = violations[0].message if violations else f"the key of {cls.name} is {', '.join(cls.key)}"
+            raise PluginError(f"discover: Undiscovered has an invalid key: {problem}")
+        return finding | {"key": key}
+
     def begin_discovery(self) -> None:
         """Let changes from now on take precedence over the discovery, whose data may be older."""
         self._changed_since_discovery.clear()
@@ -91,10 +125,6 @@ class Inventory:
         self, item: Any, seen: set[ResourceKey], violations: list[Violation]
     ) -> dict[str, Any] | None:
         """Record one item of a discovery and return `{class, id, key, attributes}`, or None if it is invalid."""
-        if isinstance(item, partial_discovery.Undiscovered):
-            violations.append(Violation(partial_discovery.CODE, item.reason, "", item.class_name))
-            seen.update(resource_key for resource_key in self._known if resource_key[0] == item.class_name)
-            return None
         checked = self._validate_found(item, "discover returned", violations)
         if checked is None:
             return None
@@ -110,13 +140,23 @@ class Inventory:
         self._known[resource_key] = known
         return entry
 
-    def end_discovery(self, seen: set[ResourceKey]) -> None:
-        """Forget the resources that the discovery did not find. Values that were set remain."""
+    def end_discovery(self, seen: set[ResourceKey], failures: Collection[Mapping[str, Any]]) -> None:
+        """Forget the resources that the discovery did not find, except in its failed parts. Set values remain."""
+
+        def is_undiscovered(class_name: str, key: Mapping[str, Any]) -> bool:
+            return any(
+                failure["class_name"] == class_name and partial_discovery.has_key_values(key, failure.get("key", {}))
+                for failure in failures
+            )
+
         self._known = {
             resource_key: known
             for resource_key, known in self._known.items()
-            if resource_key in seen or resource_key in self._changed_since_discovery
+            if resource_key in seen
+            or resource_key in self._changed_since_discovery
+            or is_undiscovered(resource_key[0], known.key)
         }
+        self._reporting_runs = {key: runs for key, runs in self._reporting_runs.items() if key in self._known}
 
     def record_report(self, report: Report, violations: list[Violation]) -> dict[str, Any] | None:
         """Record a report and return it as `{what, class, id, key, attributes}`, or None if it is invalid."""
@@ -133,6 +173,10 @@ class Inventory:
         elif resource_key in self._known:
             self._known[resource_key].attributes |= known.attributes
             self._changed_since_discovery.add(resource_key)
+        if resource_key in self._known:
+            self._reporting_runs.setdefault(resource_key, {}).update(report.runs)
+        else:
+            self._reporting_runs.pop(resource_key, None)
         return {"what": report.what, **entry}
 
     def _validate_found(
@@ -166,7 +210,7 @@ class Inventory:
             if cls.action(name) is None:
                 text = f"{verb} a deadline for {cls.name}.{name}, which is not a declared action"
                 violations.append(Violation("plugin.bad_value", text, "", cls.name))
-        return cls, entry, _ResourceState(_persistent_values(cls, valid), item.deadlines)
+        return cls, entry, _ResourceState(_persistent_values(cls, valid), item.deadlines, key)
 
 
 def _persistent_values(cls: ClassDescription, values: Mapping[str, Any]) -> dict[str, Any]:

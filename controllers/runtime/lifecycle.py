@@ -15,6 +15,7 @@ from ...errors import CoveyError, PluginError
 from ..api.base import Controller, Method, Seconds, validate_deadline
 from ..api.reporter import Reporter, Reports
 from .executor import Executor
+from .tasks import Tasks, takes_reporter
 
 log = logging.getLogger(__name__)
 
@@ -30,10 +31,19 @@ _SINGLE_THREADED_ATTRIBUTE = "__covey_one_thread__"
 def setup(method: Method) -> Method:
     """Mark a plain or async method to run before the first discovery. It may take a `Reporter` as its argument.
 
-    It must return, so start a thread or task for lasting work. If it raises, the controller fails and the hook is
-    retried with backoff.
+    It must return; use `task` for lasting work. If it raises, the controller fails and it is retried with backoff.
     """
     return _mark_hook(method, "setup")
+
+
+def task(method: Method) -> Method:
+    """Mark a plain or async method to run in the background after set-up. It may take a `Reporter` as its argument.
+
+    If it raises or returns, the failure is reported and it is restarted with back-off. The values that only it reports
+    are unknown until it reports them again. Before tear-down, an async task is cancelled, and `covey.cancelled` becomes
+    true in a plain one, which has a thread of its own.
+    """
+    return _mark_hook(method, "task")
 
 
 def teardown(method: Method) -> Method:
@@ -66,6 +76,12 @@ def has_hooks(controller: type[Controller]) -> bool:
     return any(inspect.isfunction(member) and hasattr(member, _HOOK_ATTRIBUTE) for member in members)
 
 
+def list_plain_tasks(controller: type[Controller]) -> list[str]:
+    """Return the names of the tasks that need a thread of their own."""
+    names = _find_hook_names(controller, "task")
+    return [name for name in names if not inspect.iscoroutinefunction(getattr(controller, name))]
+
+
 def _mark_hook(method: Method, hook: str) -> Method:
     if not inspect.isfunction(method) or inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
         raise TypeError(f"@covey.{hook} takes no arguments and marks a method that does not yield")
@@ -74,18 +90,22 @@ def _mark_hook(method: Method, hook: str) -> Method:
 
 
 def _find_hooks(controller: Controller, hook: str) -> list[Callable[..., Any]]:
+    return [getattr(controller, name) for name in _find_hook_names(type(controller), hook)]
+
+
+def _find_hook_names(controller: type[Controller], hook: str) -> list[str]:
     """Return the marked methods in definition order, those of base classes first. An override inherits the mark."""
     names = (
         name
-        for base in reversed(type(controller).__mro__)
+        for base in reversed(controller.__mro__)
         for name, member in vars(base).items()
         if inspect.isfunction(member) and getattr(member, _HOOK_ATTRIBUTE, "") == hook
     )
-    return [getattr(controller, name) for name in dict.fromkeys(names)]
+    return list(dict.fromkeys(names))
 
 
 class Lifecycle:
-    """Runs the hooks of one controller instance. `reports` is None unless a set-up hook takes a `Reporter`."""
+    """Runs the hooks of one controller instance. `reports` is None if it can have neither reports nor tasks."""
 
     def __init__(self, name: str, controller: Controller, executor: Executor) -> None:
         self._name = name
@@ -94,7 +114,11 @@ class Lifecycle:
         self._pending = _find_hooks(controller, "setup")
         self._needs_teardown = not self._pending
         self._lock = asyncio.Lock()
-        self.reports = Reports() if any(map(_takes_reporter, self._pending)) else None
+        self._unstarted_tasks = _find_hooks(controller, "task")
+        self._queue = Reports()
+        self.tasks = Tasks(name, executor, self._queue)
+        may_report = any(takes_reporter(hook) or inspect.iscoroutinefunction(hook) for hook in self._pending)
+        self.reports = self._queue if may_report or self._unstarted_tasks else None
 
     async def discovery_deadline(self, deadline: float) -> float | None:
         """Return the controller's own discovery timeout, if it has one."""
@@ -106,22 +130,25 @@ class Lifecycle:
         return None
 
     async def set_up(self, deadline: float) -> None:
-        """Run the set-up hooks that have not succeeded yet. Raises CoveyError."""
-        if not self._pending:
+        """Run the set-up hooks that have not succeeded yet, and then start the tasks. Raises CoveyError."""
+        if not self._pending and not self._unstarted_tasks:
             return
         async with self._lock:
             while self._pending:
                 method = self._pending[0]
-                arguments = [Reporter(self.reports)] if self.reports is not None and _takes_reporter(method) else []
-                await self._executor.exclusive("setup", method, *arguments, deadline=deadline)
+                arguments = [Reporter(self._queue)] if takes_reporter(method) else []
+                await self._executor.exclusive("setup", self.tasks.watch_spawned(method), *arguments, deadline=deadline)
                 self._pending.pop(0)
                 self._needs_teardown = True
+            self.tasks.start(self._unstarted_tasks)
+            self._unstarted_tasks = []
 
     async def tear_down(self) -> list[CoveyError]:
-        """Run the tear-down hooks in reverse order, once. Failures are logged and returned."""
+        """Cancel the tasks, and run the tear-down hooks in reverse order, once. Failures are logged and returned."""
         errors = []
-        if self.reports is not None:
-            self.reports.close()
+        self._queue.close()
+        self._unstarted_tasks = []
+        await self.tasks.stop()
         needed, self._needs_teardown = self._needs_teardown, False
         for method in reversed(_find_hooks(self._controller, "teardown")) if needed else ():
             try:
@@ -130,7 +157,3 @@ class Lifecycle:
                 log.warning("controller %s: %s", self._name, error.message)
                 errors.append(error)
         return errors
-
-
-def _takes_reporter(method: Callable[..., Any]) -> bool:
-    return bool(inspect.signature(method).parameters)

@@ -42,6 +42,7 @@ from .executor import Executor
 from .inventory import Inventory, ResourceKey
 from .lifecycle import Lifecycle
 from .operations import Operations
+from .tasks import TaskFailure
 
 log = logging.getLogger(__name__)
 
@@ -98,14 +99,22 @@ class ControllerService:
             self._inventory = Inventory(bound.description, node, poll)
             self._lifecycle = Lifecycle(name, controller, executor)
 
+    @property
+    def task_failures(self) -> list[TaskFailure]:
+        """The failures of the background tasks that are down."""
+        return [] if self._controller is None else list(self._lifecycle.tasks.failures.values())
+
     # --- RPC methods ----------------------------------------------------------------------------------------
 
     @verb()
     async def status(self) -> dict[str, Any]:
         """Return the controller's state, classes and failure details."""
         classes = [description.name for description in self._bound.classes] if self._bound else []
-        state = "failed" if self.reason else "running"
-        return {"name": self.name, "state": state, "reason": scrub(self.reason), "why": self.detail, "classes": classes}
+        failures = [TaskFailure(self.reason, self.detail), *self.task_failures]
+        reason = "; ".join(failure.reason for failure in failures if failure.reason)
+        detail = "\n".join(failure.detail for failure in failures if failure.detail)
+        state = "failed" if reason else "running"
+        return {"name": self.name, "state": state, "reason": scrub(reason), "why": detail, "classes": classes}
 
     @verb()
     async def classes(self) -> list[dict[str, Any]]:
@@ -148,14 +157,20 @@ class ControllerService:
                 if len(result) > MAX_RESOURCES:
                     text = f"discover: found {len(result)} resources, the limit is {MAX_RESOURCES}"
                     raise Failed(text, "report fewer, coarser resources")
+                failures = [
+                    self._inventory.check_undiscovered(item) for item in result if isinstance(item, Undiscovered)
+                ]
             except Unsupported as error:
-                result, unsupported = [], [Violation(error.code, error.message, error.hint)]
+                result, failures, unsupported = [], [], [Violation(error.code, error.message, error.hint)]
             except CoveyError as error:
                 self._record_discovery_failure(error)
                 raise
-        self.reason = "; ".join(item.reason for item in result if isinstance(item, Undiscovered))
+        self.reason = "; ".join(dict.fromkeys(failure["message"] for failure in failures))
         self.detail = ""
-        pages = self._iter_pages(list(result), unsupported, paged)
+        if self.reason:
+            log.warning("controller %s: partial discovery: %s", self.name, self.reason)
+        found = [item for item in result if not isinstance(item, Undiscovered)]
+        pages = self._iter_pages(found, unsupported, failures, paged)
         if paged:
             self._pages = pages
         return next(pages)
@@ -170,7 +185,10 @@ class ControllerService:
 
     @verb(role=Role.COMPONENT)
     async def reports(self, *, wait: Seconds = 0.0) -> dict[str, Any]:
-        """Wait for pushed `reports: [{what, class, id, key, attributes}]`. `lost` calls for a discovery."""
+        """Wait for pushed `reports: [{what, class, id, key, attributes}]`. `lost` calls for a discovery.
+
+        `task_failure` says why background tasks are down. `reread` means that pushed values may have expired.
+        """
         self._require_loaded()
         queue = self._lifecycle.reports
         if queue is None:
@@ -183,6 +201,8 @@ class ControllerService:
             "reports": [entry for entry in entries if entry],
             "findings": self._report_violations(violations),
             "lost": lost,
+            "task_failure": "; ".join(failure.reason for failure in self.task_failures),
+            "reread": queue.take_task_change(),
         }
 
     @verb()
@@ -210,6 +230,7 @@ class ControllerService:
             result = await executor.exclusive((cls, resource.id), controller.read, resource, deadline=deadline)
         register_secrets(description.attributes, result, "controller")
         valid, violations = check_reported(description, {} if result is None else result)
+        violations += self._inventory.find_expired(description, resource, valid)
         return {
             "attributes": redact_attributes(description, valid),
             "findings": [violation.as_dict() for violation in violations],
@@ -378,7 +399,9 @@ class ControllerService:
             log.warning("controller %s: %s\n%s", self.name, error.message, self._format_traceback(error))
             raise
 
-    def _iter_pages(self, items: list[Any], violations: list[Violation], paged: bool) -> Iterator[dict[str, Any]]:
+    def _iter_pages(
+        self, items: list[Any], violations: list[Violation], failures: list[dict[str, Any]], paged: bool
+    ) -> Iterator[dict[str, Any]]:
         """Validate a discovery page by page, so that neither a message nor a turn of the event loop gets too large."""
         seen: set[ResourceKey] = set()
         found: list[dict[str, Any]] = []
@@ -390,8 +413,8 @@ class ControllerService:
             if (entry := self._inventory.record_discovered(item, seen, violations)) is not None:
                 found.append(entry)
                 size += len(msgspec.msgpack.encode(entry))
-        self._inventory.end_discovery(seen)
-        yield {"found": found, "findings": self._report_violations(violations)}
+        self._inventory.end_discovery(seen, failures)
+        yield {"found": found, "findings": [*self._report_violations(violations), *failures]}
 
     def _report_violations(self, violations: list[Violation]) -> list[dict[str, str]]:
         """Log violations and return them as plain data, without endless repetitions of one kind."""

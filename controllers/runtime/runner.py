@@ -2,14 +2,14 @@
 
 Built-in controllers share a process and each third-party controller has its own, unless `isolation: inline`. Imports
 run off the event loop with a timeout, and a load failure affects only that controller. A dedicated process exits on a
-busy loop or memory exhaustion, and the DCM restarts it with backoff.
+busy loop, a blocked event loop or memory exhaustion, and the DCM restarts it with backoff.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib import import_module
 from typing import Any
@@ -24,7 +24,8 @@ from ..api.base import GROUP, Controller, Node
 from ..schema.description import description_files, load_builtin_description
 from . import limits, options
 from .binding import BoundController, add_described_classes, bind
-from .executor import Executor
+from .dependencies import Dependencies
+from .executor import Executor, first_result
 from .lifecycle import is_single_threaded
 from .operations import Operations
 from .revision import compute_revision
@@ -59,20 +60,8 @@ async def run_controllers(
     limits.limit_messages()
     limit = int((settings.get(name) or {}).get("memory") or limits.DEFAULT_MAX_MEMORY_BYTES)
     baseline = context.kept.setdefault("memory_baseline", limits.memory_in_use())  # covey's own memory is exempt.
-    reason = await _first_result(serve(), limits.wait_for_memory_limit(limit, baseline))
+    reason = await first_result(serve(), limits.wait_for_memory_limit(limit, baseline))
     raise PluginError(f"terminating the process of controller {name}: {reason}")
-
-
-async def _first_result(*awaitables: Awaitable[str]) -> str:
-    """Return the first result, after the others have been cancelled and have cleaned up."""
-    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return done.pop().result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
 
 
 def list_builtin_controllers(plugins: PluginManager, settings: Mapping[str, Any]) -> list[str]:
@@ -140,6 +129,7 @@ async def load_service(
     root = find_plugin_root(candidate.value.partition(":")[0]) if candidate else None
     executor = Executor(name, root or find_plugin_root(name))
     stack.callback(executor.close)
+    dependencies = Dependencies(bus)
 
     def node() -> int:
         return bus.node.number if bus else local.node if local else 0
@@ -161,7 +151,9 @@ async def load_service(
             return ControllerService(name, node, root=root, reason=status.reason, detail=plugins.why(name))
         loaded[name] = bound
         executor.single_threaded = is_single_threaded(bound.controller)
-        controller = await executor.call(instantiate, name, bound.controller, local, deadline=LOAD_TIMEOUT_SECONDS)
+        controller = await executor.call(
+            instantiate, name, bound.controller, local, dependencies, deadline=LOAD_TIMEOUT_SECONDS
+        )
         revision = await executor.call(
             compute_revision, executor.root, getattr(controller, "options", None), deadline=LOAD_TIMEOUT_SECONDS
         )
@@ -175,6 +167,7 @@ async def load_service(
         if name not in loaded:  # After a successful import, the cause may be the options, which can change.
             plugins.fail(GROUP, name, scrub(error.message), detail)
         return ControllerService(name, node, root=root, reason=error.message, detail=detail)
+    dependencies.classes = {dependency for cls in bound.classes for dependency in cls.depends}
     poll = ((local.settings.get("controllers") or {}).get(name) or {}).get("poll") if local else None
     operations = Operations(name, send_progress, local.state_dir if local else "")
     service = ControllerService(
@@ -192,10 +185,10 @@ async def load_service(
     return service
 
 
-def instantiate(name: str, controller: type[Controller], local: Local | None) -> Controller:
+def instantiate(name: str, controller: type[Controller], local: Local | None, dependencies: Dependencies) -> Controller:
     """Instantiate a controller from the node configuration."""
     if local is None:
         return options.create_controller(controller)
     configured = ((local.settings.get("controllers") or {}).get(name) or {}).get("options")
-    node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
+    node = Node(local.node, local.node_name, local.cluster_name, local.state_dir, dependencies)
     return options.create_controller(controller, configured, local.settings.get("folder", ""), node)

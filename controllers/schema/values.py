@@ -12,6 +12,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from typing import Any
 
 from ...config.fields.quantity_text import parse_bytes, parse_seconds
@@ -22,6 +23,7 @@ from ...config.suggestions import closest_match
 from .classes import NUMERIC, STRUCTURED, Field
 
 _FLOAT32_MAX = (2 - 2**-23) * 2.0**127
+_MAX_DECIMAL_EXPONENT = 308
 _INTEGER_RANGES = {
     "int32": (-(2**31), 2**31 - 1),
     "uint32": (0, 2**32 - 1),
@@ -73,7 +75,7 @@ def _normalize_items(value: Any, field: Field, reported: bool) -> Any:
 def _normalize_item(value: Any, field: Field, reported: bool) -> Any:
     if field.type in STRUCTURED:
         return _normalize_structure(value, field, reported)
-    normalized = _NORMALIZERS[field.type](value, field.type)
+    normalized = _NORMALIZERS[field.type](_to_builtin_scalar(value, field.type), field.type)
     if field.enum and normalized not in field.enum:
         match = closest_match(normalized, field.enum) if isinstance(normalized, str) else None
         suggestion = f" (did you mean {match!r}?)" if match else ""
@@ -83,6 +85,20 @@ def _normalize_item(value: Any, field: Field, reported: bool) -> Any:
         if not is_ascending(field, minimum, normalized, maximum):
             raise ValueError(f"{quantity_text(normalized, field)} is out of range: it must be {limits_text(field)}")
     return normalized
+
+
+def _to_builtin_scalar(value: Any, type_name: str) -> Any:
+    """Convert a `Decimal`, or a number or boolean of numpy, if it fits the type. Other values are unchanged."""
+    if isinstance(value, int | float | str):
+        return value
+    if isinstance(value, Decimal):
+        if not value.is_finite() or value.adjusted() > _MAX_DECIMAL_EXPONENT:
+            return value
+        return int(value) if type_name in _INTEGER_RANGES and value == value.to_integral_value() else float(value)
+    # numpy's scalars have no dimensions, and these are its kinds of boolean, integer and floating-point types.
+    if getattr(value, "ndim", None) == 0 and (kind := getattr(getattr(value, "dtype", None), "kind", None)):
+        return {"b": bool, "i": int, "u": int, "f": float}.get(kind, lambda other: other)(value)
+    return value
 
 
 def _normalize_structure(value: Any, field: Field, reported: bool) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import msgspec
 
 from ....bus.rpc import component_context
 from ....errors import CoveyError, PluginError
+from ....plugins import log_handlers
 from ....plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
 from ...connection import Connection
 from ...context import ComponentContext
@@ -27,11 +28,13 @@ async def run_plugin(base: component_context.ComponentContext) -> None:
     try:
         main = resolve_name(declaration.main)
         options = parse_options(load_options_model(declaration), assignment["options"], base.local.settings["folder"])
+        log_handlers.restore()
         step = "main"
         await bus.call("dcm", "component_started", component=name)
         await main(ComponentContext(name, bus, base.local, base.kept, options))
         raise PluginError("it returned, but must run until it is cancelled")
     except BaseException as error:
+        log_handlers.restore()
         task = asyncio.current_task()
         if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
             raise

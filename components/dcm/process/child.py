@@ -32,6 +32,7 @@ from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import usable_addresses
 from ....config.known_secrets import scrub
 from ....errors import CoveyError
+from ....plugins import log_handlers
 from ....plugins.discovery import CORE, rescan
 from ....plugins.manager import PluginManager
 from ...connection import Connection
@@ -133,7 +134,7 @@ def set_up_logging(name: str, file: Path) -> None:
     line_format = f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s"
     console = logging.StreamHandler()
     console.setFormatter(ScrubbingFormatter(line_format))
-    logging.basicConfig(level=logging.INFO, handlers=(console, LogFile(file, name)), force=True)
+    log_handlers.install(console, LogFile(file, name))
 
 
 def run_until_terminated(main: Coroutine[Any, Any, None]) -> None:

@@ -14,6 +14,7 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, TextIO
 
 from ....config.known_secrets import scrub
+from ....plugins import log_handlers
 
 MAX_LINE_BYTES = 1024 * 1024
 """Bytes of an unfinished line after which it is logged anyway."""
@@ -63,6 +64,7 @@ class _LogStream(io.RawIOBase):
     def _emit(self, data: bytes) -> None:
         if not data:
             return
+        log_handlers.restore()
         _emitting.active = True
         try:
             for line in scrub(data.decode(errors="replace")).splitlines():

@@ -223,8 +223,7 @@ def _resource_values(now: float, owner: ControllerSupervisor | None, path: str, 
     assert owner is not None
     polled = owner.poller.resources[path]
     resource = polled.resource
-    failed = owner.state == "failed" and not owner.has_listed(resource.cls)
-    reason = polled.reason or (owner.reason if failed else STALE_VALUES_REASON if late else "")
+    reason = polled.reason or owner.failure_of(resource) or (STALE_VALUES_REASON if late else "")
     unapplied = format_unapplied(resource.cls, resource.version, resource.unapplied)
     return {
         **polled.unknown_fields(now),

@@ -45,6 +45,8 @@ class PolledResource(msgspec.Struct):
     """The last value and its time, for each attribute that is unknown now."""
     pushed: Mapping[str, Any] = {}
     """Pushed values. They hold until a read that began later reports the attribute."""
+    pushed_at: Mapping[str, float] = {}
+    """When each value in `pushed` arrived."""
     was_slow: bool = False
 
     @property
@@ -58,10 +60,9 @@ class PolledResource(msgspec.Struct):
         return self.unreadable_since is not None
 
     def age(self, now: float) -> float:
-        """Return the age of the dynamic attributes, or that of the discovery if none have been read."""
-        if self.poll_interval is None or self.read_at is None:
-            return now - self.seen_at
-        return now - self.read_at
+        """Return the age of the oldest dynamic attribute, or that of the discovery if none have been read."""
+        at = self.seen_at if self.poll_interval is None or self.read_at is None else self.read_at
+        return now - min([at, *(self.pushed_at[name] for name in self.pushed)])
 
     def unknown_fields(self, now: float) -> dict[str, Any]:
         """Return the fields that a row or an event has while something is unknown."""
@@ -76,7 +77,11 @@ class PolledResource(msgspec.Struct):
     def replace_values(self, values: dict[str, Any]) -> None:
         """Make `values` current, and remember the last value of each one that is None."""
         at = self.seen_at if self.read_at is None else self.read_at
-        last = {name: (value, at) for name, value in self.values.items() if value is not None}
+        last = {
+            name: (value, self.pushed_at[name] if name in self.pushed else at)
+            for name, value in self.values.items()
+            if value is not None
+        }
         unknown = {name for name, value in values.items() if value is None}
         self.last_known = {name: entry for name, entry in {**self.last_known, **last}.items() if name in unknown}
         self.values = values
@@ -165,16 +170,16 @@ class Poller:
         now: float,
         resources: Mapping[str, Resource],
         values: Mapping[str, dict[str, Any]],
-        failed: Mapping[str, str],
+        failure_of: Callable[[Resource], str],
     ) -> None:
         """Apply a discovery. Its dynamic values do not stand in for a read that failed.
 
-        `failed` has the error of each class that was not discovered. Its resources are unreadable unless polled.
+        `failure_of` says why a resource could not be discovered. Such a resource is unreadable unless it is polled.
         """
         for path in sorted(resources):
             previous = self.resources.get(path)
-            if previous is not None and not previous.poll_interval and previous.resource.cls in failed:
-                self._mark_one_unreadable(now, previous, failed[previous.resource.cls])
+            if previous is not None and not previous.poll_interval and (reason := failure_of(previous.resource)):
+                self._mark_one_unreadable(now, previous, reason)
                 continue
             initial = values.get(path, {}) if previous is None or not previous.unreadable else {}
             polled = self._upsert(
@@ -195,6 +200,7 @@ class Poller:
         """Apply what the controller pushed about one resource."""
         polled = self._upsert(now, resource.path, resource, values)
         polled.pushed = {**polled.pushed, **values}
+        polled.pushed_at = {**polled.pushed_at, **dict.fromkeys(values, now)}
         if values and not polled.unreadable and values.keys() >= polled.values.keys():
             polled.read_at = now
         if in_flight := self._reads_by_path.get(resource.path):
@@ -249,6 +255,12 @@ class Poller:
             ):
                 self._schedule_read(path, now)
 
+    def reread_pushed(self) -> None:
+        """Read the resources that have pushed values, which tells whether those still hold."""
+        for path, polled in self.resources.items():
+            if polled.pushed:
+                self.request_read(path, force_new=True)
+
     def is_read_pending(self, path: str) -> bool:
         """Whether an on-demand read is queued or any read is in flight."""
         polled = self.resources.get(path)
@@ -287,8 +299,9 @@ class Poller:
             return
         before = polled.attributes, polled.unreadable
         superseded = reading.reported - in_flight.pushed_since
-        polled.pushed = {name: value for name, value in polled.pushed.items() if name not in superseded}
-        polled.replace_values({**reading.values, **polled.pushed})
+        still_pushed = {name: value for name, value in polled.pushed.items() if name not in superseded}
+        polled.replace_values({**reading.values, **still_pushed})
+        polled.pushed = still_pushed
         polled.read_at, polled.failures, polled.reason, polled.was_slow = now, 0, reading.warning, False
         polled.unreadable_since = (polled.unreadable_since or self.format_time(now)) if reading.discarded else None
         self._failing_paths.discard(in_flight.path)

@@ -15,7 +15,7 @@ from ..messages import Reported
 from ..model.set_values import update_set_values
 from .polling import Poller
 from .registry_cache import Backlog, Resource
-from .validation import ValidatedDiscovery, validate_change_result, validate_discovery, validate_read
+from .validation import FailedPart, ValidatedDiscovery, validate_change_result, validate_discovery, validate_read
 
 StoredValue = Callable[[str], Mapping[str, Any]]
 """Returns the registry value of a path."""
@@ -27,8 +27,9 @@ class ResourceTable:
     def __init__(self, node: int, max_resources: int, poller: Poller, stored: StoredValue) -> None:
         self.backlog = Backlog(node)
         self.undiscovered: Mapping[str, str] = {}
-        """The error of each class that the last discovery failed for, while it succeeded for the others."""
+        """The error of each class that the last discovery failed for, wholly or in part."""
         self.incomplete_classes: set[str] = set()
+        self._failed_parts: list[FailedPart] = []
         self._node = node
         self._max_resources = max_resources
         self._poller = poller
@@ -40,6 +41,10 @@ class ResourceTable:
     def discovered_count(self) -> int:
         """The number of resources in the pages of the current discovery."""
         return sum(len(page.resources) for page in self._pages)
+
+    def failure_of(self, resource: Resource) -> str:
+        """Return why the last discovery could not list a resource, or ""."""
+        return next((part.reason for part in self._failed_parts if part.covers(resource)), "")
 
     def begin_discovery(self) -> None:
         """Discard the pages of an unfinished discovery."""
@@ -53,7 +58,11 @@ class ResourceTable:
         """Make the discovery the current state, and return its first warning, or ""."""
         pages, updated, classes = self._pages, self._updated_during_discovery or set(), self._poller.classes
         self._pages, self._updated_during_discovery = [], None
-        self.undiscovered = {cls: reason for page in pages for cls, reason in page.failed.items()}
+        self._failed_parts = [part for page in pages for part in page.failed]
+        self.undiscovered = {
+            cls: "; ".join(dict.fromkeys(part.reason for part in self._failed_parts if part.cls == cls))
+            for cls in dict.fromkeys(part.cls for part in self._failed_parts)
+        }
         resources = {path: value for page in pages for path, value in page.resources.items() if path not in updated}
         values = {path: value for page in pages for path, value in page.values.items() if path not in updated}
         self.incomplete_classes = {cls for page in pages for cls in page.incomplete_classes}
@@ -61,14 +70,14 @@ class ResourceTable:
         for path, polled in self._poller.resources.items():
             if path in resources or polled.resource.cls not in classes:
                 continue
-            if path in updated or polled.resource.cls not in complete_classes:
+            if path in updated or polled.resource.cls not in complete_classes or self.failure_of(polled.resource):
                 resources[path] = polled.resource
             else:
                 self.backlog.put(polled.resource, at)
-        self._poller.apply_discovery(now, resources, values, self.undiscovered)
+        self._poller.apply_discovery(now, resources, values, self.failure_of)
         for path in sorted(resources):
             self.backlog.put(resources[path])
-        self.backlog.pending_sweep = (complete_classes, at)
+        self.backlog.pending_sweep = (complete_classes - self.undiscovered.keys(), at)
         self.backlog.awaited = set(self.backlog.values)
         return next((warning for page in pages for warning in page.warnings), "")
 
@@ -122,6 +131,8 @@ class ResourceTable:
                     self._poller.request_read(path, force_new=True)
                 else:
                     warnings.append(f"reported more than {self._max_resources} resources, the limit")
+        if message.reread:
+            self._poller.reread_pushed()
         return next(iter(warnings), "")
 
     def _validate(self, items: Collection[Any], findings: Collection[Any]) -> ValidatedDiscovery:

@@ -18,7 +18,7 @@ from ..settings import Settings
 from .polling import Poller
 from .registry_cache import Resource
 from .resource_table import ResourceTable, StoredValue
-from .validation import LocalClass, decode_classes, validate_read
+from .validation import MAX_FAILURE_LENGTH, LocalClass, decode_classes, validate_read
 
 State = Literal["starting", "discovering", "running", "failed"]
 Outcome = Literal["done", "failed"]
@@ -101,6 +101,7 @@ class ControllerSupervisor:
         self._listing_failure = NOT_DISCOVERED  # Why the last discovery is not current, or "".
         self._call_started_at = float("-inf")
         self._pushes = False
+        self._task_failure = ""  # Why background tasks are down. Discoveries and reads go on meanwhile.
         self._hang_reason = ""  # The last timeout that the controller itself reported, with the line where it hung.
         self._report_poll_id = ""
         self._next_report_poll_at: float | None = None
@@ -147,12 +148,18 @@ class ControllerSupervisor:
             return f"controller {self.name}: the last discovery of {cls} was partial"
         return ""
 
+    def failure_of(self, resource: Resource) -> str:
+        """Return the failure of the controller if it concerns this resource, or ""."""
+        if self.state != "failed":
+            return ""
+        return self._table.failure_of(resource) if self.undiscovered else self.reason
+
     def status(self) -> dict[str, object]:
         """Return the controller's status as plain data."""
         return {
             "name": self.name,
-            "state": self.state,
-            "reason": self.reason,
+            "state": "failed" if self._task_failure else self.state,
+            "reason": "; ".join(filter(None, (self._task_failure, self.reason))),
             "classes": sorted(self.classes),
             "resources": len(self.poller.resources),
         }
@@ -257,7 +264,7 @@ class ControllerSupervisor:
         ]
         if failed := self._table.undiscovered:
             self._apply_event("failed")
-            self.reason = "; ".join(failed.values())
+            self.reason = "; ".join(dict.fromkeys(failed.values()))
             self.failures += 1
             if failed.keys() & self.classes.keys():  # A retry cannot help a class that is not described.
                 intervals.append(self._settings.backoff(self.failures))
@@ -293,6 +300,7 @@ class ControllerSupervisor:
         if message.id != self._report_poll_id:
             return
         self._report_poll_id, self._next_report_poll_at = "", now + self._settings.report_pause
+        self._task_failure = message.task_failure[:MAX_FAILURE_LENGTH]
         warning = self._table.apply_reports(now, message)
         self.reason = self.reason or warning
         if message.lost:
@@ -395,6 +403,7 @@ class ControllerSupervisor:
 
     def _stop_polling(self) -> None:
         self._discovered = False
+        self._task_failure = ""
         self._report_poll_id, self._next_report_poll_at = "", None
         self.poller.stop()
 
@@ -457,8 +466,8 @@ class ControllerSupervisor:
         recovering = self.state == "discovering" and self._last_report.get("state") == "failed"
         if self.state == "starting" or recovering or self.awaits_dependencies:
             return []
-        state = "failed" if self.state == "failed" else "running"
-        reason = self.reason or ("" if state == "failed" else self.poller.reason)
+        state = "failed" if self.state == "failed" or self._task_failure else "running"
+        reason = self.status()["reason"] or ("" if state == "failed" else self.poller.reason)
         report: dict[str, Any] = {"name": self.name, "state": state, "reason": reason, "classes": sorted(self.classes)}
         if self._restart_deadline is not None:
             report["exited"] = True

@@ -49,14 +49,26 @@ class ValidatedRead(msgspec.Struct, frozen=True):
     warning: str
 
 
+class FailedPart(msgspec.Struct, frozen=True):
+    """The resources that a discovery could not list: those of a class that have these key values."""
+
+    cls: str
+    key: Mapping[str, Any]
+    reason: str
+
+    def covers(self, resource: Resource) -> bool:
+        """Whether a resource belongs to this part."""
+        return resource.cls == self.cls and partial_discovery.has_key_values(resource.key, self.key)
+
+
 class ValidatedDiscovery(msgspec.Struct, frozen=True):
-    """A validated discovery: resources and dynamic values by path, warnings, and the error of each failed class."""
+    """A validated discovery: resources and dynamic values by path, warnings, and the parts that failed."""
 
     resources: dict[str, Resource]
     values: dict[str, dict[str, Any]]
     incomplete_classes: frozenset[str]
     warnings: tuple[str, ...] = ()
-    failed: Mapping[str, str] = {}
+    failed: tuple[FailedPart, ...] = ()
 
 
 def decode_classes(controller: str, wires: Iterable[Any], settings: Settings) -> dict[str, LocalClass]:
@@ -101,7 +113,7 @@ def validate_discovery(
     values: dict[str, dict[str, Any]] = {}
     incomplete_classes = _classes_with_bad_keys(classes, findings)
     warnings = _finding_messages(findings)
-    failed = _failed_classes(findings)
+    failed = _failed_parts(findings)
     for item in items:
         cls = item.get("class") if isinstance(item, Mapping) else None
         local_class = classes.get(cls) if isinstance(cls, str) else None
@@ -149,7 +161,7 @@ def validate_discovery(
             warnings.append(format_unapplied(description.name, description.version, carried.unapplied))
         resources[path] = resource
         values[path] = dynamic
-    return ValidatedDiscovery(resources, values, frozenset(incomplete_classes | failed.keys()), tuple(warnings), failed)
+    return ValidatedDiscovery(resources, values, frozenset(incomplete_classes), tuple(warnings), failed)
 
 
 def validate_read(local_class: LocalClass, attributes: Any, findings: Iterable[Any] = ()) -> ValidatedRead:
@@ -188,13 +200,17 @@ def validate_change_result(
     return persistent, dynamic, tuple(dict.fromkeys([*_finding_messages(findings), *_violation_messages(violations)]))
 
 
-def _failed_classes(findings: Iterable[Any]) -> dict[str, str]:
-    """Return the error of each class that the controller could not discover."""
-    return {
-        str(finding.get("class_name")): str(finding.get("message"))[:MAX_FAILURE_LENGTH]
+def _failed_parts(findings: Iterable[Any]) -> tuple[FailedPart, ...]:
+    """Return what the controller could not discover."""
+    return tuple(
+        FailedPart(
+            str(finding.get("class_name")),
+            finding["key"] if isinstance(finding.get("key"), Mapping) else {},
+            str(finding.get("message"))[:MAX_FAILURE_LENGTH],
+        )
         for finding in findings
         if isinstance(finding, Mapping) and finding.get("code") == partial_discovery.CODE
-    }
+    )
 
 
 def _classes_with_bad_keys(classes: Mapping[str, LocalClass], findings: Iterable[Any]) -> set[str]:

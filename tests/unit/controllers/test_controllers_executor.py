@@ -305,3 +305,20 @@ async def test_busy_loop_is_distinguished_from_a_blocked_call(
         assert reason.startswith(f"{method.__name__} is stuck in a busy loop") and THIS_FILE.name in reason
         stop_events[-1].set()  # They would take CPU time from the next round.
     broken.cancel()
+
+
+async def test_a_blocked_event_loop_needs_a_restart_only_after_the_deadline_of_its_call(
+    release: threading.Event, monkeypatch: pytest.MonkeyPatch, executor: Executor
+) -> None:
+    monkeypatch.setattr(executor_module, "LOOP_CHECK_INTERVAL_SECONDS", 0.01)
+    blocked = threading.Event()
+
+    async def blocks() -> None:
+        blocked.set()
+        release.wait()  # blocks the loop
+
+    call = asyncio.ensure_future(executor.call(blocks, deadline=1.0))
+    await asyncio.to_thread(blocked.wait)
+    reason = await executor.wait_until_broken()
+    assert call.done() and isinstance(call.exception(), Timeout)
+    assert "event loop has been blocked" in reason and f":{line_of('blocks the loop')})" in reason

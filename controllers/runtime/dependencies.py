@@ -1,0 +1,64 @@
+"""Lets a controller's code read the local resources of the classes that it depends on."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from functools import partial
+
+from ...bus.rpc.client import Client
+from ...bus.rpc.large_results import fetch_complete
+from ...errors import CoveyError, Failed, Retry
+from ..api.base import Resource
+from ..schema.classes import from_wire
+from ..schema.code_values import attributes_for_code
+
+READ_TIMEOUT_SECONDS = 4.0
+"""The timeout of a listing, which is shorter than the default deadline of the `read` that may be waiting for it."""
+
+
+class Dependencies:
+    """Lists resources for any thread of a controller. `classes` are those that its description names in `depends`."""
+
+    def __init__(self, bus: Client | None) -> None:
+        self.classes: Collection[str] = ()
+        self._bus = bus
+        self._loop = asyncio.get_running_loop()
+
+    def __call__(self, class_name: str) -> list[Resource]:
+        """Implement `Node.resources`."""
+        if class_name not in self.classes:
+            raise Failed(
+                f"cannot read {class_name}: it is not a dependency, or the controller is still being created",
+                f"add `depends: [{class_name}]` to a class of the description, and read it in set-up or later",
+            )
+        if self._bus is None:
+            raise Failed(
+                f"cannot read {class_name} without the daemon",
+                "failover runs a controller outside the daemon: take these settings from its options",
+            )
+        return asyncio.run_coroutine_threadsafe(_list_resources(self._bus, class_name), self._loop).result()
+
+
+async def _list_resources(bus: Client, class_name: str) -> list[Resource]:
+    call = partial(bus.call, "resources")
+    try:
+        async with asyncio.timeout(READ_TIMEOUT_SECONDS):
+            description = from_wire(await call("class", cls=class_name, here=True))
+            listing = await fetch_complete(call("ls", cls=class_name, of_node=bus.node.number), call)
+            controllers = [] if listing["items"] else await call("controllers")
+    except (CoveyError, TimeoutError) as error:
+        raise Retry(f"cannot read {class_name}: {getattr(error, 'message', 'timed out')}") from None
+    # After a failed discovery, an empty list would make the caller mark its own resources as gone.
+    for controller in controllers:
+        if class_name in controller["classes"] and controller["state"] != "running":
+            raise Retry(f"cannot read {class_name}: its controller is {controller['state']}")
+    return [
+        Resource(
+            class_name,
+            attributes_for_code(description, row["key"]),
+            row["id"],
+            attributes_for_code(description, row["attributes"]),
+        )
+        for row in listing["items"]
+    ]

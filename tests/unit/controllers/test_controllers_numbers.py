@@ -1,0 +1,40 @@
+"""Numbers from database drivers and numpy are accepted when their value fits the declared type."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from covey.controllers.schema.classes import Field
+from covey.controllers.schema.values import normalize
+
+
+def normalized(value: Any, type_name: str) -> tuple[type, Any]:
+    result = normalize(value, Field(name="Value", type=type_name), reported=True)
+    return type(result), result
+
+
+def test_a_decimal_that_fits_is_converted() -> None:
+    assert normalized(Decimal("18446744073709551615.00"), "uint64") == (int, 2**64 - 1)
+    assert normalized(Decimal("1.5"), "float64") == (float, 1.5)
+    assert normalized(Decimal(90), "duration") == (float, 90.0)
+
+
+@pytest.mark.parametrize(
+    ("text", "type_name"),
+    [("1.5", "int64"), ("-1", "uint32"), ("1e999999999", "int64"), ("sNaN", "float64"), ("1", "bool"), ("1", "string")],
+)
+def test_a_decimal_that_does_not_fit_is_refused(text: str, type_name: str) -> None:
+    with pytest.raises(ValueError, match=f"not a valid {type_name}"):
+        normalized(Decimal(text), type_name)
+
+
+def test_numpy_scalars_are_converted_within_their_kind() -> None:
+    numpy = pytest.importorskip("numpy")
+    assert normalized(numpy.int64(3), "uint32") == (int, 3)
+    assert normalized(numpy.float32(0.5), "float32") == (float, 0.5)
+    assert normalized(numpy.bool_(True), "bool") == (bool, True)
+    for value in (numpy.bool_(True), numpy.float32(1), numpy.timedelta64(1, "s"), numpy.array([1])):
+        with pytest.raises(ValueError, match="not a valid int32"):
+            normalized(value, "int32")
