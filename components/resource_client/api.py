@@ -134,9 +134,9 @@ class Resources:
         """Return the RPC arguments that name a class or a resource."""
         target: dict[str, Any] = {"cls": cls, "of_node": await self._node_number(node)}
         if key is not None:
-            from ...controllers.schema.key_notation import key_text, value_text
+            from ...controllers.schema.key_notation import format_named_key, value_text
 
-            target["key"] = key_text(key) if isinstance(key, Mapping) else value_text(key)
+            target["key"] = format_named_key(key) if isinstance(key, Mapping) else value_text(key)
         return target
 
     async def _node_number(self, node: int | str | None) -> int | None:

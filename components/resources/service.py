@@ -24,6 +24,7 @@ from ...bus.rpc.retry_delay import jittered
 from ...bus.rpc.service import Request, Seconds, verb
 from ...controllers.api.base import Node
 from ...controllers.schema.classes import for_peer, from_peer
+from ...controllers.schema.key_notation import Key, to_key_text
 from ...errors import UsageError
 from ..sections.plan import SERVICE as SECTION_SERVICE
 from ..sections.service import OwnerService
@@ -123,16 +124,16 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         return self._large_results.part(token, index)
 
     @verb()
-    async def deadline(self, *, cls: str = "", key: str = "", of_node: int | None = None, action: str = "") -> float:
+    async def deadline(self, *, cls: str = "", key: Key = "", of_node: int | None = None, action: str = "") -> float:
         """Return the seconds that an action or a fresh read may take, or without `cls`, a discovery on this node."""
         if not cls:
             return float(await self._runner.request(LocalDeadline()))
-        return await self._cluster.deadline(cls, key, of_node, action)
+        return await self._cluster.deadline(cls, to_key_text(cls, key), of_node, action)
 
     @verb()
-    async def show(self, *, cls: str, key: str, of_node: int | None = None, fresh: bool = False) -> dict[str, Any]:
-        """Return one resource by id or key. Give a composite key as comma-separated values or NAME=VALUE pairs."""
-        return await self._cluster.show(cls, key, of_node, fresh)
+    async def show(self, *, cls: str, key: Key, of_node: int | None = None, fresh: bool = False) -> dict[str, Any]:
+        """Return one resource by id or key. Give a composite key as a mapping, VALUE,… or NAME=VALUE,…"""
+        return await self._cluster.show(cls, to_key_text(cls, key), of_node, fresh)
 
     @verb()
     async def watch(
@@ -199,7 +200,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         request: Request,
         *,
         cls: str,
-        key: str,
+        key: Key,
         values: dict[str, Any],
         of_node: int | None = None,
         as_text: bool = False,
@@ -208,7 +209,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
 
         With `as_text`, string values are parsed according to the attribute types.
         """
-        row = await self._cluster.find_existing(cls, key, of_node)
+        row = await self._cluster.find_existing(cls, to_key_text(cls, key), of_node)
         change = ChangeRequest("set", cls, row["id"], values, "", as_text)
         return await self._with_class_version(cls, await self._changes.route(request, row["node"], change))
 
@@ -228,10 +229,10 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
 
     @verb(Role.OPERATOR)
     async def undefine(
-        self, request: Request, *, cls: str, key: str, of_node: int | None = None, force: bool = False
+        self, request: Request, *, cls: str, key: Key, of_node: int | None = None, force: bool = False
     ) -> dict[str, Any]:
         """Remove a resource and return its last row. One that a failover service manages needs `force`."""
-        row = await self._cluster.find_existing(cls, key, of_node)
+        row = await self._cluster.find_existing(cls, to_key_text(cls, key), of_node)
         return await self._changes.route(request, row["node"], ChangeRequest("undefine", cls, row["id"], force=force))
 
     @verb(Role.OPERATOR)
@@ -240,7 +241,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         request: Request,
         *,
         cls: str,
-        key: str,
+        key: Key,
         action: str,
         arguments: dict[str, Any] = {},  # noqa: B006  (the bus copies it for each call)
         of_node: int | None = None,
@@ -255,7 +256,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         disrupt a failover service fails with `resource.managed`, unless `force` is set.
         """
         run = self._changes.new_run(request)
-        row = await self._cluster.find_existing(cls, key, of_node)
+        row = await self._cluster.find_existing(cls, to_key_text(cls, key), of_node)
         change = ChangeRequest("run", cls, row["id"], arguments, action, as_text, run, force)
         return await self._changes.route(request, row["node"], change, detach)
 

@@ -1,14 +1,16 @@
 """Contract tests generated from a description, for `contract(Gpu)` and `covey plugin test`.
 
 Each test uses a fresh controller instance. Actions and definitions have side effects, so they are skipped unless the
-author supplies their values.
+author supplies their values. A resource that the author supplied is defined for each test that needs one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+import warnings
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -128,8 +130,13 @@ async def _check_description(contract: Contract) -> None:
     """The controller matches its description and can be instantiated."""
     if contract.bound is None:
         raise AssertionError(contract.problem)
-    async with contract.open_harness():
-        pass
+    async with contract.open_harness() as harness:
+        classes = harness.bound.classes
+    tested = {f"{cls.name}.{action.name}" for cls in contract.bound.classes for action in cls.actions}
+    for name in sorted(contract.actions.keys() - tested):
+        is_declared = any(name == f"{cls.name}.{action.name}" for cls in classes for action in cls.actions)
+        reason = "only those of a description file are tested" if is_declared else "it is not declared"
+        warnings.warn(f"the action {name} was requested but not run: {reason}", stacklevel=1)
 
 
 async def _check_discovery(contract: Contract) -> None:
@@ -164,8 +171,7 @@ async def _check_lifecycle(contract: Contract) -> None:
 
 async def _check_read(contract: Contract, cls: ClassDescription) -> None:
     """Every resource can be read, and every declared attribute is reported for at least one."""
-    async with contract.open_harness() as harness:
-        resources = await _discover_or_skip(harness, cls)
+    async with contract.open_harness() as harness, _resources_or_skip(contract, harness, cls) as resources:
         for resource in resources:
             resource["attributes"] = resource["attributes"] | await harness.read(resource)
         assert_no_problems(contract.controller, harness.problems + never_reported(cls, resources))
@@ -186,8 +192,7 @@ async def _check_read_of_absent_resource(contract: Contract, cls: ClassDescripti
 
 async def _check_concurrent_reads(contract: Contract, cls: ClassDescription) -> None:
     """Concurrent, repeated and abandoned reads do not interfere with each other."""
-    async with contract.open_harness() as harness:
-        resources = await _discover_or_skip(harness, cls)
+    async with contract.open_harness() as harness, _resources_or_skip(contract, harness, cls) as resources:
         abandoned = [asyncio.ensure_future(harness.read(resource)) for resource in resources[:3]]
         await asyncio.sleep(0)
         for task in abandoned:
@@ -219,12 +224,15 @@ def _make_action_check(cls: ClassDescription, action: Action) -> Check:
         action_name = f"{cls.name}.{action.name}"
         if action_name not in contract.actions:
             raise Skipped(f'may have side effects: enable it with actions={{"{action_name}": {{}}}}')
-        async with contract.open_harness() as harness:
-            for resource in (await _discover_or_skip(harness, cls))[:1]:
-                target = {"cls": cls.name, "key": resource["key"], "name": action.name}
+        try:
+            async with contract.open_harness() as harness, _resources_or_skip(contract, harness, cls) as resources:
+                target = {"cls": cls.name, "key": resources[0]["key"], "name": action.name}
                 for _ in range(2):
                     await harness.call("action", **target, arguments=dict(contract.actions[action_name]))
-            assert_no_problems(contract.controller, harness.problems)
+                assert_no_problems(contract.controller, harness.problems)
+        except Skipped as reason:
+            warnings.warn(f"the action {action_name} was requested but not run: {reason}", stacklevel=1)
+            raise
 
     return check
 
@@ -266,13 +274,30 @@ async def _check_define(contract: Contract, cls: ClassDescription) -> None:
 # --- helpers --------------------------------------------------------------------------------------------------
 
 
-async def _discover_or_skip(harness: Harness, cls: ClassDescription) -> list[dict[str, Any]]:
-    resources = [resource for resource in await harness.discover() if resource["class"] == cls.name][
-        :MAX_RESOURCES_READ
-    ]
-    if not resources:
-        raise Skipped(f"there is no {cls.name} on this host")
-    return resources
+@asynccontextmanager
+async def _resources_or_skip(
+    contract: Contract, harness: Harness, cls: ClassDescription
+) -> AsyncIterator[list[dict[str, Any]]]:
+    """Yield resources to test. The one that the author supplied comes first, so actions spare the others."""
+
+    async def discover(first: Mapping[str, Any] | None) -> list[dict[str, Any]]:
+        resources = [resource for resource in await harness.discover() if resource["class"] == cls.name]
+        return sorted(resources, key=lambda resource: resource["key"] != first)[:MAX_RESOURCES_READ]
+
+    key, values = checked_definition(cls, contract.define[cls.name]) if cls.name in contract.define else (None, {})
+    resources = await discover(key)
+    if key is None or (resources and resources[0]["key"] == key):
+        if not resources:
+            raise Skipped(f"there is no {cls.name} on this host")
+        yield resources
+        return
+    await harness.call("define", cls=cls.name, key=key, values=values)
+    try:
+        resources = await discover(key)
+        assert resources and resources[0]["key"] == key, f"{cls.name} {key} was defined but discover does not find it"
+        yield resources
+    finally:
+        await harness.call("undefine", cls=cls.name, key=key)
 
 
 async def _discover_by_key(harness: Harness, cls: ClassDescription, key: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -2,8 +2,24 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
+
+Key = str | int | float | bool | dict[str, Any]
+"""A resource's id, its key value, `VALUE,…`, `NAME=VALUE,…`, or the `key` of its row."""
+
+ID_PATTERN = re.compile(r"[0-9]{1,10}-[0-9a-f]{12}")
+
+UNIT_CLASS = "Service"
+"""The class of systemd's services, whose names may be written without their suffix, as for systemctl."""
+
+
+def to_key_text(cls: str, key: str | float | Mapping[str, Any]) -> str:
+    """Return a text that `names_resource` understands for any form of a key."""
+    text = format_named_key(key) if isinstance(key, Mapping) else value_text(key)
+    is_short_unit = cls == UNIT_CLASS and text and not text.endswith(".service") and not ID_PATTERN.fullmatch(text)
+    return f"{text}.service" if is_short_unit else text
 
 
 def key_text(key: Mapping[str, Any]) -> str:
@@ -12,11 +28,19 @@ def key_text(key: Mapping[str, Any]) -> str:
 
 
 def names_resource(text: str, identity: str, key: Mapping[str, Any]) -> bool:
-    """Whether a text is a resource's id, key value or NAME=VALUE,…"""
-    return text in (identity, key_text(key), _format_named_key(key))
+    """Whether a text is a resource's id, key value, or NAME=VALUE,… in any order."""
+    if text in (identity, key_text(key)):
+        return True
+    rest = f"{text},"
+    pairs = [f"{name}={value_text(value)}," for name, value in key.items()] if "=" in text else []
+    while first := next((pair for pair in pairs if rest.startswith(pair)), None):
+        pairs.remove(first)
+        rest = rest.removeprefix(first)
+    return not rest and not pairs
 
 
-def _format_named_key(key: Mapping[str, Any]) -> str:
+def format_named_key(key: Mapping[str, Any]) -> str:
+    """Format a key as NAME=VALUE,…"""
     return ",".join(f"{name}={value_text(value)}" for name, value in key.items())
 
 

@@ -151,7 +151,12 @@ def test_the_rest_of_a_partial_discovery_is_applied(start: Start, poll: Any) -> 
     assert {name: row.get("unreadable", False) for name, row in listed.items()} == {"a": False, "c": True, "d": False}
     assert "two is down" in listed["c"]["reason"] and not listed["a"].get("reason")
     assert (status(node)["state"], status(node)["reason"]) == ("failed", "two is down")
-    assert node.call("resources", "set", cls="Box", key="one,d", values={"Keep": 3})["attributes"]["Keep"] == 3
+    assert (
+        node.call("resources", "set", cls="Box", key={"Name": "d", "Server": "one"}, values={"Keep": 3})["attributes"][
+            "Keep"
+        ]
+        == 3
+    )
 
     servers.update(two=["e"])
     node.clock.advance(60)

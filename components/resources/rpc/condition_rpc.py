@@ -18,7 +18,7 @@ from ....bus.rpc.service import Request, verb
 from ....config.expressions.predicate import FieldType
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, from_wire
-from ....controllers.schema.key_notation import names_resource
+from ....controllers.schema.key_notation import Key, names_resource, to_key_text
 from ....controllers.schema.selection import field_types
 from ....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
 from ...registry.client import read_all
@@ -123,7 +123,7 @@ class ConditionHandlers:
 
     @verb(Role.OPERATOR)
     async def condition_clear(
-        self, request: Request, *, name: str, key: str = "", of_node: int | None = None
+        self, request: Request, *, name: str, key: Key = "", of_node: int | None = None
     ) -> dict[str, Any]:
         """Acknowledge a condition's alerts whose resources are gone, and return them as `{name, cleared}`.
 
@@ -135,7 +135,7 @@ class ConditionHandlers:
             for item in await self._read_record_items(name)
             for record in [msgspec.convert(item["value"], Record)]
             if record.status(rules_digest) == "gone" and of_node in (None, record.node)
-            if not key or names_resource(key, record.id, record.key)
+            if key == "" or names_resource(to_key_text(record.cls, key), record.id, record.key)
         ]
         if key and not gone:
             hint = "only alerts whose resource is gone can be cleared; see `covey condition show`"

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from ....bus.rpc.client import Client
-from ....controllers.schema.key_notation import names_resource
+from ....controllers.schema.key_notation import UNIT_CLASS, names_resource
 from ....errors import NoQuorum
 from ...registry.client import NODES_PREFIX, read_all
 from ..messages import ChangeRequest
 from .cluster_queries import ClusterQueries
 from .failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX, is_among_units, managed_resources, needs_check
-
-UNIT_CLASS = "Service"
 
 
 async def check_against_failover(bus: Client, cluster: ClusterQueries, change: ChangeRequest, node: int) -> None:

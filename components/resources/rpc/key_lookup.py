@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 from itertools import product
 from typing import Any
 
 from ....bus.rpc.client import Client
 from ....controllers.schema.classes import NUMERIC, ClassDescription, resource_id, resource_path
-from ....controllers.schema.key_notation import names_resource
+from ....controllers.schema.key_notation import ID_PATTERN, names_resource
 from ...registry.client import PAGE_SIZE, READ_TIMEOUT_SECONDS, read_all
 from ...registry.messages import Consistency
 from ..messages import PREFIX
@@ -23,8 +22,6 @@ from .orphans import node_prefix
 
 ROWS_PER_READ = 20
 """About this many rows of a listing cost as much as one more read. A class with fewer per node is read whole."""
-
-ID_PATTERN = re.compile(r"[0-9]{1,10}-[0-9a-f]{12}")
 
 
 async def read_candidates(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -177,3 +178,30 @@ def test_faulty_controller_fails_the_matching_contract_test(
 ) -> None:
     failures = failed_contract_tests(controller)
     assert expected_text in failures[promise], failures
+
+
+def test_the_supplied_resource_is_defined_for_each_test_on_an_empty_host() -> None:
+    opened = []
+
+    class Empty(Shelf):
+        boxes: dict[str, str] = {}
+
+        @covey.action("Box", "Open")
+        def open(self, resource: covey.Resource) -> dict[str, Any]:
+            opened.append(resource.key["Name"])
+            return {"Full": True}
+
+    assert failed_contract_tests(Empty) == {}
+    assert opened == ["b", "b"] and Empty.boxes == {}
+
+
+@pytest.mark.parametrize(
+    ("action", "test", "reason"), [("Box.Open", "Box-Open", "no Box"), ("Box.Opn", "description", "not declared")]
+)
+def test_a_requested_action_that_is_not_run_gives_a_warning(action: str, test: str, reason: str) -> None:
+    class Empty(Shelf):
+        boxes: dict[str, str] = {}
+
+    contract = contract_of(Empty, actions={action: {}})
+    with pytest.warns(UserWarning, match=f"{action} was requested but not run: .*{reason}"), suppress(Skipped):
+        contract.keep(next(promise for promise in contract.promises() if promise.name == test))
