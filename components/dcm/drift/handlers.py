@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
@@ -16,7 +16,7 @@ from ..health.checks import Finding
 from ..model.join_token import NONCE_BYTES
 from ..node.state import LocalNode
 from .comparison import Difference, Report, compare_reports
-from .local_report import CHECK_TIMEOUT_SECONDS, LocalReporter
+from .local_report import CHECK_TIMEOUT_SECONDS, LocalReporter, ResourceCheck
 
 REPORT_TIMEOUT_SECONDS = CHECK_TIMEOUT_SECONDS + 3.0
 
@@ -29,16 +29,16 @@ class DriftHandlers:
         self._reporter = reporter
 
     @verb(Role.COMPONENT)
-    async def drift_report(self, *, nonce: bytes, rediscover: bool = False) -> Any:
+    async def drift_report(self, *, nonce: bytes, resources: ResourceCheck) -> Any:
         """Return what this node runs, and how that differs from its file and from the cluster's settings."""
-        return msgspec.to_builtins(await self._reporter.report(nonce, rediscover), builtin_types=(bytes,))
+        return msgspec.to_builtins(await self._reporter.report(nonce, resources), builtin_types=(bytes,))
 
     @verb()
     async def cluster_drift(self) -> dict[str, Any]:
         """Compare all nodes. Returns `{clean, nodes, differences, corrected}`; a silent node counts as a difference."""
         self._local_node.require_replica()
         names = self._node_names()
-        differences, reports = await self._compare(names, rediscover=True)
+        differences, reports = await self._compare(names, dict.fromkeys(names, "rediscover"))
         return {
             "clean": not differences,
             "nodes": len(names),
@@ -56,15 +56,15 @@ class DriftHandlers:
     async def findings(self, numbers: Collection[int], with_resources: Collection[int]) -> list[Finding]:
         """Return the drift among some nodes as warnings, except for what `covey doctor` reports by itself.
 
-        Only the nodes in `with_resources` are expected to know their declared resources. A plugin that only some nodes
-        have is no fault.
+        Declared resources are checked only on the nodes in `with_resources`. A plugin that only some nodes have is no
+        fault.
         """
         names = {number: name for number, name in self._node_names().items() if number in numbers}
-        differences, _ = await self._compare(names, rediscover=False)
+        differences, _ = await self._compare(names, dict.fromkeys(with_resources, "last_discovery"))
         return [
             Finding("doctor.drift", "warning", number or None, f"{names[number]}: {each.message}", each.hint)
             for number, each in differences
-            if each.kind not in ("version", "missing_plugin") and (each.kind != "resource" or number in with_resources)
+            if each.kind not in ("version", "missing_plugin")
         ]
 
     def _node_names(self) -> dict[int, str]:
@@ -74,23 +74,23 @@ class DriftHandlers:
         return {number: node.name for number, node in sorted(replica.nodes.nodes.items())}
 
     async def _compare(
-        self, names: dict[int, str], rediscover: bool
+        self, names: dict[int, str], resources: Mapping[int, ResourceCheck]
     ) -> tuple[list[tuple[int, Difference]], dict[int, Report]]:
         """Return the differences in the order of the nodes, and the reports of the nodes that responded."""
         nonce = os.urandom(NONCE_BYTES)
-        responses = await asyncio.gather(*(self._request_report(number, nonce, rediscover) for number in names))
-        results = dict(zip(names, responses, strict=True))
+        requests = (self._request_report(number, nonce, resources.get(number, "skip")) for number in names)
+        results = dict(zip(names, await asyncio.gather(*requests), strict=True))
         reports = {number: result for number, result in results.items() if isinstance(result, Report)}
         differences = [(number, result) for number, result in results.items() if isinstance(result, Difference)]
         return sorted([*differences, *compare_reports(reports, names)], key=lambda pair: pair[0]), reports
 
-    async def _request_report(self, number: int, nonce: bytes, rediscover: bool) -> Report | Difference:
+    async def _request_report(self, number: int, nonce: bytes, resources: ResourceCheck) -> Report | Difference:
         replica = self._local_node.replica
         if replica is None or number == replica.node.number:
-            return await self._reporter.report(nonce, rediscover)
+            return await self._reporter.report(nonce, resources)
         try:
             response = await self._local_node.bus.call(
-                "dcm", "drift_report", node=number, nonce=nonce, rediscover=rediscover, timeout=REPORT_TIMEOUT_SECONDS
+                "dcm", "drift_report", node=number, nonce=nonce, resources=resources, timeout=REPORT_TIMEOUT_SECONDS
             )
             return msgspec.convert(response, Report)
         except NoVerb:

@@ -9,7 +9,7 @@ import asyncio
 import hmac
 from collections.abc import Awaitable, Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -32,6 +32,9 @@ LOOKUP_TIMEOUT_SECONDS = 3.0
 MAX_RESOURCES = 100
 """Declared resources that a node's report lists."""
 
+ResourceCheck = Literal["rediscover", "last_discovery", "skip"]
+"""What the declared resources are compared with."""
+
 
 class LocalReporter:
     """Checks this node's file, server list, controller settings and declared resources."""
@@ -41,14 +44,14 @@ class LocalReporter:
         self._enrolment = enrolment
         self._plugins = plugins
 
-    async def report(self, nonce: bytes, rediscover: bool) -> Report:
-        """Return the report. With `rediscover`, declared resources are read again first."""
+    async def report(self, nonce: bytes, resources: ResourceCheck) -> Report:
+        """Return the report, with proofs of the secrets for `nonce`."""
         corrected: list[Correction] = []
         results = await asyncio.gather(
             _unknown_on_error("file", "the node file", self._check_file()),
             _unknown_on_error("servers", "cluster.servers", self._check_servers()),
             _unknown_on_error("controllers", "the controller settings", self._check_controllers()),
-            _unknown_on_error("resource", "the declared resources", self._check_resources(rediscover, corrected)),
+            _unknown_on_error("resource", "the declared resources", self._check_resources(resources, corrected)),
         )
         differences = [difference for result in results for difference in result]
         try:
@@ -137,10 +140,10 @@ class LocalReporter:
             differences.append(Difference("controllers", message, "see `covey log show` there"))
         return differences
 
-    async def _check_resources(self, rediscover: bool, corrected: list[Correction]) -> list[Difference]:
-        if self._local_node.replica is None:
+    async def _check_resources(self, check: ResourceCheck, corrected: list[Correction]) -> list[Difference]:
+        if self._local_node.replica is None or check == "skip":
             return []
-        response = await self._call("resources", "declared", fresh=rediscover)
+        response = await self._call("resources", "declared", fresh=check == "rediscover")
         corrected += msgspec.convert(response["corrected"], list[Correction])
         items = sorted(response["items"], key=lambda item: item["state"] == "unknown")
         differences = [
