@@ -16,7 +16,8 @@ import pytest
 from covey import errors
 from covey.components.registry.administration import check_install, stored_clusters
 from covey.components.registry.etcd import connection, server, session
-from covey.components.registry.etcd.options import Options
+from covey.components.registry.etcd.faults import Fault
+from covey.components.registry.etcd.options import Options, PasswordFile
 from covey.components.registry.etcd.seeding import connect
 from covey.components.registry.settings import Settings
 from support.registry.etcd import FAST_ELECTION_FLAGS, Etcd, needs_etcd, running_etcd
@@ -313,7 +314,9 @@ async def test_a_rollback_of_etcd_stops_the_registry_until_it_is_accepted(
             await call("watch", prefix="/app/", from_revision=lost["revision"] + 1)
 
 
-async def test_a_rollback_of_an_etcd_with_passwords_is_reported_without_a_restart(folder: Path) -> None:
+async def test_a_rollback_of_an_etcd_with_passwords_is_reported_without_a_restart(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A token names a log index. A restored etcd does not reject the token, but waits until it reaches that index."""
     password = folder / "password"
     password.write_text("first\n")
@@ -325,7 +328,18 @@ async def test_a_rollback_of_an_etcd_with_passwords_is_reported_without_a_restar
             await call("put", key="/app/a", value="old")
             await ctl(etcd, "--user=root:root", "snapshot", "save", str(folder / "snapshot"))
             await call("put", key="/app/a", value="new")
-            await restore_snapshot(etcd, folder / "snapshot")
+            options = Options((etcd.members[0].url,), user="covey", password=PasswordFile(str(password)))
+            async with connect(options, "/covey/") as client:
+                await client.list_directories()
+                etcd.kill()
+                with pytest.raises(Fault):
+                    await client.list_directories()
+                await restore_snapshot(etcd, folder / "snapshot")
+                # etcd sometimes rejects the token as the deadline passes, so this call must not have one within reach.
+                with monkeypatch.context() as patch:
+                    patch.setattr(connection, "ATTEMPT_TIMEOUT_SECONDS", 600.0)
+                    patch.setattr(connection, "RETRY_PERIOD_SECONDS", 600.0)
+                    assert await client.list_directories() == [CLUSTER]
             await wait_for_fault(nodes, "rolled_back")
             await call("accept_rollback")
             await wait_writable(nodes)
