@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
-from ...bus.rpc.large_results import fetch_complete
 from ...errors import NoVerb, UnknownNode
 from .results import ActionResult, ResourceList, ResourceRow
 
@@ -50,6 +49,8 @@ class Resources:
         `fresh` reads dynamic attributes now instead of using the last poll. A node that does not respond is named in
         the list's `warnings`, and its rows are `unreadable`.
         """
+        from ...bus.rpc.large_results import fetch_complete  # It loads OpenSSL, which most programs do not need.
+
         target = await self._target(cls, node)
         call = partial(self._bus.call, SERVICE, timeout=await self._timeout(timeout, target if fresh else None))
         listing = await fetch_complete(call("ls", **target, select=select, fresh=fresh), call)
