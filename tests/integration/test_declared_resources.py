@@ -23,17 +23,20 @@ from support.nodes.fake_packages import put_package
 __all__ = ["clock", "cluster"]  # fixtures
 
 CODE = """\
+import asyncio
 from collections import defaultdict
 
 import covey
 
-accounts, calls, faults = defaultdict(dict), [], set()
+accounts, calls, faults, discoveries = defaultdict(dict), [], set(), []
 
 
 class Accounts(covey.Controller):
     description = "accounts.yaml"
 
     async def discover(self):
+        discoveries.append(self.node.name)
+        await asyncio.sleep(1 if "slow" in faults else 0)
         if "discover" in faults:
             raise covey.Failed("the database is down")
         for name, values in accounts[self.node.name].items():
@@ -42,6 +45,7 @@ class Accounts(covey.Controller):
 
     async def define(self, resource, values):
         self._record("define", resource)
+        await asyncio.sleep(0.7 if "slow" in faults else 0)
         accounts[self.node.name][resource.key["Name"]] = dict(values)
 
     async def set(self, resource, values):
@@ -204,6 +208,24 @@ def test_a_join_corrects_what_changed_meanwhile(node: HostedNode, world: Any) ->
     assert world.accounts["n1"]["ann"]["Quota"] == 1
 
 
+def test_a_renamed_node_follows_the_declarations_for_its_new_name(node: HostedNode, world: Any) -> None:
+    apply(node, account(entry={"nodes": ["n1"]}))
+    node.call("dcm", "node_modify", number=1, name="alpha")
+    assert node_changes(apply(node, account("bob", entry={"nodes": ["alpha"]}))) == ["define bob alpha"]
+    assert (world.calls, states(node)) == (["n1 define ann", "n1 define bob"], {"ann": "invalid"})
+
+
+def test_many_changes_do_not_keep_a_discovery_repeating(node: HostedNode, world: Any) -> None:
+    world.faults.add("slow")
+    apply(node, {f"user{index}": account(Name=f"user{index}")["ann"] for index in range(80)})
+    node.clock.advance("2.5s")
+    assert 0 < len(world.calls) <= 48
+    world.discoveries.clear()
+    node.call("resources", "declared", fresh=True)
+    node.clock.advance("10s")
+    assert (len(world.calls), len(world.discoveries), states(node)) == (80, 2, {})
+
+
 def test_nothing_is_ever_undefined(node: HostedNode, world: Any) -> None:
     apply(node, account() | account("bob"))
     result = apply(node, account(Home="/srv"), prune=True)
@@ -293,6 +315,7 @@ def test_invalid_declarations_are_refused_with_their_lines(node: HostedNode) -> 
         (account(Password={"file": "relative"}), 9, "needs an absolute path"),
         (account(Home={"file": "/etc/shadow"}), 8, "Home is not sensitive"),
         (account(Qouta=1), 6, "did you mean 'Quota'"),
+        (account(Quota=10**30), 6, "not a valid uint64"),
         (account(Quota=-1), 6, "not a valid uint64"),
         (account(entry={"class": "Acount"}), 4, "no online node has a class 'Acount'"),
         (account(entry={"nodes": ["n9"]}), 9, "there is no node named 'n9'"),

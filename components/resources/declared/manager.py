@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from ....bus.rpc.component_context import ComponentContext
-from ....errors import Timeout
+from ....errors import CoveyError, Timeout
 from ...registry.client import NODES_PREFIX, read_all
 from ..effects import EffectRunner
 from ..machine import ResourcesMachine
@@ -38,6 +38,8 @@ class DeclaredResources:
         self._reconcilers: dict[str, ClassReconciler] = {}
         self._corrected: deque[dict[str, Any]] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
         self._observed = asyncio.Event()
+        self._tasks = asyncio.TaskGroup()
+        self._node_name = context.local.node_name
         self._surroundings = Surroundings(
             context.bus, machine, runner, self._mirror, self._applied_digests, self._corrected.append
         )
@@ -46,8 +48,8 @@ class DeclaredResources:
     async def run(self) -> None:
         """Apply the declarations until cancelled."""
         await self._context.need("registry.writes")
-        async with asyncio.TaskGroup() as tasks:
-            await self._mirror.follow(lambda is_first: self._on_registry_change(tasks, is_first))
+        async with self._tasks:
+            await self._mirror.follow(self._on_registry_change)
 
     async def status(self, fresh: bool, wait: float) -> dict[str, Any]:
         """Return `{count, items, corrected}`. Raises CoveyError if the declarations are not known to be current."""
@@ -57,6 +59,8 @@ class DeclaredResources:
                 await self._mirror.catch_up()
         except TimeoutError:
             raise Timeout("this node has not received the current declarations yet") from None
+        if self._mirror.declarations and await self._refresh_node_name():
+            self._distribute()
         items = [item async for item in self._find_orphans()]
         if fresh:
             with suppress(TimeoutError):
@@ -76,6 +80,8 @@ class DeclaredResources:
 
     async def preview(self, before: dict[str, Declaration], after: dict[str, Declaration]) -> list[dict[str, Any]]:
         """Return what this node would do if `after` were all declarations, and `before` the replaced ones."""
+        if await self._refresh_node_name() and self._mirror.settled:
+            self._distribute()
         rows: list[dict[str, Any]] = []
         old_by_class, new_by_class = self._group_by_class(before), self._group_by_class(after)
         for cls in sorted(old_by_class.keys() | new_by_class.keys()):
@@ -107,14 +113,27 @@ class DeclaredResources:
             reconciler.wake.set()
         return [warning] if warning else []
 
-    def _on_registry_change(self, tasks: asyncio.TaskGroup, is_first: bool) -> None:
+    async def _on_registry_change(self, is_first: bool) -> None:
+        if self._mirror.declarations:
+            with suppress(CoveyError):  # The next status, plan or apply tries again.
+                await self._refresh_node_name()
+        self._distribute(is_first)
+
+    async def _refresh_node_name(self) -> bool:
+        """Return whether this node was renamed, which does not restart its components."""
+        previous, self._node_name = self._node_name, (await self._context.refresh()).node_name
+        return previous != self._node_name
+
+    def _distribute(self, is_first: bool = False) -> None:
+        """Give each class's reconciler the declarations that concern this node."""
         # The discoveries of a join are recent enough for the declarations that exist at that time.
         now = -math.inf if is_first else asyncio.get_running_loop().time()
         by_class = self._group_by_class(self._mirror.declarations)
         for cls in by_class.keys() - self._reconcilers.keys():
             self._reconcilers[cls] = ClassReconciler(cls, self._new_planner(), self._surroundings)
-            tasks.create_task(self._run_reconciler(cls))
+            self._tasks.create_task(self._run_reconciler(cls))
         for cls, reconciler in self._reconcilers.items():
+            reconciler.planner.node_name = self._node_name
             reconciler.planner.declare(now, by_class.get(cls, {}), self._mirror.applied if is_first else {})
             reconciler.wake.set()
         if self._reconcilers:
@@ -164,12 +183,12 @@ class DeclaredResources:
     def _group_by_class(self, declarations: Mapping[str, Declaration]) -> dict[str, dict[str, Declaration]]:
         by_class: dict[str, dict[str, Declaration]] = {}
         for name, declaration in declarations.items():
-            if declaration.concerns(self._context.local.node_name):
+            if declaration.concerns(self._node_name):
                 by_class.setdefault(declaration.cls, {})[name] = declaration
         return by_class
 
     def _new_planner(self) -> ClassPlanner:
-        return ClassPlanner(self._context.local.node, self._context.local.node_name, self._machine.settings.backoff)
+        return ClassPlanner(self._context.local.node, self._node_name, self._machine.settings.backoff)
 
     def _applied_digests(self) -> dict[str, str]:
         planners = [reconciler.planner for reconciler in self._reconcilers.values()]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgspec
@@ -35,7 +35,8 @@ class DeclarationMirror:
         self._node = node
         self._applied_key = f"{APPLIED_PREFIX}{node}/digests"
         self._items: dict[str, dict[str, Any]] = {}
-        self._loaded = False
+        self.settled = False
+        """Whether the copy is loaded, and its follower has handled the last change."""
         self._updated = asyncio.Event()
         self._save_lock = asyncio.Lock()
 
@@ -44,10 +45,12 @@ class DeclarationMirror:
         """The definitions and states of the failover services."""
         return [item for key, item in self._items.items() if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]
 
-    async def follow(self, on_change: Callable[[bool], None]) -> None:
+    async def follow(self, on_change: Callable[[bool], Awaitable[None]]) -> None:
         """Keep the copy current until cancelled. `on_change` learns whether this is the first listing."""
         prefixes = (PREFIX, self._applied_key, *FENCING_PREFIXES)
+        is_first = True
         async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
+            self.settled = False
             if batch.is_listing:
                 self.declarations, self._items, self.applied = {}, {}, {}
             for change in batch.changes:
@@ -59,8 +62,8 @@ class DeclarationMirror:
                     self._items[change.key] = {"key": change.key, "value": change.value, "revision": change.revision}
                 else:
                     self._items.pop(change.key, None)
-            on_change(not self._loaded)
-            self._loaded = True
+            await on_change(is_first)
+            is_first, self.settled = False, True
             self._updated.set()
             self._updated = asyncio.Event()
 
@@ -69,7 +72,7 @@ class DeclarationMirror:
         while True:
             updated = self._updated
             current = {item["key"]: item["mod_revision"] for item in await read_all(self._bus, FENCING_PREFIXES)}
-            if self._loaded and current == {key: item["revision"] for key, item in self._items.items()}:
+            if self.settled and current == {key: item["revision"] for key, item in self._items.items()}:
                 return
             await updated.wait()
 

@@ -94,7 +94,7 @@ class ClassPlanner:
         self.entries: dict[str, Entry] = {}
         self.names_by_id: dict[str, str] = {}
         self._node = node
-        self._node_name = node_name
+        self.node_name = node_name
         self._backoff = backoff
         self._description: ClassDescription | None = None
 
@@ -250,7 +250,7 @@ class ClassPlanner:
             return "its declaration has `drift: report`"
         for resource in observation.managed:
             if names_resource(resource.key, entry.id, entry.target.key) and (
-                reason := resource.why_not_running_on(self._node_name)
+                reason := resource.why_not_running_on(self.node_name)
             ):
                 return f"the failover service {resource.service} {reason}"
         return ""

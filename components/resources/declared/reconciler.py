@@ -110,6 +110,8 @@ class ClassReconciler:
         size = 1 if supervisor and supervisor.poller.single_threaded else BATCH_SIZE
         planned = self.planner.entries
         for start in range(0, len(work.due), size):
+            if start:
+                await self._wait_for_discovery()
             await surroundings.mirror.catch_up()  # A node that is cut off must not act on outdated declarations.
             if self.planner.entries is not planned:
                 break
@@ -118,6 +120,15 @@ class ClassReconciler:
             self.wake.set()
         await surroundings.mirror.save_applied(surroundings.applied_digests)
         return work.next_at
+
+    async def _wait_for_discovery(self) -> None:
+        """Let a running discovery finish. One that overlaps a change is repeated, so it would never stop otherwise."""
+        owner = self._surroundings.machine.pending_requests.owner
+        while (supervisor := owner(self._cls)) and supervisor.state == "discovering":
+            if supervisor.listing_problem(self._cls) or not self.planner.entries:
+                return
+            self.wake.clear()
+            await self.wake.wait()
 
     async def _change_batch(self, names: list[str], secrets: Secrets) -> None:
         observation = replace(self._surroundings.observe(self._cls, self.planner), secrets=secrets)

@@ -79,8 +79,9 @@ class DeclarationSection:
         changed = [change.name for change in changes if change.after]
         problems = await self._check(file, changed, after, nodes) if changed else []
         plan.findings = await asyncio.to_thread(parsed.findings, problems)
-        # The nodes read the secret files, so the preview needs the same role as the changes.
-        if file.role >= plan.role and not any(finding.severity == "error" for finding in plan.findings):
+        if any(finding.severity == "error" for finding in plan.findings):
+            return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
+        if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
             plan.node_changes = await self._preview(file, changes, after, nodes)
         return plan
 
