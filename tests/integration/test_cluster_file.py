@@ -296,7 +296,7 @@ def test_only_a_component_can_serve_a_section() -> None:
         check_names((), (), None, hello, Role.ADMIN)
 
 
-@pytest.mark.parametrize("name", ["controllers", "conditions"])
+@pytest.mark.parametrize("name", ["controllers", "resources"])
 def test_a_plugin_whose_section_has_a_built_in_name_runs_and_is_reported(
     name: str, cluster: Callable[..., HostedCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

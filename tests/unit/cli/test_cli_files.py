@@ -235,3 +235,22 @@ def test_each_setting_has_an_origin(covey, tmp_path, monkeypatch) -> None:
     line = VALID_CONFIG[: VALID_CONFIG.index("7400")].count("\n") + 1
     assert settings["node.port"] == (7500, f"{file}:{line}, $PORT")
     assert settings["liveness.interval"][1] == "default"
+
+
+def test_an_incomplete_override_is_a_warning_only_on_a_host_that_may_get_the_rest_from_its_cluster(
+    covey, tmp_path
+) -> None:
+    file = tmp_path / "n1.yaml"
+
+    def findings(section: str, parameters: str = "parameters") -> list[tuple[str, str]]:
+        override = f"controllers: {{ocf: {{options: {{agents: {{a: {{{parameters}: {{nic: eth2}}}}}}}}}}}}\n"
+        file.write_text(
+            "node: {name: n1, state_dir: s, adapters: [127.1.0.1/16]}\nsecurity: {mode: open}\n" + section + override
+        )
+        rows = json.loads(covey("config", "check", str(file), "-o", "json").stdout)["data"]
+        return [(row["severity"], row["code"]) for row in rows]
+
+    cluster = "cluster: {name: c, servers: [n1], enrol: false}\n"
+    assert findings("") == [("error", "config.missing")]
+    assert findings(cluster) == [("warning", "config.missing")]
+    assert ("error", "config.unknown_key") in findings(cluster, "paramters")
