@@ -48,7 +48,7 @@ from .file_modes import source_of
 from .host.local_users import known_names, uids_of
 from .loading.error_locator import Part, Problem
 from .loading.error_messages import as_yaml, closest_repair, suggestion_hint, validation_error
-from .loading.findings import Finding, quoted
+from .loading.findings import Finding, quoted, sort_findings
 from .loading.fixes import DROP, Repair
 from .loading.loader import ConditionalDefaults, load, read
 from .loading.verbatim import KeepText
@@ -352,7 +352,8 @@ def check_node(
     if config is None or host_check is None:
         return findings
     context["config"] = config
-    return read(path, NodeConfig, env=env, context=context, check=host_check, drop_ins=True)[1]
+    on_host = read(path, NodeConfig, env=env, context=context, check=host_check, drop_ins=True)[1]
+    return sort_findings([*findings, *on_host])
 
 
 def _validation_context(
