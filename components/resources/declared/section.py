@@ -92,7 +92,9 @@ class DeclarationSection:
                 await self._bus.send(SERVICE, "declared_start_over", node=node)
 
     async def dump(self) -> dict[str, dict[str, Any]]:
-        return {SECTION: (await self._read_stored()).values}
+        """Leave an empty section out, so that a node of an older release can apply the dump."""
+        entries = (await self._read_stored()).values
+        return {SECTION: entries} if entries else {}
 
     async def _read_stored(self) -> Stored:
         return Stored(PREFIX, await read_all(self._bus, PREFIX))
