@@ -25,7 +25,8 @@ from support.nodes.output_schema import check
 from support.waiting import block_until
 from support.web import MARKUP, SECRET, Console, events, running_console
 
-pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("web")]
+# The cluster must start before the browser, whichever tests are selected: it needs this thread's event loop.
+pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("web"), pytest.mark.usefixtures("lab")]
 
 
 def run_in_thread(function: Any, *arguments: Any, **keywords: Any) -> Any:

@@ -32,13 +32,17 @@ function lose(error) {
   takeStatus({ stale: error.message });
 }
 
+let introductions = 0;
+
 /** Find out what the server shows and whether it accepts the token. A rejected token is forgotten. */
 async function introduce() {
+  const current = ++introductions;
   for (const attempt of ["stored token", "no token"]) {
     try {
       Object.assign(app, { about: await get(""), locked: false });
       break;
     } catch (error) {
+      if (current !== introductions) return; // another token may have been entered meanwhile
       if (error.status !== 401) {
         setTimeout(introduce, 2000);
         break;
