@@ -23,7 +23,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
@@ -35,6 +35,7 @@ from .bus.transport.keys import make_keys
 from .components.connection import Connection, connect
 from .components.dcm.process.fork_server import ForkedProcess, ForkServer
 from .components.dcm.process.test_harness import SHIPPED, Clock, HostedCluster, HostedNode, hosted_cluster, with_timeout
+from .components.failover.hosted import hosted_guards
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
 from .controllers.kit.harness import check_controller
@@ -559,6 +560,9 @@ if find_spec("pytest"):
     def cluster(clock: Clock) -> Iterator[Callable[..., HostedCluster]]:
         """`cluster(3)` returns three online nodes in this process. Takes the options of `hosted_cluster`."""
         with ExitStack() as stack:
+            guards = AsyncExitStack()
+            clock.run(guards.enter_async_context(hosted_guards()))
+            stack.callback(lambda: clock.run(guards.aclose()))
             yield lambda nodes=1, **given: stack.enter_context(hosted_cluster(clock, *_place(nodes), **given))
 
     @pytest.fixture

@@ -24,6 +24,7 @@ from .guard_link import HEARTBEAT, LINE_BYTES, SOCKET
 from .guarded_service import GuardedService
 from .messages import VERSION, Command, Order, Report
 from .watchdog import FEED, Watchdog
+from .worker_link import WorkerLink
 
 log = logging.getLogger("covey.failover.guard")
 
@@ -34,8 +35,9 @@ FIRST_CONTACT = 30.0
 class Guard:
     """Drives the runners, the watchdog and the connection to the component."""
 
-    def __init__(self, files: GuardFiles) -> None:
+    def __init__(self, files: GuardFiles, worker_link: type[WorkerLink] = WorkerLink) -> None:
         self._files = files
+        self._worker_link = worker_link
         self._services: dict[str, GuardedService] = {}
         self._watchdog = Watchdog()
         self._device: str | None = None
@@ -46,10 +48,9 @@ class Guard:
         self._closing: set[asyncio.Task[None]] = set()
         self._sent: tuple[float, Report | None] = (0.0, None)
 
-    async def run(self) -> None:
-        """Serve in the current directory until there is nothing left to do."""
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._terminate)
-        server = await asyncio.start_unix_server(self._serve, SOCKET, limit=LINE_BYTES)
+    async def run(self, socket: Path) -> None:
+        """Serve on a socket until there is nothing left to do."""
+        server = await asyncio.start_unix_server(self._serve, socket, limit=LINE_BYTES)
         while True:
             self._wake.clear()
             now = covey.lease_clock()
@@ -64,14 +65,14 @@ class Guard:
                 async with asyncio.timeout(min([now + FEED, *times]) - now):
                     await self._wake.wait()
         server.close()
-        Path(SOCKET).unlink(missing_ok=True)
+        socket.unlink(missing_ok=True)
         await asyncio.gather(*self._closing, *(service.close() for service in self._services.values()))
 
     def _idle(self, now: float) -> bool:
         wanted = not self._terminating and (self._client is not None or now < self._wait_until)
         return not (wanted or self._watchdog.armed or any(service.runner.busy for service in self._services.values()))
 
-    def _terminate(self) -> None:
+    def terminate(self) -> None:
         """The host is shutting down, or somebody wants the guard gone: stop what it answers for."""
         self._terminating = True
         for service in self._services.values():
@@ -110,7 +111,9 @@ class Guard:
         if self._terminating and order.mode in ("run", "keep"):
             order = msgspec.structs.replace(order, mode="stop")
         if service is None and plan is not None:
-            service = GuardedService(command.service, plan, order, self._files, self._wake.set, self._arm)
+            service = GuardedService(
+                command.service, plan, order, self._files, self._wake.set, self._arm, self._worker_link
+            )
             self._services[command.service] = service
         if service is not None:
             service.number = command.number
@@ -145,6 +148,11 @@ class Guard:
             self._watchdog.disarm()
 
 
+async def _run(guard: Guard) -> None:
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, guard.terminate)
+    await guard.run(Path(SOCKET))
+
+
 def main(directory: str) -> None:
     """Detach from the caller and run, unless the node already has a guard."""
     os.chdir(directory)
@@ -160,11 +168,11 @@ def main(directory: str) -> None:
         files, exit_code = GuardFiles(Path(directory)), 0
         logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", handlers=[files.log])
         try:
-            asyncio.run(Guard(files).run())
+            asyncio.run(_run(Guard(files)))
         except Exception:
             log.exception("the guard failed")
             exit_code = 1
-        files.flush()
+        files.close()
         os._exit(exit_code)  # A thread that waits for the disk or for a kill must not keep the lock.
 
 

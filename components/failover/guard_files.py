@@ -63,6 +63,7 @@ class GuardFiles:
         for path in directory.glob("*.started"):
             with suppress(OSError, msgspec.DecodeError):  # A record is not synced, since no reboot needs it.
                 self._records[path] = msgspec.json.decode(path.read_bytes(), type=StartRecord)
+        self._closed = threading.Event()
         threading.Thread(target=self._write, name="files", daemon=True).start()
 
     def load_record(self, service: str) -> StartRecord | None:
@@ -82,17 +83,16 @@ class GuardFiles:
         if self._records.pop(self._path(service), None) is not None:
             self._jobs.put(partial(self._path(service).unlink, missing_ok=True))
 
-    def flush(self) -> None:
-        """Wait briefly for what has yet to be written."""
-        written = threading.Event()
-        self._jobs.put(written.set)
-        written.wait(FLUSH_TIMEOUT_SECONDS)
+    def close(self) -> None:
+        """Wait briefly for what has yet to be written, and end the thread."""
+        self._jobs.put(self._closed.set)
+        self._closed.wait(FLUSH_TIMEOUT_SECONDS)
 
     def _path(self, service: str) -> Path:
         return self.directory / f"{quote(service, safe='')}.started"
 
     def _write(self) -> None:
-        while True:
+        while not self._closed.is_set():
             try:
                 self._jobs.get()()
             except OSError as error:

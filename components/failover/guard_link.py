@@ -38,6 +38,9 @@ LATE = 5
 RESPAWN = 2.0
 """Seconds between attempts to start a guard."""
 
+injected_launchers: list[Callable[[Path], None]] = []
+"""The last one starts a guard for a folder, instead of a process. Only the test fixtures add one: see `hosted.py`."""
+
 
 def has_guard(state_dir: str) -> bool:
     """Return whether a guard may be left from an earlier run."""
@@ -45,9 +48,13 @@ def has_guard(state_dir: str) -> bool:
 
 
 def _peer(writer: asyncio.StreamWriter) -> int:
-    """Return the guard's process id, even if it hung before its first report. It is 0 in another PID namespace."""
+    """Return the guard's process id, even if it hung before its first report.
+
+    It is 0 if the guard cannot be killed, because it is in another PID namespace or in this process.
+    """
     credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-    return int(struct.unpack("iII", credentials)[0])
+    pid = int(struct.unpack("iII", credentials)[0])
+    return 0 if pid == os.getpid() else pid
 
 
 class GuardLink:
@@ -158,7 +165,9 @@ class GuardLink:
         while True:
             with suppress(OSError):
                 return await asyncio.open_unix_connection(str(self._folder / SOCKET), limit=LINE_BYTES)
-            if time.monotonic() >= spawned + RESPAWN:
+            if injected_launchers:
+                injected_launchers[-1](self._folder)
+            elif time.monotonic() >= spawned + RESPAWN:
                 problem = await asyncio.to_thread(self._spawn)
                 spawned = time.monotonic()
                 if problem != self.problem:

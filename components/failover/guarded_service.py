@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from .guard_files import GuardFiles
 from .messages import Hazard, Order, Phase, Plan, ResourceRef, SlowStart, Status
-from .processes import cgroup_root, service_cgroup
+from .processes import cgroup_root
 from .resources import is_unit, observed_hazards
 from .runner import Runner
 from .steps import Cancel, Effect, Kill, Step
@@ -49,6 +49,7 @@ class GuardedService:
         files: GuardFiles,
         wake: Callable[[], None],
         arm: Callable[[Order], None],
+        worker_link: type[WorkerLink],
     ) -> None:
         record = files.load_record(name)
         self.number = 0
@@ -59,8 +60,9 @@ class GuardedService:
         self._had_processes = record is not None and record.had_processes
         inherited = record is not None or (order.mode in ("run", "stop") and order.expires is not None)
         self.runner = Runner(self._used.definition, order, inherited=inherited)
-        self._cgroup = service_cgroup(files.directory, name)
-        self._worker = WorkerLink(name, self._cgroup)
+        self._worker_link = worker_link
+        self._cgroup = worker_link.choose_cgroup(files.directory, name)
+        self._worker = worker_link(name, self._cgroup)
         self._observations: dict[ResourceRef, Observation] = {}
         self._unit_cgroups: set[Path] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -158,7 +160,7 @@ class GuardedService:
         runner, used, wanted = self.runner, self._used, self._wanted
         if self._can_replace_plan():
             self._run_task(self._worker.close())
-            self._used, self._worker, self._observations = wanted, WorkerLink(self._name, self._cgroup), {}
+            self._used, self._worker, self._observations = wanted, self._worker_link(self._name, self._cgroup), {}
             self._first_watched_sources = wanted.watched_sources
             self._unit_cgroups.clear()  # A unit may have been passed to another service.
             self.runner = Runner(wanted.definition, runner.order, failures=runner.failures)
@@ -200,7 +202,7 @@ class GuardedService:
 
     def _send(self, step: Step) -> asyncio.Future[Result]:
         if self._worker.ended:
-            self._worker = WorkerLink(self._name, self._cgroup)
+            self._worker = self._worker_link(self._name, self._cgroup)
         return self._worker.perform(step, self._used.source(step.ref))
 
     def _read_unit(self, ref: ResourceRef) -> None:

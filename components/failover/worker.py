@@ -33,13 +33,16 @@ TEARDOWN_TIMEOUT_SECONDS = 5.0
 
 
 class Worker(logging.Handler):
-    """Performs the guard's steps concurrently, and passes log lines to it."""
+    """Performs the guard's steps concurrently, and passes log lines to it.
 
-    def __init__(self, writer: asyncio.StreamWriter) -> None:
+    `keeper` and `pid` are the processes that the guard may kill together with what they have started.
+    """
+
+    def __init__(self, writer: asyncio.StreamWriter, keeper: int, pid: int) -> None:
         super().__init__()
         self._writer = writer
         self._loop = asyncio.get_running_loop()
-        self._keeper = os.getppid()
+        self._keeper, self._pid = keeper, pid
         self._standalone = covey.StandaloneResources()
         self._stack = AsyncExitStack()
         self._opened: dict[bytes, covey.StandaloneResource] = {}
@@ -78,7 +81,7 @@ class Worker(logging.Handler):
 
     async def _send_heartbeats(self) -> None:
         while True:
-            self._send(Heartbeat(self._keeper, os.getpid(), self._cgroup_problem))
+            self._send(Heartbeat(self._keeper, self._pid, self._cgroup_problem))
             await asyncio.sleep(HEARTBEAT_SECONDS)
 
     async def _respond(self, request: Perform, cancel: asyncio.Event) -> None:
@@ -132,7 +135,7 @@ class Worker(logging.Handler):
         """Enter as late as possible, so that the controllers' own helper processes stay outside."""
         if cgroup is not None and not self._in_cgroup:
             try:
-                enter_cgroup(Path(cgroup), [self._keeper, os.getpid()])
+                enter_cgroup(Path(cgroup), [self._keeper, self._pid])
                 self._in_cgroup, self._cgroup_problem = True, ""
             except OSError as error:
                 self._cgroup_problem = f"its cgroup cannot be used: {error.strerror}"
@@ -148,7 +151,7 @@ class Worker(logging.Handler):
 
 async def _run(descriptor: int) -> None:
     reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=descriptor), limit=LINE_BYTES)
-    worker = Worker(writer)
+    worker = Worker(writer, os.getppid(), os.getpid())
     logging.basicConfig(level=logging.INFO, format="%(message)s", handlers=[worker])
     await worker.serve(reader)
 

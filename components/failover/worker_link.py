@@ -17,7 +17,7 @@ import psutil
 
 from .guard_link import HUNG, LINE_BYTES
 from .messages import ResourceRef, Source
-from .processes import find_processes, kill_processes
+from .processes import find_processes, kill_processes, service_cgroup
 from .steps import Step
 from .worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Perform, Result
 
@@ -46,6 +46,11 @@ class WorkerLink:
         self._worker: psutil.Process | None = None
         self._task = asyncio.create_task(self._run())
         self._task.add_done_callback(lambda _: self._fail_pending())
+
+    @staticmethod
+    def choose_cgroup(guard_directory: Path, service: str) -> Path | None:
+        """Return the cgroup for a service's workers, or None if they cannot have one."""
+        return service_cgroup(guard_directory, service)
 
     @property
     def ended(self) -> bool:
@@ -92,6 +97,9 @@ class WorkerLink:
     def _pids(self) -> list[int]:
         return [each.pid if each and each.is_running() else 0 for each in (self._keeper, self._worker)]
 
+    async def _start_worker(self, connection: socket.socket) -> None:
+        await asyncio.to_thread(_spawn, connection)
+
     def _kill_worker(self) -> None:
         if self._worker is not None:
             with suppress(psutil.Error):
@@ -114,7 +122,7 @@ class WorkerLink:
             ours, theirs = socket.socketpair()
             reader, writer = await asyncio.open_unix_connection(sock=ours, limit=LINE_BYTES)
             try:
-                await asyncio.to_thread(_spawn, theirs)
+                await self._start_worker(theirs)
                 self._writer = writer
                 writer.writelines(self._unsent)
                 await self._listen(reader)
