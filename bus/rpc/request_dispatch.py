@@ -82,7 +82,7 @@ class RequestDispatcher:
     """Runs the requests for the services of one client."""
 
     def __init__(self, outbox: Outbox, is_component: bool = False) -> None:
-        """The handlers of a component set the timeouts of their calls themselves."""
+        """With `is_component`, the calls that a handler makes do not inherit the deadline of its request."""
         self.relays_errors = is_component
         """Whether handlers pass on the errors of their calls unchanged."""
         self._is_component = is_component

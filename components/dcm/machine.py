@@ -18,7 +18,7 @@ import msgspec
 
 from ...bus.backoff import backoff
 from ...bus.machine import ImpossibleTransition
-from .identity.join_check import Verdict, check_identity
+from .identity.join_check import DEFINED_SCENARIOS, Verdict, check_identity
 from .node.lifecycle_events import (
     Announce,
     Announced,
@@ -234,7 +234,7 @@ class NodeMachine:
         summary = f"scenario {verdict.scenario}: {verdict.reason}" if verdict.scenario else verdict.reason
         steps: list[Effect] = [
             RecordStep(6),
-            RecordStep(7, summary, "done" if verdict.scenario in (1, 3) else "failed"),
+            RecordStep(7, summary, "done" if verdict.scenario in DEFINED_SCENARIOS else "failed"),
         ]
         if verdict.action == "join":
             return [*steps, RefreshLocal(), *self._enter_starting(now)]
@@ -253,9 +253,12 @@ class NodeMachine:
         return [self._enter("checking", reason), step]
 
     def _on_identity_replaced(self, now: float, input: IdentityReplaced) -> list[Effect]:
-        """Continue after scenario 3. If the id could not be replaced yet, start components until writes open."""
-        if input.taken:
-            return self._on_clone_detected(now, CloneDetected(input.taken))
+        """Continue the join after trying to record the host's changed id in place of its old one.
+
+        That needs a writable registry. If there is none yet, the components are started and it is tried again.
+        """
+        if input.conflict:
+            return self._on_clone_detected(now, CloneDetected(input.conflict))
         self._replacement_pending = not input.done
         if self._replacement_pending and "registry.writes" in self.ready:
             self._timers["replace"] = now + READ_RETRY_SECONDS

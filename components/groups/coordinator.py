@@ -137,7 +137,7 @@ class Coordinator:
     """Serializes each group's proposals, commits decisions and announces them.
 
     Invariants: 1. a group has at most one vote or decision in progress; 2. a decision in flight is its group's next
-    version, in the current term; 3. queues and appends are bounded.
+    version, and is written in the registry's current epoch; 3. queues and appends are bounded.
     """
 
     def __init__(

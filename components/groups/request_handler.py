@@ -129,8 +129,8 @@ class RequestHandler:
             "sequence": group.sequence,
             "members": list(group.members.values()),
             "state": group.state,
-            "voted": list(group.voted),
-            "fast": self._streams.cursor(group),
+            "voted": list(group.voted),  # The operations that need a vote.
+            "fast": self._streams.cursor(group),  # The position in the stream of fast messages.
             "phase": self.phase(name),
         }
 

@@ -231,6 +231,7 @@ class LivenessService:
                 self._probes.set_read_mode(immediate=not self._machine.detector.all_alive)
         elif isinstance(effect, Send | Publish):
             self._outbox.put(effect)
+            # Every new view is published, so this is where changed networks and new members are noticed.
             if self._networks != self._machine.networks:
                 self._configure_probes()
             self._refresh_if_member_unknown()
@@ -334,9 +335,13 @@ class LivenessService:
                     await asyncio.sleep(FAST_REFRESH_SECONDS)
             old = self._context.local
             self._keep_server_links_open()
+            was_requested = self._refresh_needed.is_set()
+            self._refresh_needed.clear()  # A change that is announced from here on needs another refresh.
             try:
                 await self._context.refresh()
             except CoveyError as error:
+                if was_requested:
+                    self._refresh_needed.set()
                 log.debug("cannot get the local configuration from the DCM: %s", error)
                 continue
             new = self._context.local
@@ -369,8 +374,6 @@ class LivenessService:
         known = self._context.local.nodes
         if known and any(member.number not in known for member in self._machine.chain.members):
             self._refresh_needed.set()
-        else:
-            self._refresh_needed.clear()
 
     # --- inputs of the state machine --------------------------------------------------------------------------------
 

@@ -45,6 +45,9 @@ class Verdict(msgspec.Struct, frozen=True):
     code: str = ""
 
 
+DEFINED_SCENARIOS = (1, 3)
+"""The scenarios in which the cluster still has the node's definition: with the host's id, or with its earlier one."""
+
 # Maps (original = local, local = global) to the scenario, the action and the reason.
 SCENARIOS: dict[tuple[bool, bool], tuple[Literal[1, 2, 3, 4], Action, str]] = {
     (True, True): (1, "join", "all three ids agree: the node joins"),
@@ -131,7 +134,7 @@ def check_identity(
         scenario, action, reason = 3, "replace", "completing an interrupted identity replacement"
     else:
         scenario, action, reason = SCENARIOS[(original == local.id, local == global_)]
-    if scenario in (1, 3) and evidence.online_at:
+    if scenario in DEFINED_SCENARIOS and evidence.online_at:
         reason = f"this node is already online at {evidence.online_at}: one of the two hosts is a clone"
         return verdict(None, "refuse", reason, "identity.clone")
     if scenario == 3 and evidence.id_owner:

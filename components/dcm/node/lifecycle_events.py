@@ -141,10 +141,10 @@ class GlobalRead(msgspec.Struct, frozen=True):
 
 
 class IdentityReplaced(msgspec.Struct, frozen=True):
-    """The id was replaced (`done`), must wait for a writable registry, or belongs to another node (`taken`)."""
+    """The id was replaced (`done`), must wait for a writable registry, or is in `conflict` with another node's."""
 
     done: bool
-    taken: str = ""
+    conflict: str = ""
 
 
 class ControllersRequested(msgspec.Struct, frozen=True):
