@@ -18,6 +18,8 @@ pytestmark = pytest.mark.cluster
 
 @pytest.mark.parametrize("name", sorted(path.parent.name for path in EXAMPLES.glob("*/pyproject.toml")))
 def test_an_installed_example_passes_its_tests(name: str, tmp_path: Path) -> None:
+    if name == "controller-redis" and not shutil.which("redis-server"):
+        pytest.skip("redis-server is not installed")
     python = str(environment_with(EXAMPLES / name, tmp_path / "venv"))
     shutil.copytree(EXAMPLES / name / "tests", tmp_path / "tests")
     for path in (EXAMPLES / name).glob("*.yaml"):
@@ -30,6 +32,11 @@ def test_an_installed_example_passes_its_tests(name: str, tmp_path: Path) -> Non
         argv = [python, "-m", "covey.cli", "tally", "--help"]
         process = subprocess.run(argv, env=environment, capture_output=True, text=True, check=True)
         assert "Increment the cluster-wide counter NAME" in process.stdout
+
+
+def test_the_redis_readme_shows_the_cluster_file_that_is_tested() -> None:
+    example = EXAMPLES / "controller-redis"
+    assert f"```yaml\n{(example / 'cluster.yaml').read_text()}```" in (example / "README.md").read_text()
 
 
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.yaml")), ids=lambda path: path.stem)

@@ -1,0 +1,1 @@
+"""A covey controller for Redis servers."""
