@@ -54,7 +54,7 @@ def apply_and_undefine(
 
     async def preview(session: Session) -> Any:
         result = await request(session, True)
-        _require_known_nodes(result)
+        _require_known_resources(result)
         return _mark_undefined(result, _released(result))
 
     if plan:
@@ -82,17 +82,24 @@ def apply_and_undefine(
     return run_query(apply, render, timeout=TIMEOUT_SECONDS)
 
 
-def _require_known_nodes(result: dict[str, Any]) -> None:
-    """Raise Refused if a node may have a resource to undefine. Once its declaration is gone, nothing remembers it."""
+def _require_known_resources(result: dict[str, Any]) -> None:
+    """Raise Refused unless each resource to undefine can be found. Nothing remembers it without its declaration."""
     replaced = {change["name"] for change in result["changes"] if change["section"] == "resources" and change["before"]}
     for row in result.get("node_changes", ()):
         if row["action"] == "unknown" and row["name"] in replaced:
-            message = f"cannot undefine resources/{row['name']} on {', '.join(row['nodes'])}: {row['note']}"
-            raise Refused(message, "nothing was changed; try again when the node works, or leave out --undefine")
+            hint = "try again when the node works"
+        elif row["action"] == "release" and row["note"]:
+            hint = "remove the declaration in an apply of its own first"
+        else:
+            continue
+        message = f"cannot undefine resources/{row['name']} on {', '.join(row['nodes'])}: {row['note']}"
+        raise Refused(message, f"nothing was changed; {hint}, or leave out --undefine")
 
 
 def _released(result: dict[str, Any]) -> set[Removal]:
-    rows = [row for row in result.get("node_changes", ()) if row["action"] in ("release", "undefine")]
+    rows = [
+        row for row in result.get("node_changes", ()) if row["action"] in ("release", "undefine") and not row["note"]
+    ]
     return {(row["class"], row["key"], node) for row in rows for node in row["nodes"]}
 
 

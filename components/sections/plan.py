@@ -47,7 +47,8 @@ class PlannedClass(msgspec.Struct, frozen=True):
 class ClusterFile(msgspec.Struct, frozen=True):
     """A file to apply. With `prune`, objects that a section of the file omits are to be deleted.
 
-    `role` is that of the caller. `classes` has the classes of the controllers whose settings the file changes.
+    `role` is that of the caller. `classes` has the classes of the controllers whose settings the file changes, and
+    `removed_classes` names those that they will no longer have.
     """
 
     text: str
@@ -55,6 +56,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
     prune: bool = False
     role: Role = Role.OPERATOR
     classes: dict[str, PlannedClass] = {}
+    removed_classes: list[str] = []
 
 
 def hidden_sections(offered_by: Mapping[str, str]) -> dict[str, str]:
@@ -88,7 +90,8 @@ class Origin(msgspec.Struct, frozen=True):
 class NodeChange(msgspec.Struct, frozen=True):
     """What some nodes will do to a resource because of the entry `name`.
 
-    `skip` leaves a difference as it is, and `release` leaves a resource that is no longer declared.
+    `skip` leaves a difference as it is, and `release` leaves a resource that is no longer declared. The
+    `note` of a release, if any, says why the resource must not be undefined after this apply.
     """
 
     section: str
@@ -104,8 +107,8 @@ class Plan(msgspec.Struct):
     """The part of a transaction that applies some sections, and the `role` that it requires.
 
     `kept` names, by section, the objects that the file omits and that are not deleted. `compare` maps keys to the
-    revisions that they must still have, `put` maps keys to values, and `delete` lists keys. `classes` is passed on to
-    the owners that plan later.
+    revisions that they must still have, `put` maps keys to values, and `delete` lists keys. `classes` and
+    `removed_classes` are passed on to the owners that plan later.
     """
 
     findings: list[Finding] = []
@@ -120,6 +123,7 @@ class Plan(msgspec.Struct):
     follow_up: list[str] = []
     """The sections whose owners are told of the apply even if they have no changes."""
     classes: dict[str, PlannedClass] = {}
+    removed_classes: list[str] = []
 
     def describe(
         self, section: str, before: Mapping[str, Any], after: Mapping[str, Any], listed: Collection[str] | None
@@ -170,6 +174,7 @@ class Plan(msgspec.Struct):
         self.put |= other.put
         self.delete += other.delete
         self.classes |= other.classes
+        self.removed_classes += other.removed_classes
 
     def transaction(self) -> dict[str, Any]:
         """Return the arguments of `registry.txn`."""

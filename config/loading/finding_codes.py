@@ -111,7 +111,7 @@ FINDINGS: dict[str, str] = {
     "cluster.unreachable": "Every network of a node would have priority 0 for a core service. Keep one enabled.",
     "cluster.literal_secret": "A sensitive value is written in the cluster file, whose settings and history every "
     "local user can read. Write `{file: PATH}`, and store the value in that file on each node, with mode 0600.",
-    "cluster.in_use": "The change would remove a network, response or address range that something else still uses.",
+    "cluster.in_use": "The change would remove a network, response, resource or address range that is still in use.",
     "cluster.refused": "The plugin that owns this section rejected the value. The message gives the reason.",
     "condition.bad_name": "A name has up to 63 letters, digits, `-`, `_` and `.`, and cannot be all digits.",
     "condition.bad_expression": "The expression is invalid for its class. The carets mark the position. `covey "

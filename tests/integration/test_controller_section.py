@@ -9,13 +9,14 @@ from typing import Any
 
 import pytest
 from covey.bus.messages import Role
+from covey.cli.cluster import node_changes
 from covey.cli.cluster.settings_file import as_yaml
 from covey.components.dcm.node.cluster_controllers import cached_controllers
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.rpc import cluster_file, features
 from covey.components.sections.plan import ClusterFile
 from covey.config.loading.finding_codes import FINDINGS
-from covey.errors import CoveyError, InvalidFile
+from covey.errors import CoveyError, InvalidFile, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
 
@@ -125,6 +126,11 @@ def eventually(node: HostedNode, cls: str, attribute: str, expected: dict[int, A
     pytest.fail(f"{cls}.{attribute} is {values}")
 
 
+def controller_drift(node: HostedNode) -> list[str]:
+    differences = node.call("dcm", "cluster_drift", timeout=60)["differences"]
+    return [each["message"] for each in differences if each["kind"] == "controllers"]
+
+
 def write_secret(path: Path, text: str) -> None:
     path.write_text(text + "\n")
     path.chmod(0o600)
@@ -200,6 +206,13 @@ def test_a_third_party_controller_refuses_a_literal_secret_and_starts_with_a_fil
     write_secret(tmp_path / "token", "hunter22")
     apply(node, template % f"{{file: {tmp_path / 'token'}}}")
     eventually(node, "Vault", "Length", {1: 8})
+    assert controller_drift(node) == []
+
+    (tmp_path / "token").unlink()
+    node.call("dcm", "node_offline", wait=True, timeout=60)
+    node.call("dcm", "node_online")
+    node.clock.advance("10s")
+    assert controller_drift(node) == ["the cluster has settings for the controller vault, which has failed"]
     assert apply(node, "covey: 1\ncontrollers: {}\n", prune=True)["changed"]
 
 
@@ -223,6 +236,54 @@ def test_other_sections_can_use_the_classes_that_the_file_introduces(cluster: St
     assert len(apply(node, text + failover % "a", plan=True)["changes"]) == 4
     assert len(apply(node, text)["changes"]) == 3
     eventually(node, "Lamp", "Watts", {1: 40})
+
+
+def test_a_resource_cannot_be_taken_from_a_failover_service_that_stays(cluster: Start, root: Path) -> None:
+    node = cluster(controllers=ENABLED)[1]
+    apply(node, "covey: 1\ncontrollers:\n" + INLINE)
+    text = ocf(root, "text: x")
+    failover = "failover:\n  db: {resources: [{class: OcfTestEcho, key: a}]}\n"
+    apply(node, text + failover)
+    in_use = "2 cluster.in_use: the failover service db uses OcfTestEcho 'a', which would not exist"
+    assert refusal(node, "covey: 1\ncontrollers: {}\n", prune=True) == in_use
+    assert refusal(node, "covey: 1\ncontrollers: {}\n" + failover, prune=True) == in_use
+    assert refusal(node, text.replace(" a: {", " b: {")) == in_use
+    assert refusal(node, text + "    enabled: false\n") == in_use
+    assert apply(node, ocf(root, "text: y"), plan=True)["changed"]
+
+    for version, action in ((1, "delete"), (2, "create")):
+        changes = node.call("dcm", "cluster_rollback", version=version, timeout=60)["changes"]
+        assert [(each["action"], each["name"]) for each in changes] == [(action, "ocf"), (action, "db")]
+
+
+def test_a_declaration_comes_and_goes_with_the_controller_settings_that_introduce_its_class(
+    cluster: Start, root: Path
+) -> None:
+    node = cluster(controllers=ENABLED)[1]
+    apply(node, ocf(root, "text: x"))
+    text = "covey: 1\ncontrollers:\n" + INLINE + "resources:\n  desk: {class: Lamp, values: {Name: '1.10'}}\n"
+    assert "Nam" in refusal(node, text.replace("{Name: '1.10'}", "{Name: a, Nam: a}"))
+    assert [row["action"] for row in apply(node, text)["node_changes"]] == ["unknown"]
+
+    def check_declared() -> None:
+        eventually(node, "Lamp", "Watts", {1: 40})
+        status = node.call("resources", "declared", fresh=True)
+        assert (status["count"], status["items"]) == (1, [])
+
+    check_declared()
+    node_changes._require_known_resources(apply(node, "covey: 1\nresources: {}\n", prune=True, plan=True))
+    changed = "covey: 1\ncontrollers:\n" + INLINE.replace("Watts=40", "Watts=60") + "resources: {}\n"
+    for planned in (
+        apply(node, changed, prune=True, plan=True),
+        node.call("dcm", "cluster_rollback", version=1, plan=True, timeout=60),
+    ):
+        with pytest.raises(Refused, match="cannot undefine resources/desk on n1: the settings of its controller"):
+            node_changes._require_known_resources(planned)
+
+    node.call("dcm", "cluster_rollback", version=1, timeout=60)
+    assert "resources" not in node.call("dcm", "cluster_dump")
+    node.call("dcm", "cluster_rollback", version=2, timeout=60)
+    check_declared()
 
 
 def test_an_operator_can_neither_apply_the_section_nor_run_its_programs_with_a_plan(

@@ -20,7 +20,7 @@ from ..definitions import endpoint
 from ..enrolment.local_state import LocalState
 from ..health.probes import installed_version
 from ..network.resolver import lookup_host
-from ..node.plugin_status import PluginList
+from ..node.plugin_status import CONTROLLERS, PluginList
 from ..node.state import LocalNode
 from .comparison import Correction, Difference, Report, compare_servers, enumerate_some
 
@@ -135,6 +135,11 @@ class LocalReporter:
         for name in status["not_installed"]:
             message = f"the cluster has settings for the controller {name}, which is not installed"
             differences.append(Difference("controllers", message, "install it, and run `covey reload`", name))
+        for plugin in await self._call("dcm", "plugins") if status["controllers"] else ():
+            name = plugin["name"]
+            if plugin["group"] == CONTROLLERS and name in status["controllers"] and plugin["state"] == "failed":
+                message = f"the cluster has settings for the controller {name}, which has failed"
+                differences.append(Difference("controllers", message, f"see `covey plugin why {name}` there", name))
         if status["pending"]:
             message = f"the cluster's newest controller settings are not in effect: {status['pending']}"
             differences.append(Difference("controllers", message, "see `covey log show` there"))

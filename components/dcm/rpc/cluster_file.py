@@ -26,6 +26,7 @@ from ..hosting.host import ComponentHost
 from ..membership.update_driver import compare_and_swap
 from ..model.node_transactions import Transaction
 from .context import RpcContext
+from .controller_section import check_failover_services
 
 MAX_APPLY_ATTEMPTS = 8
 """How often a file is planned before concurrent changes make the call fail."""
@@ -184,9 +185,14 @@ class ClusterFileHandlers:
         for owner in owners:
             try:
                 if set(present) & set(owner.sections):
-                    combined.merge(await owner.plan(msgspec.structs.replace(file, classes=combined.classes)))
+                    file = msgspec.structs.replace(
+                        file, classes=combined.classes, removed_classes=combined.removed_classes
+                    )
+                    combined.merge(await owner.plan(file))
             except NoService:
                 raise _not_running_error(owner) from None
+        if not any(finding.severity == "error" for finding in combined.findings):
+            combined.findings += await check_failover_services(self._local_node.bus, file, combined)
         findings = _without_duplicates(combined.findings)
         if any(finding.severity == "error" for finding in findings):
             hint = "; ".join(message for name, message in hidden.items() if name in present)

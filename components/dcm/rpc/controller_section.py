@@ -9,14 +9,16 @@ from typing import Any
 import msgspec
 
 from ....bus.messages import Role
+from ....bus.rpc.client import Client
 from ....config.loading.error_locator import Problem
 from ....config.loading.error_messages import suggestion_hint
-from ....config.loading.findings import quoted
+from ....config.loading.findings import Finding, quoted
 from ....controllers.runtime.options import known_options
 from ....controllers.runtime.trial import SECTION, OptionProblem, read_section
 from ....errors import CoveyError, Refused
 from ....plugins.manager import PluginManager
 from ...registry.client import read_all
+from ...resources.rpc.failover_rules import DEFINITIONS_PREFIX
 from ...sections.features import require_feature
 from ...sections.plan import GUARDS, Change, ClusterFile, Plan, PlannedClass, Stored
 from ...sections.service import revision_of
@@ -110,11 +112,14 @@ class ControllerSection:
             return []
         entries = {change.name: change.after or {} for change in changes}
         problems = []
+        current_classes: set[str] = set()
         for name, trials in (await self._run_trials(file, entries, plan)).items():
             for result in trials.values():
                 plan.findings += result.trial.findings
+                current_classes.update(result.current_classes)
             problems += _report_problems(name, trials, plan.warnings)
             _add_classes(trials, plan.classes)
+        plan.removed_classes = sorted(current_classes - plan.classes.keys())
         return problems
 
     async def _run_trials(
@@ -151,6 +156,34 @@ class ControllerSection:
         online = {self._local_node.require_replica().node.number, *await online_members(self._bus)}
         nodes = {node.name: number for number, node in sorted(self._local_node.nodes.items()) if number in online}
         return dict(zip(nodes, await asyncio.gather(*map(call, nodes.values())), strict=True))
+
+
+async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) -> list[Finding]:
+    """Return an error for each resource that the plan of a whole file takes from a failover service that it keeps.
+
+    The services are read from the registry, since the file may lack their section and this node their component.
+    """
+    from ....config.cluster_file import Sections
+
+    if not plan.classes and not plan.removed_classes:
+        return []
+    guard_key = GUARDS + "failover"
+    plan.compare.setdefault(guard_key, await revision_of(bus, guard_key))
+    values = {item["key"]: item["value"] for item in await read_all(bus, DEFINITIONS_PREFIX)} | plan.put
+    problems = []
+    for key, service in values.items():
+        if not key.startswith(DEFINITIONS_PREFIX) or key in plan.delete:
+            continue
+        for resource in (each for field in ("resources", "checks", "requires") for each in service.get(field, ())):
+            cls, planned = resource["class"], plan.classes.get(resource["class"])
+            if cls in plan.removed_classes or (planned and planned.has_key(resource["key"]) is False):
+                name = key.removeprefix(DEFINITIONS_PREFIX)
+                message = f"the failover service {name} uses {cls} {quoted(resource['key'])}, which would not exist"
+                hint = "keep the resource, or change or remove the service too"
+                problems.append(Problem((SECTION,), "cluster.in_use", message, hint, at_key=True))
+    if not problems:
+        return []
+    return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
 
 
 def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings: list[str]) -> list[Problem]:

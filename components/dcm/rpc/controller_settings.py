@@ -35,11 +35,15 @@ RETRY_SECONDS = (1.0, 30.0)
 
 
 class NodeTrial(msgspec.Struct, frozen=True):
-    """A trial on one node. `running`: the controller runs there now. `disabled`: the node keeps it from running."""
+    """A trial on one node. `running`: the controller runs there now. `disabled`: the node keeps it from running.
+
+    `current_classes` are those that the controller has there now.
+    """
 
     trial: Trial = Trial()
     running: bool = False
     disabled: bool = False
+    current_classes: tuple[str, ...] = ()
 
 
 def digest_of(entries: Mapping[str, Any]) -> str:
@@ -124,8 +128,10 @@ class ControllerSettingsHandlers:
         settings = merge_settings(entry, own_entries(local_node.config).get(name, {}))
         runs = settings.get("enabled", True) and name not in local_node.blocked
         disabled = bool(entry) and entry.get("enabled", True) and not runs
-        if not (entry or settings.get("options")) or not (runs or (file and entry.get("options"))):
-            return NodeTrial(disabled=disabled)
+        row = self._plugins.row(name, daemon.crashed, daemon.machine.running) or {}
+        current_classes = tuple(row.get("classes", ()))
+        if not (runs or (file and entry.get("options"))):
+            return NodeTrial(disabled=disabled, current_classes=current_classes)
         replica = local_node.require_replica()
         node = Node(replica.node.number, replica.node.name, replica.cluster.name, str(local_node.layout.state_dir))
         source = (file.text, file.name) if file and entry else ("", "")
@@ -138,9 +144,10 @@ class ControllerSettingsHandlers:
         if not runs and not trial.validated:
             return NodeTrial(trial)  # Nothing may be stored that could hold a secret.
         if not runs:
-            return NodeTrial(disabled=disabled)
-        row = self._plugins.row(name, daemon.crashed, daemon.machine.running) or {}
-        return NodeTrial(trial, running=row.get("state") == "running")
+            return NodeTrial(disabled=disabled, current_classes=current_classes)
+        if not (entry or settings.get("options")):  # The entry may be removed even if the controller needs options.
+            trial = Trial(classes=trial.classes, keys=trial.keys)
+        return NodeTrial(trial, running=row.get("state") == "running", current_classes=current_classes)
 
     async def _find_dependent_services(self) -> list[str]:
         """Return a warning for each failover service that runs here with settings that are about to change."""

@@ -146,7 +146,7 @@ class DeclarationSection:
                     rows = await self._bus.call(
                         SERVICE, "declared_preview", arguments, node=number, timeout=PREVIEW_TIMEOUT_SECONDS
                     )
-                    return _with_introduced_classes(file, node, new, rows)
+                    return _with_changed_controllers(file, node, new, rows)
             except CoveyError as error:
                 reason = f"the node did not respond: {error.message}"
             return [_unknown_row(name, entry, reason) for name, entry in (old | new).items() if name in changed]
@@ -169,10 +169,14 @@ def _unknown_row(name: str, entry: Mapping[str, Any], note: str) -> dict[str, An
     return {"name": name, "class": entry["class"], "key": "", "action": "unknown", "note": note}
 
 
-def _with_introduced_classes(
+def _with_changed_controllers(
     file: ClusterFile, node: str, entries: Mapping[str, Any], rows: list[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Replace a node's rows for the classes that it has yet to get from this file."""
+    """Correct a node's rows for the classes whose controllers this file changes. They describe the old settings."""
+    for row in rows:
+        # With the new settings, the same key may name another resource, such as one on another database server.
+        if row["action"] == "release" and row["class"] in (*file.classes, *file.removed_classes):
+            row["note"] = "the settings of its controller change too"
     introduced = {name: entry for name, entry in entries.items() if entry["class"] in file.classes}
     note = "this file changes its controller, and the node applies it after the next discovery"
     kept = [row for row in rows if row["name"] not in introduced or row["action"] == "release"]
