@@ -99,13 +99,13 @@ class Node:
     reader: Callable[[str], list[Resource]] | None = field(default=None, repr=False, compare=False)
 
     def resources(self, class_name: str) -> list[Resource]:
-        """Return this node's resources of a class that the description names in `depends`.
+        """Return this node's resources of another controller's class that the description names in `depends`.
 
         Their `attributes` include the dynamic ones as last read, and no sensitive ones. This blocks, so a coroutine
         calls it through `asyncio.to_thread`. Raises Retry if the class cannot be listed now.
         """
         if self.reader is None:
-            raise Failed(f"cannot read {class_name} without a node", "use the fixture `node` of covey.testing")
+            raise Failed(f"cannot read {class_name} without a node", "use the fixture `cluster` of covey.testing")
         return self.reader(class_name)
 
 

@@ -244,6 +244,7 @@ async def _check_define(contract: Contract, cls: ClassDescription) -> None:
     key, values = checked_definition(cls, contract.define[cls.name])
     target = {"cls": cls.name, "key": key}
     async with contract.open_harness() as harness:
+        await _require_absent(harness, cls, key)
         await harness.call("define", **target, values=values)
         try:
             await _allow_refusal(harness.call("define", **target, values=values))
@@ -285,12 +286,12 @@ async def _resources_or_skip(
         return sorted(resources, key=lambda resource: resource["key"] != first)[:MAX_RESOURCES_READ]
 
     key, values = checked_definition(cls, contract.define[cls.name]) if cls.name in contract.define else (None, {})
-    resources = await discover(key)
-    if key is None or (resources and resources[0]["key"] == key):
-        if not resources:
+    if key is None:
+        if not (resources := await discover(None)):
             raise Skipped(f"there is no {cls.name} on this host")
         yield resources
         return
+    await _require_absent(harness, cls, key)
     await harness.call("define", cls=cls.name, key=key, values=values)
     try:
         resources = await discover(key)
@@ -298,6 +299,12 @@ async def _resources_or_skip(
         yield resources
     finally:
         await harness.call("undefine", cls=cls.name, key=key)
+
+
+async def _require_absent(harness: Harness, cls: ClassDescription, key: Mapping[str, Any]) -> None:
+    """Refuse to test with a resource that exists, since it would be changed and then removed."""
+    if await _discover_by_key(harness, cls, key):
+        raise AssertionError(f"{cls.name} {key} already exists: give `define` a resource that the tests may remove")
 
 
 async def _discover_by_key(harness: Harness, cls: ClassDescription, key: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -14,6 +14,7 @@ from ...bus.messages import Role
 from ...bus.rpc.service import Request
 from ...errors import CoveyError, Unsupported
 from ...plugins.tracebacks import find_plugin_root
+from ..api import partial_discovery
 from ..api.base import MAX_RESOURCE_BYTES, MAX_RESOURCES, Controller
 from ..runtime.binding import BoundController, add_described_classes, bind
 from ..runtime.executor import Executor
@@ -157,9 +158,11 @@ def never_reported(description: ClassDescription, resources: list[dict[str, Any]
 
 def assert_no_problems(controller: type[Controller], problems: list[str]) -> None:
     """Raise AssertionError with all problems, if there are any."""
-    lines = [f"- {fromkey}" for fromkey in dict.fromkeys(problems)]
+    lines = [f"- {problem}" for problem in dict.fromkeys(problems)]
     if lines:
-        raise AssertionError("\n".join([f"{controller.__name__} does not match its description:", *lines]))
+        only_failures = all(problem.startswith((partial_discovery.CODE, TASK_FAILED_CODE)) for problem in problems)
+        heading = "reported failures" if only_failures else "does not match its description"
+        raise AssertionError("\n".join([f"{controller.__name__} {heading}:", *lines]))
 
 
 def format_covey_error(error: CoveyError) -> str:

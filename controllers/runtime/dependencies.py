@@ -29,8 +29,8 @@ class Dependencies:
         """Implement `Node.resources`."""
         if class_name not in self.classes:
             raise Failed(
-                f"cannot read {class_name}: it is not a dependency, or the controller is still being created",
-                f"add `depends: [{class_name}]` to a class of the description, and read it in set-up or later",
+                f"cannot read {class_name}: it is not a dependency that another controller provides",
+                f"add `depends: [{class_name}]` to a class of the description, and read it after `__init__`",
             )
         if self._bus is None:
             raise Failed(

@@ -93,7 +93,13 @@ class Inventory:
         """Return a violation for each dynamic value that a task pushed before it failed, and that was not read."""
         runs = self._reporting_runs.get((cls.name, resource.id), {})
         return [
-            Violation(TASK_FAILED_CODE, f"{attribute.name} is unknown: {run.failure}", "", cls.name, attribute.name)
+            Violation(
+                TASK_FAILED_CODE,
+                f"{attribute.name} has not been pushed since a failure of {run.failure}",
+                "",
+                cls.name,
+                attribute.name,
+            )
             for attribute in cls.attributes
             if attribute.kind == "dynamic" and attribute.name not in read
             if (run := runs.get(attribute.name)) is not None and run.failure

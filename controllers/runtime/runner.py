@@ -167,7 +167,8 @@ async def load_service(
         if name not in loaded:  # After a successful import, the cause may be the options, which can change.
             plugins.fail(GROUP, name, scrub(error.message), detail)
         return ControllerService(name, node, root=root, reason=error.message, detail=detail)
-    dependencies.classes = {dependency for cls in bound.classes for dependency in cls.depends}
+    own_classes = {cls.name for cls in bound.classes}  # Their first discovery could never wait for itself.
+    dependencies.classes = {dependency for cls in bound.classes for dependency in cls.depends} - own_classes
     poll = ((local.settings.get("controllers") or {}).get(name) or {}).get("poll") if local else None
     operations = Operations(name, send_progress, local.state_dir if local else "")
     service = ControllerService(

@@ -35,7 +35,7 @@ def names_resource(text: str, identity: str, key: Mapping[str, Any]) -> bool:
     pairs = [f"{name}={value_text(value)}," for name, value in key.items()] if "=" in text else []
     while first := next((pair for pair in pairs if rest.startswith(pair)), None):
         pairs.remove(first)
-        rest = rest.removeprefix(first)
+        rest = rest.removeprefix(first).removeprefix(" ")  # Tables have a space after the comma.
     return not rest and not pairs
 
 

@@ -69,7 +69,7 @@ def test_the_values_of_a_failed_task_are_unknown_until_it_pushes_them_again(star
     wait(node, lambda: rows(node)["a"]["attributes"]["Label"] is None, "the label to expire")
     row = rows(node)["a"]
     assert row["attributes"]["Weight"] == 10 and row["last_known"]["Label"]["age_s"] >= 28
-    assert "Label is unknown: task follow: the server went away" in row["reason"]
+    assert "Label has not been pushed since a failure of task follow: the server went away" in row["reason"]
     assert "raise label" in node.call("controller.boxes", "status")["why"]
     assert status(node)["state"] == "failed" and "the server went away" in findings(node)
 
@@ -151,6 +151,11 @@ def test_the_rest_of_a_partial_discovery_is_applied(start: Start, poll: Any) -> 
     assert {name: row.get("unreadable", False) for name, row in listed.items()} == {"a": False, "c": True, "d": False}
     assert "two is down" in listed["c"]["reason"] and not listed["a"].get("reason")
     assert (status(node)["state"], status(node)["reason"]) == ("failed", "two is down")
+    for select in ("", 'Server == "one"'):
+        assert (
+            "node 1: the list is partial: two is down"
+            in node.call("resources", "ls", cls="Box", select=select)["warnings"]
+        )
     assert (
         node.call("resources", "set", cls="Box", key={"Name": "d", "Server": "one"}, values={"Keep": 3})["attributes"][
             "Keep"

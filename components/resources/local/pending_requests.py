@@ -210,7 +210,7 @@ def build_response(
     for path in selectable:
         resource = owner.poller.resources[path].resource
         values = _resource_values(now, owner, path, path in late)
-        reasons.add(values["reason"])
+        reasons |= {values["reason"], values.get("warning", "")}
         attributes = {**resource.key, **resource.attributes, **values["attributes"]}
         if predicate(attributes, owner.poller.resources[path].unreadable):
             row = {"class": resource.cls, "id": resource.id, "key": resource.key, "node": node}
@@ -224,10 +224,12 @@ def _resource_values(now: float, owner: ControllerSupervisor | None, path: str, 
     polled = owner.poller.resources[path]
     resource = polled.resource
     reason = polled.reason or owner.failure_of(resource) or (STALE_VALUES_REASON if late else "")
+    partial = "" if owner.failure_of(resource) else owner.undiscovered.get(resource.cls)
     unapplied = format_unapplied(resource.cls, resource.version, resource.unapplied)
     return {
         **polled.unknown_fields(now),
         **({"unapplied": resource.unapplied} if unapplied else {}),
+        **({"warning": f"the list is partial: {partial}"} if partial else {}),
         "id": polled.resource.id,
         "attributes": polled.values,
         "age_s": round(polled.age(now), 3),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ....controllers.schema.key_notation import key_text, names_resource, value_text
+from ....controllers.schema.key_notation import format_named_key, key_text, names_resource, value_text
 from ....errors import Ambiguous, ResourceNotFound
 
 OPTIONAL_FIELDS = ("reason", "unreadable", "unreadable_since", "last_known", "unapplied", "gone", "since")
@@ -71,7 +71,8 @@ def find_row(rows: Iterable[dict[str, Any]], cls: str, key: str) -> dict[str, An
             f"{cls} '{key}' is on nodes {', '.join(map(str, nodes))}", f"add --node, for example --node {nodes[0]}"
         )
     if not matches:
-        available = sorted({key_text(row["key"]) for row in rows if not row.get("gone")})
+        keys = [row["key"] for row in rows if not row.get("gone")]
+        available = sorted({f"'{format_named_key(key)}'" if len(key) > 1 else key_text(key) for key in keys})
         examples = ", ".join(available[:5]) + (", …" if len(available) > 5 else "")
         raise ResourceNotFound(
             f"there is no {cls} '{key}'", f"available: {examples}" if available else f"no {cls} resources exist"

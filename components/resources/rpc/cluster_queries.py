@@ -332,7 +332,7 @@ def _first_line(error: CoveyError) -> str:
 
 
 def _distinct_reasons(response: Iterable[dict[str, Any]]) -> list[str]:
-    return sorted({row["reason"] for row in response if row.get("reason")})[:MAX_REASONS]
+    return sorted({row[field] for row in response for field in ("reason", "warning") if row.get(field)})[:MAX_REASONS]
 
 
 def _to_resource_event(event: dict[str, Any]) -> dict[str, Any]:

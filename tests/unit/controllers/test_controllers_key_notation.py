@@ -12,7 +12,7 @@ KEY = {"Port": 5432, "Name": "a,b"}
 
 
 @pytest.mark.parametrize(
-    "key", [ID, "5432,a,b", "Port=5432,Name=a,b", "Name=a,b,Port=5432", {"Name": "a,b", "Port": 5432}]
+    "key", [ID, "5432,a,b", "Port=5432,Name=a,b", "Name=a,b, Port=5432", {"Name": "a,b", "Port": 5432}]
 )
 def test_each_form_names_the_resource(key: Any) -> None:
     assert names_resource(to_key_text("Database", key), ID, KEY)

@@ -63,12 +63,12 @@ def description_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.modules[__name__], "__file__", str(tmp_path / "module.py"))
 
 
-def failed_contract_tests(controller: type[covey.Controller]) -> dict[str, str]:
+def failed_contract_tests(controller: type[covey.Controller], only: str = "") -> dict[str, str]:
     """Return the message of each contract test that fails, by name."""
     given: dict[str, Any] = {"actions": {"Box.Open": {}}, "define": {"Box": {"Name": "b", "Label": "bread"}}}
     contract = contract_of(controller, **given)
     failures = {}
-    for promise in contract.promises():
+    for promise in (promise for promise in contract.promises() if only in ("", promise.name)):
         try:
             contract.keep(promise)
         except AssertionError as problem:
@@ -116,7 +116,7 @@ class ReportsNothing(Shelf):
 class NotConcurrent(Shelf):
     """Fails on concurrent reads."""
 
-    boxes = {"a": "apples", "b": "pears"}
+    boxes = {"a": "apples", "c": "pears"}
     busy = False
 
     async def read(self, resource: covey.Resource) -> dict[str, Any]:
@@ -176,7 +176,7 @@ class ReportsWrongType(Shelf):
 def test_faulty_controller_fails_the_matching_contract_test(
     controller: type[covey.Controller], promise: str, expected_text: str
 ) -> None:
-    failures = failed_contract_tests(controller)
+    failures = failed_contract_tests(controller, only=promise)
     assert expected_text in failures[promise], failures
 
 
@@ -205,3 +205,12 @@ def test_a_requested_action_that_is_not_run_gives_a_warning(action: str, test: s
     contract = contract_of(Empty, actions={action: {}})
     with pytest.warns(UserWarning, match=f"{action} was requested but not run: .*{reason}"), suppress(Skipped):
         contract.keep(next(promise for promise in contract.promises() if promise.name == test))
+
+
+def test_a_supplied_resource_that_already_exists_is_left_alone() -> None:
+    class Stocked(Shelf):
+        boxes = {"b": "butter"}
+
+    failures = failed_contract_tests(Stocked)
+    assert "already exists" in failures["Box-define"] and "already exists" in failures["Box-Open"]
+    assert Stocked.boxes == {"b": "butter"}
