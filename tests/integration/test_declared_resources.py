@@ -13,10 +13,11 @@ import pytest
 import yaml
 from covey.bus.messages import Role
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
+from covey.components.dcm.rpc.reload import ReloadHandlers
 from covey.components.registry.settings import MAX_OPERATIONS
 from covey.components.resources.declared import section
 from covey.components.sections import features
-from covey.errors import InvalidFile
+from covey.errors import Busy, InvalidFile
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
 
@@ -223,7 +224,8 @@ def test_many_changes_do_not_keep_a_discovery_repeating(node: HostedNode, world:
     world.discoveries.clear()
     node.call("resources", "declared", fresh=True)
     node.clock.advance("10s")
-    assert (len(world.calls), len(world.discoveries), states(node)) == (80, 2, {})
+    assert (len(world.calls), states(node)) == (80, {})
+    assert len(world.discoveries) in (1, 2), "a discovery is repeated once if it overlaps a change"
 
 
 def test_nothing_is_ever_undefined(node: HostedNode, world: Any) -> None:
@@ -305,6 +307,24 @@ def test_a_file_reference_needs_an_admin_and_an_operators_plan_does_not_read_it(
     assert node_changes(apply(node, account(Quota=1), plan=True)) == ["define ann n1"]
     assert node_changes(apply(node, account(Password={"file": "/missing"}), plan=True)) == []
     assert roles == [Role.OPERATOR, Role.ADMIN]
+
+
+def test_declarations_wait_for_the_controller_settings_that_came_with_them(
+    node: HostedNode, world: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The old settings may lead to other data, such as another database server."""
+
+    async def refuse(self: ReloadHandlers) -> None:
+        raise Busy("an action is running")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(ReloadHandlers, "switch_to_cluster_settings", refuse)
+        text = file_text(account()) + "controllers: {accounts: {memory: 2GiB}}\n"
+        node.call("dcm", "cluster_apply", text=text, timeout=60)
+        node.clock.advance("3s")
+        assert (world.calls, states(node)) == ([], {"ann": "missing"})
+    node.clock.advance("20s")
+    assert (world.calls, states(node)) == (["n1 define ann"], {})
 
 
 def test_invalid_declarations_are_refused_with_their_lines(node: HostedNode) -> None:

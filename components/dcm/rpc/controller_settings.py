@@ -20,7 +20,8 @@ from ....controllers.runtime.trial import OptionProblem, Trial, TrialRequest, tr
 from ....errors import CoveyError, NoService
 from ...sections.plan import ClusterFile
 from ..hosting.inspector import call_in_new_process, call_on_thread
-from ..node.cluster_controllers import ControllerEntries, overrides, own_entries
+from ..node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, overrides, own_entries
+from ..node.cluster_queries import read_value
 from ..node.plugin_status import PluginList
 from .context import RpcContext
 from .reload import ReloadHandlers
@@ -121,6 +122,12 @@ class ControllerSettingsHandlers:
                 missing = [f"the controller {name} is not installed" for name in names if name in configured]
                 return [*missing, *await self._reload.controller_warnings(names), *self._restart_warnings]
         return ["the controllers do not run with the new settings yet; see `covey cluster drift`"]
+
+    @verb(Role.COMPONENT)
+    async def controller_is_current(self, *, name: str) -> bool:
+        """Return whether this node has finished switching a controller to the settings that the registry has now."""
+        entry, _ = await read_value(self._local_node.bus, CONTROLLERS_PREFIX + name)
+        return not self._switching and entry == self._local_node.cluster_controllers.get(name)
 
     async def try_entry(self, name: str, entry: dict[str, Any], file: ClusterFile | None = None) -> NodeTrial:
         """Try a controller's entry of the cluster's section. With `file`, validate it there with the options model."""

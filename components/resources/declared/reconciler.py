@@ -12,7 +12,7 @@ from typing import Any
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ....controllers.schema.classes import resource_path
-from ....errors import BadAttribute, CoveyError
+from ....errors import BadAttribute, Busy, CoveyError
 from ..effects import EffectRunner
 from ..machine import ResourcesMachine
 from ..messages import SERVICE, DiscoverClass
@@ -109,6 +109,13 @@ class ClassReconciler:
         supervisor = surroundings.machine.pending_requests.owner(self._cls)
         size = 1 if supervisor and supervisor.poller.single_threaded else BATCH_SIZE
         planned = self.planner.entries
+        # An apply may have changed the controller's settings too, and the old ones may lead to other data.
+        if (
+            work.due
+            and supervisor
+            and not await surroundings.bus.call("dcm", "controller_is_current", name=supervisor.name)
+        ):
+            raise Busy(f"the controller {supervisor.name} does not have the cluster's newest settings")
         for start in range(0, len(work.due), size):
             if start:
                 await self._wait_for_discovery()
