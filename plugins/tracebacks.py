@@ -101,7 +101,9 @@ def format_error(error: BaseException) -> str:
 
 
 def format_failure(step: str, error: BaseException, root: PluginRoot) -> str:
-    """Format a plugin failure as `step: message (file:line)`."""
+    """Format a plugin failure as `step: message (file:line)`. An exception group is represented by its first error."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
     location = locate_exception(error, root)
     return f"{step}: {format_error(error)}" + (f" ({location})" if location else "")
 

@@ -96,6 +96,21 @@ def test_a_task_that_returns_is_restarted_with_backoff(start: Start) -> None:
     assert len(runs) <= 9 and "task follow: it returned" in status(node)["reason"]
 
 
+def test_a_failure_in_a_task_group_is_reported_with_its_cause(start: Start) -> None:
+    class Grouped(Boxes):
+        @covey.task
+        async def follow(self) -> None:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self.listen())
+
+        async def listen(self) -> None:
+            raise ConnectionResetError("the server hung up")
+
+    node = start(Grouped)
+    wait(node, lambda: status(node)["state"] == "failed", "the failure")
+    assert "task follow: the server hung up" in status(node)["reason"]
+
+
 def test_the_failure_of_a_task_that_set_up_started_is_reported(start: Start) -> None:
     class Released(Boxes):
         @covey.setup
