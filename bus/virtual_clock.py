@@ -1,15 +1,18 @@
 """An event loop with a virtual clock, for tests.
 
 Time stands still while any callback is ready, then jumps to the next timer. It runs at real speed while the loop waits
-for a thread, so timeouts keep their meaning. Tests that wait for other processes must set `fastest`.
+for a thread, so timeouts keep their meaning, unless a debugger has stopped that thread. Tests that wait for other
+processes must set `fastest`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import selectors
+import sys
 import time
-from collections.abc import Awaitable, Callable, Generator, Iterator
+import traceback
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -19,6 +22,21 @@ T = TypeVar("T")
 
 POLL_INTERVAL_ITERATIONS = 8
 """While callbacks are ready, sockets are polled once in this many iterations."""
+
+MAX_REAL_WAIT_SECONDS = 0.1
+"""The interval at which a wait for a thread checks whether a debugger has stopped it."""
+
+_PROMPT_FUNCTIONS = {("pdb", "interaction"), ("pydevd", "do_wait_suspend")}
+"""The modules and functions in which pdb, and the debuggers of VS Code and PyCharm, keep a thread waiting."""
+
+
+def _is_stopped_in_debugger() -> bool:
+    """Return whether a thread of this process is stopped in a debugger."""
+    return any(
+        (frame.f_globals.get("__name__"), frame.f_code.co_name) in _PROMPT_FUNCTIONS
+        for innermost in sys._current_frames().values()
+        for frame, _ in traceback.walk_stack(innermost)
+    )
 
 
 class _Selector(selectors.DefaultSelector):
@@ -45,8 +63,12 @@ class _Selector(selectors.DefaultSelector):
                 return ready
         elif timeout is None or self.loop.awaited_threads:
             started_at = time.monotonic()
-            ready = super().select(timeout)
+            ready = super().select(None if timeout is None else min(timeout, MAX_REAL_WAIT_SECONDS))
             timeout = time.monotonic() - started_at
+            if not ready and _is_stopped_in_debugger():
+                return ready
+            if "pydevd" in sys.modules:  # It stops this thread too, and may have resumed it since.
+                timeout = min(timeout, MAX_REAL_WAIT_SECONDS)
         self.loop.now += timeout
         return ready
 
@@ -101,3 +123,11 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
 
     def _on_thread_done(self, _: object) -> None:
         self.awaited_threads -= 1
+
+
+def run_in_real_time(main: Coroutine[Any, Any, T]) -> T:
+    """Like `asyncio.run`, but the loop's clock stands still while a debugger has stopped a thread."""
+    loop = VirtualClockLoop()
+    loop.awaited_threads = 1
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        return runner.run(main)

@@ -8,11 +8,16 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Iterable
+from typing import Literal
 
 OWN_LOGGERS = ("covey", "stdout", "stderr")
 """These keep their level if a plugin changes that of the root logger."""
 
+Level = Literal["debug", "info", "warning", "error", "default"]
+
 _installed: list[logging.Handler] = []
+_overrides: dict[str, tuple[int, int]] = {}  # By logger: the level that an operator has set, and the one before.
 
 
 def install(*handlers: logging.Handler) -> None:
@@ -23,8 +28,22 @@ def install(*handlers: logging.Handler) -> None:
     _installed[:] = handlers
 
 
+def override_level(loggers: Iterable[str], level: Level) -> None:
+    """Give loggers a level that the plugin's own configuration cannot change, or with `default` the one they had."""
+    for name in loggers:
+        logger = logging.getLogger(name)
+        _, original = _overrides.pop(name, (0, logger.level))
+        logger.setLevel(original if level == "default" else level.upper())
+        if level != "default":
+            _overrides[name] = logger.level, original
+
+
 def restore() -> None:
     """Undo what would keep records from the node's log. A plugin's handlers stay, unless they would log lines twice."""
+    for name, (level, _) in list(_overrides.items()):
+        if (logger := logging.getLogger(name)).level != level:
+            _overrides[name] = level, logger.level
+            logger.setLevel(level)
     root = logging.getLogger()
     if not _installed or (all(handler in root.handlers for handler in _installed) and not _is_disabled()):
         return

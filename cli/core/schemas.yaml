@@ -221,6 +221,7 @@ answers:
   plugin.why: {<<: *plugin, story: [text]}
   plugin.purge: {name: text, classes: [text], resources: int, alerts: int, skipped: [int], conditions: [text]}
   plugin.restart: {<<: *plugin, new_code: bool}
+  plugin.log-level: {name: text, level: debug|info|warning|error|default}
   plugin.block: *plugin
   plugin.unblock: *plugin
   plugin.unblock (uninstalled plugin): {name: text}

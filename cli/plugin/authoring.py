@@ -83,19 +83,25 @@ def check(directory: Path) -> int:
     return print_local_result([finding.as_dict() for finding in findings], render, code=10 if failed else 0)
 
 
-@standalone_command("test", examples=["covey plugin test", "covey plugin test covey-gpu"])
-@_directory_argument
-def test(directory: Path) -> int:
+@standalone_command("test", examples=["covey plugin test", "covey plugin test covey-gpu -- -x --pdb"])
+@click.argument("directory", metavar="[DIR]", default=".", type=NamedPath())
+@click.argument("arguments", metavar="[-- PYTEST_ARGUMENT …]", nargs=-1)
+def test(directory: str, arguments: tuple[str, ...]) -> int:
     """Run a controller package's tests with pytest.
 
     These include contract tests for the class description: types, keys, deadlines and repeated discovery. The package
     does not need to be installed; running `pytest` in DIR is equivalent. With -o json, pytest's output goes to standard
     error.
+
+    Arguments after -- are passed to pytest, which runs in DIR. Deadlines stand still while a debugger has stopped the
+    code.
     """
+    if directory.startswith("-") or directory.partition("::")[0].endswith(".py"):  # DIR was omitted.
+        directory, arguments = ".", (directory, *arguments)
     if find_spec("pytest") is None:
         raise CoveyError("pytest is not installed", "pip install pytest")
-    _require_package(directory)
-    command = [sys.executable, "-m", "pytest", "-p", "covey.testing", "--rootdir", "."]
+    _require_package(Path(directory))
+    command = [sys.executable, "-m", "pytest", "-p", "covey.testing", "--rootdir", ".", *arguments]
     stdout = None if settings().output in (None, "table") else sys.stderr
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
     with subprocess.Popen(command, cwd=directory, env=environment, stdout=stdout) as tests:

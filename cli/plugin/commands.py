@@ -76,6 +76,23 @@ def restart(name: str, force: bool) -> int:
     )
 
 
+@command.subcommand("log-level", examples=["covey plugin log-level gpu debug", "covey plugin log-level gpu default"])
+@click.argument("name")
+@click.argument(
+    "level", metavar="[LEVEL]", required=False, type=click.Choice(["debug", "info", "warning", "error", "default"])
+)
+def log_level(name: str, level: str | None) -> int:
+    """Show or change a controller's log level on this node, without restarting it.
+
+    LEVEL is debug, info, warning, error or default, which is info unless the controller sets its own. It lasts until
+    the node restarts. Read the log with `covey log show`.
+    """
+    return run_query(
+        lambda session: session.call("dcm", "plugin_log_level", name=name, level=level),
+        lambda data: [f"the log level of {name} is {data['level']}"],
+    )
+
+
 @command.subcommand("block", examples=["covey plugin block gpu --reason 'hangs since 2.1, see ticket 812'"])
 @click.argument("name")
 @click.option("--reason", required=True, metavar="TEXT", help="Reason, shown by `covey plugin ls`.")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import click
 
+from ...errors import UsageError
 from ..core.command_types import standalone_command
 from ..core.file_arguments import NamedPath
 
@@ -18,7 +20,8 @@ from ..core.file_arguments import NamedPath
     type=NamedPath(exists=True, dir_okay=False, path_type=Path),
     help="YAML file with `controllers` and `components` sections for the node.",
 )
-def dev(directory: Path, config: Path | None) -> int:
+@click.option("--pdb", is_flag=True, help="Let breakpoint() stop in this terminal, and suspend the plugins' deadlines.")
+def dev(directory: Path, config: Path | None, pdb: bool) -> int:
     """Run a plugin package on a throwaway node, and restart it whenever a file is saved.
 
     The package need not be installed. The node listens on loopback only. The command prints the node's log, each change
@@ -31,5 +34,7 @@ def dev(directory: Path, config: Path | None) -> int:
 
     from .dev_loop import develop
 
-    asyncio.run(develop(directory.resolve(), config and config.resolve()))
+    if pdb and not sys.stdin.isatty():
+        raise UsageError("--pdb needs a terminal", "run the command without redirecting its standard input")
+    asyncio.run(develop(directory.resolve(), config and config.resolve(), pdb))
     return 0

@@ -83,12 +83,12 @@ def read_plugins(directory: Path) -> Plugins:
     return plugins
 
 
-async def develop(directory: Path, config: Path | None) -> None:
+async def develop(directory: Path, config: Path | None, debug: bool = False) -> None:
     """Run the package until SIGINT, SIGTERM or SIGHUP. Raises InvalidFile if it is not a plugin package."""
     read_plugins(directory)
     parent = None if len(tempfile.gettempdir()) <= 60 else "/tmp"  # The length of socket paths is limited.
     with tempfile.TemporaryDirectory(prefix="covey-dev-", dir=parent) as work_directory:
-        work = asyncio.ensure_future(_run_nodes(DevNode(Path(work_directory)), directory, config))
+        work = asyncio.ensure_future(_run_nodes(DevNode(Path(work_directory), debug), directory, config))
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             asyncio.get_running_loop().add_signal_handler(number, work.cancel)
         with suppress(asyncio.CancelledError):

@@ -15,6 +15,7 @@ from pathlib import Path
 from ...bus.rpc.client import Client, connect
 from ...controllers.kit.temporary_install import install_for_test
 from ...errors import CoveyError, NoDaemon
+from ...plugins.debugger import BREAKPOINT_HOOK
 
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 25.0
@@ -24,9 +25,10 @@ NODE_FILE = "covey-dev-node.yaml"
 
 
 class DevNode:
-    """A single-node cluster whose files are in the directory `directory`."""
+    """A single-node cluster whose files are in the directory `directory`. With `debug`, it reads the terminal."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, debug: bool = False) -> None:
+        self._debug = debug
         self.state = directory / "node"
         self._config_directory = directory / "etc"
         self._process: subprocess.Popen[bytes] | None = None
@@ -41,7 +43,7 @@ class DevNode:
         """Run the node with a package as if it were installed; yield a connection once it is online."""
         with ExitStack() as stack:
             stack.callback(install_for_test(package))
-            process = self._process = _start(self._write_node_file(components, config))
+            process = self._process = _start(self._write_node_file(components, config), self._debug)
             stack.callback(_stop, process)
             await self._wait_online()
             async with connect(self.state) as bus:
@@ -80,14 +82,16 @@ class DevNode:
         raise CoveyError(f"the node did not come online within {START_TIMEOUT_SECONDS:g} s")
 
 
-def _start(file: Path) -> subprocess.Popen[bytes]:
+def _start(file: Path, debug: bool) -> subprocess.Popen[bytes]:
     """Start a daemon that dies with this process, and that Ctrl-C does not reach."""
     program = (
         "from covey.cli import run; from covey.components.dcm.process.child import die_with_parent; "
         f"die_with_parent({os.getpid()}) and run()"
     )
     command = [sys.executable, "-B", "-P", "-c", program, "node", "start", str(file)]
-    return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=sys.stderr, start_new_session=True)
+    environment = {**os.environ, "PYTHONBREAKPOINT": BREAKPOINT_HOOK} if debug else None
+    stdin = None if debug else subprocess.DEVNULL
+    return subprocess.Popen(command, env=environment, stdin=stdin, stdout=sys.stderr, start_new_session=True)
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:

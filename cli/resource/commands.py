@@ -18,6 +18,7 @@ from ..core.output import Block, Fields, Stream, Table, format_cell
 from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm, yes_option
 from . import actions
+from .assignments import assignment_parameters, read_assignments
 from .class_text import class_text
 from .declarations import Declarations
 
@@ -36,7 +37,6 @@ _select_option = click.option(
 _fresh_option = click.option(
     "--fresh", is_flag=True, help="Read dynamic attributes now instead of using cached values."
 )
-_assignments_argument = click.argument("values", metavar="NAME=VALUE …", nargs=-1)
 
 
 @command.subcommand("classes", examples=["covey resource classes", "covey resource classes -o json"])
@@ -239,28 +239,28 @@ def _render_resource(data: dict[str, Any], declared: Declarations) -> list[Block
 )
 @click.argument("name", metavar="CLASS")
 @click.argument("key")
-@_assignments_argument
+@assignment_parameters
 @_node_option
-def set_attributes(name: str, key: str, values: tuple[str, ...], node: str | None) -> int:
+def set_attributes(name: str, key: str, node: str | None, **assignments: tuple[str, ...]) -> int:
     """Set attributes of a resource.
 
     The controller applies the change, and persistent attributes are stored in the registry. See `covey resource show
     --help` for KEY, and `covey resource class CLASS` for the writable attributes. Numbers may have a unit (10GiB, 30s);
     lists are comma-separated, maps and records are a=1,b=2 or JSON, and null clears an optional attribute.
     """
-    return _change_resource("set", name, key, node, values=_parse_assignments(values))
+    return _change_resource("set", name, key, node, values=read_assignments(**assignments))
 
 
 @command.subcommand("define", examples=["covey resource define Lamp Name=desk Brightness=80% --node n2"])
 @click.argument("name", metavar="CLASS")
-@_assignments_argument
+@assignment_parameters
 @_node_option
-def define(name: str, values: tuple[str, ...], node: str | None) -> int:
+def define(name: str, node: str | None, **assignments: tuple[str, ...]) -> int:
     """Create a resource, if its controller supports this.
 
     Pass the key and all required attributes; the others use their defaults. --node defaults to the local node.
     """
-    return _change_resource("define", name, None, node, values=_parse_assignments(values))
+    return _change_resource("define", name, None, node, values=read_assignments(**assignments))
 
 
 @command.subcommand("undefine", examples=["covey resource undefine Lamp desk --yes"])
@@ -287,17 +287,18 @@ def undefine(name: str, key: str, node: str | None, yes: bool, force: bool) -> i
     examples=[
         "covey resource run GpuDevice 0 Reset Hard=true --node n2",
         "covey resource run Database shop Backup --detach -o json",
+        "covey resource run Database shop SetPassword --prompt Password",
     ],
 )
 @click.argument("name", metavar="CLASS")
 @click.argument("key")
 @click.argument("action")
-@_assignments_argument
+@assignment_parameters
 @_node_option
 @click.option("--detach", is_flag=True, help="Print the action's id instead of waiting; see `covey resource wait`.")
 @_force_option
 def run_action(
-    name: str, key: str, action: str, values: tuple[str, ...], node: str | None, detach: bool, force: bool
+    name: str, key: str, action: str, node: str | None, detach: bool, force: bool, **assignments: tuple[str, ...]
 ) -> int:
     """Run an action on a resource, showing its progress, and print the result.
 
@@ -305,7 +306,7 @@ def run_action(
     --timeout defaults to the action's deadline plus 10 s. After a timeout or Ctrl-C, an action that is still queued is
     dropped, and one that has started continues; use `covey resource cancel` to stop it.
     """
-    arguments = _parse_assignments(values)
+    arguments = read_assignments(**assignments)
 
     async def request(session: Session) -> Any:
         number = await node_number(session, node) if node else None
@@ -323,21 +324,6 @@ def run_action(
 
 for _subcommand in actions.COMMANDS:
     command.add_command(_subcommand)
-
-
-def _parse_assignments(words: tuple[str, ...]) -> dict[str, str]:
-    """Parse NAME=VALUE arguments; raises UsageError for malformed or duplicate ones."""
-    values: dict[str, str] = {}
-    for word in words:
-        name, sign, value = word.partition("=")
-        if not sign or not name:
-            example = f"{name}=VALUE" if name.isidentifier() else f"NAME={word.lstrip('=')}"
-            hint = f"use {example}; `covey resource class CLASS` lists the names"
-            raise UsageError(f"{word!r} is not NAME=VALUE", hint)
-        if name in values:
-            raise UsageError(f"{name} is given twice", "pass each name once")
-        values[name] = value
-    return values
 
 
 def _force_argument(force: bool) -> dict[str, bool]:

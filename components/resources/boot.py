@@ -16,6 +16,7 @@ from ...bus.messages import CLIENT_TOPIC, GOODBYE
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background
 from ...errors import CoveyError
+from ...plugins import debugger
 from .classes.builtin import builtin_class_versions, builtin_controller_names
 from .classes.class_publisher import ClassPublisher
 from .classes.version_exchange import VersionExchange
@@ -198,7 +199,8 @@ class Boot:
 
     async def _wait_for_controller(self, name: str) -> None:
         try:
-            await self._context.bus.wait_for_service(f"controller.{name}", timeout=SERVICE_TIMEOUT_SECONDS)
+            timeout = max(SERVICE_TIMEOUT_SECONDS, debugger.min_deadline())
+            await self._context.bus.wait_for_service(f"controller.{name}", timeout=timeout)
         except CoveyError as error:
             log.info("controller %s: %s", name, error)  # The state machine has its own timeout.
             return

@@ -26,6 +26,7 @@ from ...controllers.api.base import Node
 from ...controllers.schema.classes import for_peer, from_peer
 from ...controllers.schema.key_notation import Key, to_key_text
 from ...errors import UsageError
+from ...plugins import debugger
 from ..sections.plan import SERVICE as SECTION_SERVICE
 from ..sections.service import OwnerService
 from .boot import Boot
@@ -327,7 +328,9 @@ def _format_time(now: float) -> str:
 async def main(context: ComponentContext) -> None:
     """Serve `resources` on this node until cancelled."""
     local = context.local
-    settings = msgspec.structs.replace(settings_from_node_config(local.settings), write_jitter=jittered(1.0))
+    settings = msgspec.structs.replace(
+        settings_from_node_config(local.settings, debugger.min_deadline()), write_jitter=jittered(1.0)
+    )
     background = Background()
     machine = ResourcesMachine(local.node, secrets.token_hex(8), settings, _format_time)
     runner = EffectRunner(context.bus, machine, background, context.kept)

@@ -29,6 +29,9 @@ class Settings(msgspec.Struct, frozen=True):
     change_deadline: float = 10.0
     """Timeout for set, define and undefine. Actions declare their own."""
 
+    min_deadline: float = 0.0
+    """The least that a controller gets for any call, even if it declares less. It is set on a node that is debugged."""
+
     change_margin: float = 2.0
     """Extra time for a controller to report where it hung. Discovery gets half."""
 
@@ -100,7 +103,7 @@ class Settings(msgspec.Struct, frozen=True):
         return backoff(self.backoff_first, self.backoff_max, failures - 1)
 
 
-def settings_from_node_config(settings: Mapping[str, Any]) -> Settings:
+def settings_from_node_config(settings: Mapping[str, Any], min_deadline: float = 0.0) -> Settings:
     """Extract the Resource Manager's settings from the local configuration."""
 
     def intervals(setting: str) -> dict[str, float]:
@@ -109,4 +112,8 @@ def settings_from_node_config(settings: Mapping[str, Any]) -> Settings:
         }
         return {name: float(interval) for name, interval in configured.items() if interval is not None}
 
-    return Settings(poll_intervals=intervals("poll"), discovery_intervals=intervals("discover"))
+    configured = Settings(poll_intervals=intervals("poll"), discovery_intervals=intervals("discover"))
+    if not min_deadline:
+        return configured
+    names = ("min", "discover", "appear", "describe", "read", "change")
+    return msgspec.structs.replace(configured, **{f"{name}_deadline": min_deadline for name in names})

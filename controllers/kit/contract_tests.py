@@ -7,7 +7,6 @@ author supplies their values. A resource that the author supplied is defined for
 from __future__ import annotations
 
 import asyncio
-import time
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
@@ -15,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ...bus.virtual_clock import run_in_real_time
 from ...errors import CoveyError, PluginError, Timeout
 from ..api.base import Controller
 from ..runtime.binding import BoundController, bind
@@ -78,7 +78,7 @@ class Contract:
     def keep(self, test: ContractTest) -> None:
         """Run one test. Raises AssertionError or Skipped."""
         try:
-            asyncio.run(self._run_check(test))
+            run_in_real_time(self._run_check(test))
         except CoveyError as error:
             raise AssertionError(format_covey_error(error)) from error
 
@@ -204,13 +204,13 @@ async def _check_concurrent_reads(contract: Contract, cls: ClassDescription) -> 
 
 async def _read_when_free(harness: Harness, resource: Mapping[str, Any]) -> None:
     """Read a resource once its abandoned read has returned. Until then, reads fail with a timeout."""
-    deadline = time.monotonic() + CALL_TIMEOUT_SECONDS
+    deadline = asyncio.get_running_loop().time() + CALL_TIMEOUT_SECONDS
     while True:
         try:
             await harness.read(resource)
             return
         except Timeout:
-            if time.monotonic() > deadline:
+            if asyncio.get_running_loop().time() > deadline:
                 raise
             await asyncio.sleep(0.01)
 

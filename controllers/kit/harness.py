@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -12,6 +11,7 @@ import msgspec
 
 from ...bus.messages import Role
 from ...bus.rpc.service import Request
+from ...bus.virtual_clock import run_in_real_time
 from ...errors import CoveyError, Unsupported
 from ...plugins.tracebacks import find_plugin_root
 from ..api import partial_discovery
@@ -119,7 +119,7 @@ def check_controller(
     """
     try:
         bound = bind("", controller)
-        resources, problems = asyncio.run(_discover_and_read(bound, options or {}, folder))
+        resources, problems = run_in_real_time(_discover_and_read(bound, options or {}, folder))
     except CoveyError as error:
         raise AssertionError(format_covey_error(error)) from error
     assert_no_problems(controller, problems)

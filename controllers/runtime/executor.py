@@ -25,7 +25,7 @@ from typing import Any
 
 from ...bus.threads import thread_policy
 from ...errors import CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
-from ...plugins import log_handlers
+from ...plugins import debugger, log_handlers
 from ...plugins.tracebacks import PluginRoot, format_failure, locate_exception, locate_frame
 from ..api.base import MAX_RESOURCES
 
@@ -110,7 +110,7 @@ class Executor:
     async def _call(
         self, subject: Hashable, method: Callable[..., Any], function: Callable[[], Any], deadline: float
     ) -> Any:
-        label = _method_name(method)
+        label, deadline = _method_name(method), max(deadline, debugger.min_deadline())
         if (holder := self._blocking_call) is not None and _is_overdue(holder):
             raise self._blocked_error(f"{label}: the controller's only thread hangs in {holder.method}", holder)
         is_async = inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method)
@@ -272,6 +272,8 @@ class Executor:
 
     async def wait_until_broken(self) -> str:
         """Wait until the controller's process must be restarted, and return the reason."""
+        if debugger.is_enabled():  # A stop at a breakpoint looks like a hang.
+            return await asyncio.Future[str]()
         return await first_result(self._wait_for_runaway(), self._wait_for_blocked_loop())
 
     async def _wait_for_blocked_loop(self) -> str:

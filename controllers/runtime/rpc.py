@@ -20,6 +20,7 @@ from ...bus.messages import Role
 from ...bus.rpc.service import Request, Seconds, verb
 from ...config.known_secrets import scrub
 from ...errors import CoveyError, Failed, PluginError, ResourceNotFound, Unsupported
+from ...plugins import log_handlers
 from ...plugins.tracebacks import PluginRoot, format_traceback_tail
 from ..api.base import MAX_RESOURCES, Controller, Resource
 from ..api.partial_discovery import Undiscovered
@@ -86,6 +87,9 @@ class ControllerService:
         self.reason = reason
         self.detail = detail
         self.operations = operations or Operations(name)
+        self.loggers: tuple[str, ...] = ()
+        """The loggers that only this controller uses."""
+        self._log_level: log_handlers.Level = "default"
         self._revision = revision
         self._node = node
         self._root = root or PluginRoot(name)
@@ -125,6 +129,14 @@ class ControllerService:
     async def revision(self) -> str:
         """Return a digest of the code, secrets and description files with which the controller was loaded."""
         return self._revision
+
+    @verb(role=Role.COMPONENT)
+    async def log_level(self, *, level: log_handlers.Level | None = None) -> str:
+        """Return the controller's log level, after changing it to `level` if that is given."""
+        if level is not None:
+            log_handlers.override_level(self.loggers, level)
+            self._log_level = level
+        return self._log_level
 
     @verb(role=Role.COMPONENT)
     async def profile(self) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from ...bus.rpc.client import Client
 from ...bus.rpc.component_context import ComponentContext, Local
 from ...config.known_secrets import scrub
 from ...errors import CoveyError, PluginError
+from ...plugins import log_handlers
 from ...plugins.manager import PluginManager
 from ...plugins.tracebacks import find_plugin_root, format_traceback_tail
 from ..api.base import GROUP, Controller, Node
@@ -50,7 +51,9 @@ async def run_controllers(
         names = []
 
     async def serve() -> str:
-        async with serve_controllers(context.bus, plugins, names, context.kept, context.local) as services:
+        async with serve_controllers(
+            context.bus, plugins, names, context.kept, context.local, alone=alone and bool(name)
+        ) as services:
             if alone and name and services:
                 return await services[0].wait_until_broken()
             return await asyncio.Future[str]()
@@ -97,23 +100,40 @@ async def serve_controllers(
     names: Sequence[str],
     kept: dict[str, Any] | None = None,
     local: Local | None = None,
+    *,
+    alone: bool = False,
 ) -> AsyncIterator[list[ControllerService]]:
     """Load and serve the named controllers within the context. Yields them all, including failed ones.
 
-    `kept` caches classes and descriptions across runs in this process. `local` supplies the options.
+    `kept` caches classes and descriptions across runs in this process. `local` supplies the options and log levels.
+    `alone` means that the process is dedicated to one controller.
     """
     loaded: dict[str, BoundController] = {} if kept is None else kept.setdefault("controllers", {})
+    levels = (local.settings.get("log_levels") if local else None) or {}
+    loggers = {name: _list_loggers(plugins, name, alone) for name in names}
     async with AsyncExitStack() as stack:
+        for name in names:  # This comes first, because the import and `__init__` may log.
+            log_handlers.override_level(loggers[name], levels.get(name, "default"))
+            stack.callback(log_handlers.override_level, loggers[name], "default")
         services = []
         for service in await asyncio.gather(
             *(load_service(bus, plugins, name, stack, loaded, local) for name in names)
         ):
+            service.loggers = loggers[service.name]
+            await service.log_level(level=levels.get(service.name))
             await stack.enter_async_context(bus.serve(f"controller.{service.name}", service))
             services.append(service)
         try:
             yield services
         finally:  # Cancel actions while the services can still respond to their callers.
             await asyncio.gather(*(service.operations.stop() for service in services))
+
+
+def _list_loggers(plugins: PluginManager, name: str, alone: bool) -> tuple[str, ...]:
+    """Return the logger of a controller's package, or of a built-in one's module, and the root logger if `alone`."""
+    modules = [(each.value.partition(":")[0], each.shipped) for each in plugins.loadable(GROUP) if each.name == name]
+    own = [module if shipped else module.partition(".")[0] for module, shipped in modules]
+    return (*own, "") if alone else tuple(own)
 
 
 async def load_service(

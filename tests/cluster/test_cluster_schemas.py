@@ -153,6 +153,7 @@ plugin why notes
 plugin block notes --reason 'a test'
 plugin unblock notes
 plugin restart notes
+plugin log-level notes debug
 plugin check $notes
 plugin docs $notes
 plugin schema

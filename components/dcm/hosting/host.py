@@ -12,6 +12,7 @@ from typing import Any
 from ....bus.rpc.driver import Background
 from ....bus.rpc.wakeups import Signal, Timer
 from ....errors import CoveyError, NotFound
+from ....plugins import debugger
 from ....plugins.discovery import Candidate
 from ....plugins.hookspecs import Component
 from ..lifecycle.driver import JOINED_STATES, Daemon
@@ -38,7 +39,7 @@ class ComponentHost:
     """Runs the plugin components of a node."""
 
     def __init__(self, local_node: LocalNode, daemon: Daemon, plugins: PluginList, core: Sequence[Component]) -> None:
-        self.machine = HostMachine(core)
+        self.machine = HostMachine(core, debugger.min_deadline())
         self._local_node = local_node
         self._daemon = daemon
         self._plugins = plugins

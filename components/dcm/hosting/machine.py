@@ -126,7 +126,8 @@ class HostedPlugin:
 class HostMachine:
     """The plugin components of one node, by plugin name."""
 
-    def __init__(self, core: Sequence[Component]) -> None:
+    def __init__(self, core: Sequence[Component], min_start_timeout: float = 0.0) -> None:
+        self._min_start_timeout = min_start_timeout
         self.plugins: dict[str, HostedPlugin] = {}
         self._core = core
         self._joined = False
@@ -370,7 +371,8 @@ class HostMachine:
         if hosted.main_called and not hosted.unreported:
             return None
         needed = any(other.needs.intersection(hosted.unreported) for other in self.admitted())
-        return hosted.declared.start_timeout or (START_TIMEOUT_SECONDS if needed or not hosted.main_called else None)
+        limit = hosted.declared.start_timeout or (START_TIMEOUT_SECONDS if needed or not hosted.main_called else None)
+        return limit and max(limit, self._min_start_timeout)
 
     def _mark_running(self, now: float, hosted: HostedPlugin) -> None:
         hosted.phase, hosted.running_since, hosted.expected_since, hosted.ready_by = "running", now, None, None

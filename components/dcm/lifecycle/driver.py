@@ -20,6 +20,7 @@ from ....bus.rpc.driver import Background, Driver
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import Signal
 from ....errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Overloaded, Timeout, WrongCluster
+from ....plugins import debugger
 from ..definitions import NodeDefinition, NodeTable, Replacement, Replica
 from ..identity.join_check import CloneEvidence, Verdict, id_taken_reason, stored_identity
 from ..machine import START_STEPS, NodeMachine
@@ -254,7 +255,7 @@ class Daemon:
 
     async def _restart_if_hung(self, name: str) -> None:
         """Kill a hung process and treat that as a crash, so that it is restarted."""
-        if not await is_hung(
+        if debugger.is_enabled() or not await is_hung(
             self.local_node.bus, name, partial(self.runs.is_overdue, name) if self.hosted.runs(name) else None
         ):
             return

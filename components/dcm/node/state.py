@@ -84,6 +84,8 @@ class LocalNode:
         """The cluster's `controllers` section, as this node runs it."""
         self.newest_controllers: ControllerEntries = {}
         """That section as the registry last reported it."""
+        self.log_levels: dict[str, str] = {}
+        """The levels that an operator has set since the DCM started, by controller."""
         self.on_configured: Callable[[], None] = lambda: None
         self.configure(config)
         self.curve = str(config.security.mode) == "curve"
@@ -251,10 +253,10 @@ class LocalNode:
         return replica.node.number in replica.servers.running
 
     def _effective_settings(self) -> dict[str, Any]:
-        """Return the node file's settings, with blocked controllers disabled."""
+        """Return the node file's settings, with blocked controllers disabled, and the controllers' log levels."""
         controllers = self.settings["controllers"]
         disabled = {name: {**(controllers.get(name) or {}), "enabled": False} for name in self.blocked}
-        return {**self.settings, "controllers": {**controllers, **disabled}}
+        return {**self.settings, "controllers": {**controllers, **disabled}, "log_levels": self.log_levels}
 
     async def save_blocked(self, blocked: dict[str, BlockRecord]) -> None:
         """Persist the blocked plugins."""

@@ -1,4 +1,4 @@
-"""RPC methods that block, unblock and restart a plugin.
+"""RPC methods that block, unblock and restart a plugin, and set a controller's log level.
 
 A name stands for the controller and the plugin component of that name. A blocked plugin is treated as disabled: the
 built-in controllers restart without it, and any other plugin's process stops.
@@ -12,7 +12,8 @@ from typing import Any
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
-from ....errors import NotFound, NotOnline, Refused, UsageError
+from ....errors import NoService, NotFound, NotOnline, Refused, UsageError
+from ....plugins.log_handlers import Level
 from ..definitions import BlockRecord
 from ..hosting.controllers import ControllerProcesses
 from ..hosting.host import ComponentHost
@@ -106,6 +107,28 @@ class PluginHandlers:
                     row = await self._wait_for_row(name, state) | {"state": state, "reason": reason}
             warnings = self._stale_code_warnings(name)
             return row | {"new_code": not warnings, "warnings": warnings}
+
+    @verb(Role.ADMIN)
+    async def plugin_log_level(self, request: Request, *, name: str, level: Level | None = None) -> dict[str, str]:
+        """Return a controller's log level as `{name, level}`, after changing it to `level` if that is given.
+
+        The level outlasts restarts of the controller, but not of the node.
+        """
+        self._plugins.require_manageable(name, "given a log level")
+        if name not in self._plugins.controller_names():
+            raise Refused(f"{name} is a component, and only a controller has a log level")
+        if level is None:
+            return {"name": name, "level": await self._call_log_level(name, None)}
+        async with self._rpc.audited(request, "plugin_log_level", plugin=name, level=level):
+            self._local_node.log_levels[name] = level
+            return {"name": name, "level": await self._call_log_level(name, level)}
+
+    async def _call_log_level(self, name: str, level: Level | None) -> str:
+        bus, timeout = self._local_node.bus, CONTROLLER_STATUS_TIMEOUT_SECONDS
+        try:
+            return str(await bus.call(f"controller.{name}", "log_level", level=level, timeout=timeout))
+        except NoService:  # It gets the level when it starts.
+            return self._local_node.log_levels.get(name, "default")
 
     async def _wait_for_row(self, name: str, state: str) -> dict[str, Any]:
         """Return a controller's entry once the Resource Manager has reported its new state, or after a timeout."""

@@ -227,9 +227,8 @@ class ChangeQueue:
                 arguments |= {"name": action.name, "arguments": action_arguments} | (
                     {"run": query.run} if query.run else {}
                 )
-                return Change(
-                    change.call_id, "action", polled.resource.deadline(action.name) or action.deadline, arguments
-                )
+                deadline = max(polled.resource.deadline(action.name) or action.deadline, self._settings.min_deadline)
+                return Change(change.call_id, "action", deadline, arguments)
 
     def _apply_result(
         self,

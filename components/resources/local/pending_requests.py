@@ -173,7 +173,7 @@ def _max_resource_duration(settings: Settings, owner: ControllerSupervisor | Non
     if query.action:
         declared = owner.classes[query.cls].description.action(query.action)
         default = declared.deadline if declared is not None else settings.change_deadline
-        return max(polled.resource.deadline(query.action) or default for polled in resources)
+        return max(settings.min_deadline, *(polled.resource.deadline(query.action) or default for polled in resources))
     timeouts = [owner.poller.read_deadline(polled) for polled in resources]
     if not owner.reachable:
         return settings.read_deadline

@@ -163,7 +163,9 @@ class Poller:
     def read_deadline(self, polled: PolledResource) -> float:
         """Return how long a read may take, including the controller's time to report where it hung."""
         own = polled.resource.deadline()
-        return self._settings.read_deadline if own is None else own + self._settings.change_margin / 2
+        if own is None or own < self._settings.min_deadline:
+            return self._settings.read_deadline
+        return own + self._settings.change_margin / 2
 
     def apply_discovery(
         self,

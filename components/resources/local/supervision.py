@@ -222,7 +222,9 @@ class ControllerSupervisor:
             self._fail(now, error.message)
             return False
         self.classes = self.poller.classes = classes
-        self.discover_deadline = message.discover_deadline or self._settings.discover_deadline
+        self.discover_deadline = max(
+            message.discover_deadline or self._settings.discover_deadline, self._settings.min_deadline
+        )
         self.poller.single_threaded = message.single_threaded
         self._pushes = message.pushes
         self._described = self.awaits_dependencies = True

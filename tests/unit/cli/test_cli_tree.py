@@ -30,7 +30,7 @@ GROUPS = {
     "resource": "classes class ls show set define undefine run actions wait cancel watch refresh",
     "condition": "define undefine ls show clear test examples",
     "response": "define undefine ls show test",
-    "plugin": "ls why restart dev block unblock purge new check test docs types schema",
+    "plugin": "ls why restart log-level dev block unblock purge new check test docs types schema",
     "config": "check show schema",
     "bus": "services status",
     "log": "audit show",
