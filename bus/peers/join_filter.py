@@ -59,6 +59,7 @@ class JoinFilter:
     def route_reply(self, header: Header) -> tuple[Hashable, Header] | None:
         """Return the connection and header for a reply, or None if its caller was evicted."""
         name = header.destination.removeprefix("join-").removesuffix("@0")
+        # No assigned number is this long, and `int` raises ValueError for a very long string of digits.
         caller = self._callers.get(int(name)) if name.isdecimal() and len(name) < 20 else None
         if caller is None:
             return None

@@ -287,6 +287,8 @@ class Session:
                 )
             self._window.add(size)
         if self.is_slow:
+            # This message ends the slow state, in which a long silence was normal. The timeout is therefore moved so
+            # that it expires no sooner than `TIMEOUT_AFTER_SEND_SECONDS` from now.
             self._timeout_base, self._slow_until = now - PEER_TIMEOUT_SECONDS + TIMEOUT_AFTER_SEND_SECONDS, now
         self._queued += 1
         self._queue.append((size, frames, service))
@@ -347,6 +349,7 @@ class Session:
         self, now: float, type: int, sequence: int, ack: int, extra: int, frames: list[Any]
     ) -> list[Effect]:
         """Handle a frame of one of the `IN_SESSION_TYPES`. `frames` has the header and body of a DATA message."""
+        # The acceptor, which has a route, counts any frame. The dialer needs proof that its own frames arrive too.
         if self.route or type == PONG or ack > self._acked:
             self.last_heard_at = now
         if ack > self._acked:

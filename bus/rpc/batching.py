@@ -79,6 +79,7 @@ class Batch:
     def add(self, variant: ItemVariant, item: bytes, number: int, cause: str, request_id: str) -> None:
         """Append an item, converting the batch to a mixed one if its variant differs."""
         count = len(self.items)
+        # A uniform batch has ids for all of its items or for none, so a one-way request among calls also mixes it.
         if self.variants or (count and (variant != self.variant or bool(number) != bool(self.ids))):
             if not self.variants:
                 self.variants[self.variant] = 0
@@ -101,9 +102,11 @@ class Batch:
         kind, topic, cluster, timeout = self.variant
         variants = tuple(self.variants)
         if variants:
+            # ERROR is the higher of the two response kinds, so a batch with any error is marked as one.
             kind = max(variant[0] for variant in variants)
             topic, cluster, timeout = f"{topic.partition('.')[0]}.*", "", max(variant[3] for variant in variants)
         causes = self.causes
+        # On the wire, a single trace id stands for all items.
         if causes and causes.count(causes[0]) == len(causes):
             causes = causes[:1]
         header = Header(
@@ -362,6 +365,7 @@ def _variant_overhead(batch: Batch, variant: ItemVariant) -> int:
     size = 0
     for _, topic, cluster, _ in (variant,) if batch.variants else (batch.variant, variant):
         if topic.endswith(BULK_TOPIC_SUFFIXES) or len(topic) > MAX_NAME_LENGTH:
-            return MAX_HEADER_TEXT_BYTES + 1
+            return MAX_HEADER_TEXT_BYTES + 1  # No batch has room for this, so the caller starts a new one.
+        # The 16 bytes allow for the variant's kind and timeout, and for MessagePack's type and length markers.
         size += 16 + _max_encoded_size(topic) + _max_encoded_size(cluster)
     return size

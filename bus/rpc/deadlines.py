@@ -67,6 +67,7 @@ class Deadlines:
     def _expire(self) -> None:
         self._timer = None
         now = self._loop.time() + SLACK_SECONDS
+        # A grace period never follows another, so that deadlines still fire in a process that is always late.
         self._in_grace_period = not self._in_grace_period and now > self._timer_deadline + STALL_SECONDS
         if self._in_grace_period:
             self._arm(now + GRACE_SECONDS)

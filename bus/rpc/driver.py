@@ -123,6 +123,7 @@ class Driver(Generic[E]):
     def _arm_timer(self) -> None:
         """Set the timer. One that is too early is left running, because most inputs only postpone the deadline."""
         deadline = self.machine.deadline
+        # A deadline of 0.0 asks for one step after the pending input, so that the machine can batch its work.
         if deadline == 0.0 and not self._stopped:
             if not self._step_scheduled:
                 self._step_scheduled = True
@@ -178,6 +179,7 @@ class PeerDecoder:
             return self._decoder.decode(body)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             self.undecodable[node] += 1
+            # Only counts that are powers of two are logged, so that a peer cannot flood the log.
             if (count := self.undecodable[node]).bit_count() == 1:
                 log.warning("cannot decode a message from node %d (%d so far): %s", node, count, error)
             return None
@@ -233,9 +235,14 @@ class Outbox:
 
 
 async def perform_common(bus: Client, effect: Send | Publish) -> None:
-    """Send a state machine's message or publish its event, without a delivery guarantee."""
+    """Perform one of the two effects that all state machines have in common: send a message or publish an event.
+
+    Delivery is not guaranteed. A message goes to the `message` method of the receiving service as opaque bytes, so that
+    a `PeerDecoder` there can drop a type that it does not know. Raises CoveyError if nothing could be queued.
+    """
     if isinstance(effect, Send):
         message, (service, node) = effect.message, effect.to
+        # The label only names the message's type in taps, and node 0 in an address means this node.
         label, body = str(message.__struct_config__.tag).lower(), msgspec.msgpack.encode(message)
         await bus.send(service, "message", node=node or None, about=label, cause=effect.cause, body=body)
     else:

@@ -226,6 +226,7 @@ class Fanout:
         outputs: list[Output] = []
         if spec.since:
             endpoint.missing_since = min(endpoint.missing_since, time.time() - spec.since)
+        # `lost` excludes the retained event itself, whereas `_redeliver` and `missed` include it.
         for key, lost in self.retained.initial_events(spec):
             if endpoint.missed or not self._redeliver(endpoint, key, outputs, lost + 1, spec.reader):
                 endpoint.missed.setdefault(key, lost + 1 if lost else 0)

@@ -53,6 +53,8 @@ class Latencies:
         """Record `count` responses with the same latency."""
         histogram = self._routes[route].get(topic) or self._add_topic(route, topic)
         bucket = int(seconds * 1e6)
+        # Small values get one bucket per microsecond. Larger ones keep only their leading `_BITS` bits, and each bit
+        # that is dropped moves them up by one doubling's worth of buckets.
         if bucket >= 2 * BUCKETS_PER_DOUBLING:
             shift = bucket.bit_length() - _BITS
             bucket = shift * BUCKETS_PER_DOUBLING + (bucket >> shift)

@@ -32,7 +32,11 @@ class Publisher:
 
     def __init__(self, context: Context, on_malformed: Callable[[str], None]) -> None:
         self.blocked: dict[Incoming, int] = {}
-        """For each subscriber, the bytes of large messages published since its socket was last writable."""
+        """Every connected subscriber, blocked or not, so this also tells how many there are.
+
+        The value is the bytes of large messages published since its socket was last found writable. libzmq does not
+        report a subscriber's queue, so this serves as an estimate of it.
+        """
         self._on_malformed = on_malformed
         self._large_messages: list[tuple[zmq.MessageTracker, int]] = []
         self.listener = Listener(
@@ -55,6 +59,7 @@ class Publisher:
             self._on_malformed("body")
             return
         if header.count == 1:
+            # Subscribers always get an array, and this byte is MessagePack's header for an array of one item.
             body = b"\x91" + body
         if len(body) >= ZERO_COPY_BYTES:
             body = self._track_large_message(body)
@@ -68,12 +73,18 @@ class Publisher:
         self.listener.socket.send([header.topic.encode(), codec.encode(metadata), body])
 
     def _track_large_message(self, body: Any) -> zmq.Frame:
+        """Return `body` as a tracked frame, and disconnect stuck subscribers if libzmq holds too many large messages.
+
+        libzmq limits its queues by count, not by size. Trackers tell how many bytes it still holds but not for whom, so
+        `blocked` decides whom to disconnect.
+        """
         for subscriber, size in self.blocked.items():
             self.blocked[subscriber] = (
                 size + len(body) if subscriber.descriptor and not subscriber.descriptor.writable() else 0
             )
         self._large_messages = [entry for entry in self._large_messages if not entry[0].done]
         if sum(size for _, size in self._large_messages) > MAX_LARGE_BYTES:
+            # The estimate restarts whenever a socket is writable, so it can be too low, and half the limit suffices.
             for subscriber in [subscriber for subscriber, size in self.blocked.items() if size > MAX_LARGE_BYTES // 2]:
                 self.listener.disconnect(subscriber, "stuck")
         frame, tracker = make_tracked_frame(body)

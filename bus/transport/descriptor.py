@@ -40,6 +40,7 @@ class Descriptor:
     def __init__(self, fd: int) -> None:
         self.fd = fd
         self.host = ""
+        # These stay -1 for a TCP connection, because only a Unix socket reports its peer's credentials.
         self.uid = self.pid = -1
         self.delivered = 0
         """Upper bound of the wire size of all messages that the owner has received."""
@@ -56,7 +57,7 @@ class Descriptor:
             if connected.family == socket.AF_UNIX:
                 credentials = connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
                 self.pid, self.uid, _ = _CREDENTIALS.unpack(credentials)
-                self.uid %= 2**32
+                self.uid %= 2**32  # A uid is unsigned, but was unpacked as signed.
                 connected.setsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF, _PEEK_START)
             else:
                 self.host = connected.getpeername()[0]
@@ -71,6 +72,7 @@ class Descriptor:
         if self._socket is None:
             return 0
         try:
+            # Only a Unix socket has a peer uid, so the uid tells which kind of counter this connection has.
             arrived = self._unix_bytes_read(self._socket) if self.uid >= 0 else self._tcp_counters()[1]
         except OSError:
             return 0
@@ -115,6 +117,7 @@ class Descriptor:
     def _unix_bytes_read(self, connected: socket.socket) -> int:
         offset = connected.getsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF)
         total = self._read_before + _PEEK_START - offset
+        # A negative offset would switch the counting off, so it is reset long before it reaches zero.
         if offset < _PEEK_START // 2:
             connected.setsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF, _PEEK_START)
             self._read_before = total

@@ -59,6 +59,7 @@ class FastSender:
         queue.items.append(
             _PendingMessage(queue.last_number, client, body, request, now + self._settings.decision_timeout, cause)
         )
+        # Only the first message of a queue starts the retry timer, or steady traffic would postpone the retry forever.
         if not after:
             queue.retry_at = now + self._settings.retry_interval
         self._send(group, queue, after, items=queue.items[-1:])

@@ -64,7 +64,8 @@ class Sequencer:
         self._streams = streams
         self._transport = transport
         self._term = 0
-        # The boot ids of the nodes that have not reported. None until the membership view is known.
+        # The boot ids of the nodes that have not reported. None means that there is no term or no membership view yet,
+        # so the flush can neither finish nor time out. Empty means that no report is outstanding.
         self._awaited: dict[int, str] | None = None
         self._reports: dict[int, FastReport] = {}
         self._pending_recoveries: dict[_Recovery, float] = {}  # When each unanswered `RecoverFast` was last sent.
@@ -94,9 +95,11 @@ class Sequencer:
         self.flushed = False
 
     def view_changed(self, nodes: dict[int, str]) -> bool:
-        """Stop waiting for departed nodes. Return whether this completes the flush."""
+        """Await the nodes of the first view, or stop awaiting departed ones. Return whether the flush ends now."""
         if not self._term or not nodes:
             return False
+        # The first view fixes whom to wait for, and later views only shrink that set. A node that joins or restarts
+        # afterwards has no messages from an earlier coordinator.
         awaited = nodes if self._awaited is None else self._awaited
         self._awaited = {
             node: boot_id

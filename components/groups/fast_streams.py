@@ -69,7 +69,10 @@ class Stream:
         return list(islice(self.buffer, max(0, number + 1 - self.first), None))
 
     def events(self, number: int) -> tuple[int, list[Event], int]:
-        """Return the count of lost messages after `number`, the others as events, and the last number."""
+        """Return how many messages after `number` are lost, a batch of the rest as events, and their last number.
+
+        A message is lost if it precedes the buffer, because it was evicted or skipped. That count is exact.
+        """
         lost = max(0, self.first - 1 - number)
         start = max(number + 1, self.first)
         events = [
@@ -172,11 +175,14 @@ class Streams:
     def merge(self, name: str, cursor: Cursor, events: Iterable[Event]) -> tuple[list[Event], Cursor, int]:
         """Interleave events and fast messages. Return them with the new cursor and the count of lost messages.
 
-        Stops before the first event of a view if the previous view's stream is incomplete.
+        Stops before the first event of a view if the previous view's stream is incomplete. The count is an estimate:
+        a gap within a stream counts exactly, but a possible gap of unknown size counts as 1.
         """
         streams = self._groups.get(name, {})
         view, number, session = cursor
         merged: list[Event] = []
+        # An evicted stream leaves no record of its length. A position from another session was served before this
+        # process restarted, and the messages that followed it may be gone.
         may_have_missed = view <= self._last_evicted_view.get(name, -1) or (number and session != self._session)
         missed = 1 if may_have_missed else 0  # The exact number is unknown.
         for event in events:
@@ -188,6 +194,7 @@ class Streams:
                     merged += fast_events
                     if not stream.complete or number < stream.count:
                         return merged, (view, number, self._session), missed
+                    # These were sequenced before the view ended, but a later flush found them on no node.
                     missed += max(0, stream.decided_count - stream.count)
                 # Move to the start of the next view that has fast messages, or else to the event's view.
                 view = min((v for v in streams if view < v < event.view), default=event.view)

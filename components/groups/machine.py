@@ -244,6 +244,7 @@ class GroupsMachine:
     def _on_fast(self, now: float, node: int, message: Fast) -> None:
         if not self._accept_term(now, node, message.term):
             return  # The current coordinator may not know these messages, so they must not be delivered.
+        # Messages of a view that this replica has not reached count as a gap, so a fetch brings them with that view.
         stored = self.replica.get(message.group).view >= message.view and self._apply_fast(message)
         if self._applied_number is not None and message.number == self._applied_number + 1 and stored:
             self._applied_number = message.number

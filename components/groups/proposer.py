@@ -118,6 +118,7 @@ class Proposer:
 
     def extend_for_vote(self, now: float, group: str, remaining: float | None = None) -> None:
         """Extend a group's timeouts for a vote that has `remaining` seconds to run; None if it has ended."""
+        # Proposals that were queued behind a vote get a full timeout from its end, since they could not run before.
         if remaining is not None or (group in self._extended_until and group in self._busy_queues):
             self._extended_until[group] = now + (remaining or 0.0) + self._settings.decision_timeout
         else:

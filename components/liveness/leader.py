@@ -142,6 +142,7 @@ class Leader:
             joiner = self.joiners.get(number)
             if joiner is None or joiner.boot_id != join.boot_id:
                 joiner = self.joiners[number] = Joiner(join.boot_id, join.name, now)
+                # The leader cannot check its own number for a clone, because it would answer the probe itself.
                 if self.chain.boot_id(number) and number != self.number:
                     joiner.clone_check_until = now + self.settings.clone_check_timeout
             joiner.requested_at, joiner.view = now, join.view
@@ -155,7 +156,8 @@ class Leader:
             self.roll_call.record_response(number)
             self._send_missing_views(number, heartbeat.view, now)
         elif not heartbeat.leader_epoch and heartbeat.view <= self.chain.id:
-            # The sender's view is not newer than ours, which does not list it, so it has been removed.
+            # The sender's view is not newer than ours, which does not list it, so it has been removed. A sender that
+            # leads is exempt, because a new leader sends heartbeats before any view lists it.
             self._send_removed(number, heartbeat.boot_id, now)
 
     def handle_ack(self, ack: HeartbeatAck, number: int) -> None:
@@ -370,7 +372,11 @@ class Leader:
             self.backoff.restore(delay, now, wall_time)
 
     def handle_appended(self, id: str, now: float) -> View | None:
-        """Handle a completed append. Return the committed view, or None if it must be read back first."""
+        """Handle a completed append, and return the committed view if it can be announced now.
+
+        Return None if the response is stale or a duplicate. Also return None for this leader's first view, which is
+        read back because the log may hold an earlier process's proposal under the same id.
+        """
         if self.proposal is None or self.read_back_number or id != self._entry_id:
             return None
         if not self.log_verified:

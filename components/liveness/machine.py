@@ -278,6 +278,7 @@ class LivenessMachine:
         if self._now >= self._isolated_since + self.settings.transfer_timeout:
             return False  # No server took over, so the others really are down.
         if self._now >= self._resign_at:
+            # A request can fail, so several attempts must fit into the timeout.
             self._resign_at = self._now + self.settings.transfer_timeout / 4
             self._notify({"epoch": self.leader.epoch}, "isolated")
         return True
@@ -490,6 +491,7 @@ class LivenessMachine:
             view = apply_delta(delta, view or self.chain.last)
             if delta.id <= self.chain.id:
                 continue
+            # A node without views starts at the cluster's first view, unless a `whole` batch lets it skip ahead.
             missing_history = self.chain.last is None and delta.previous[1] > 0
             if view is None or missing_history or not self.chain.can_append(view):
                 if not whole:
@@ -531,6 +533,8 @@ class LivenessMachine:
         # Sorting sends all probes for one node together, so that it can read them in one batch.
         self.detector.set_observed(sorted(self._assigned_subjects()), self._now)
         self._subjects_verified = False
+        # Contact is recorded per node and network. `networks` lists only current members, so this forgets both the
+        # departed nodes and the networks that a member is no longer on.
         self.last_contact.retain_members(self.networks)
         self.catch_up.retain_nodes(tuple(m.number for m in self.chain.members))
 
@@ -706,6 +710,7 @@ class LivenessMachine:
             self._has_other_servers = any(number != self.number for number in event.nodes)
         elif isinstance(event, HealthChecked):
             self.failed_checks = event.failed
+            # The first result starts the clock even if it is a failure, or a node that never passes would stay.
             if not event.failed or self._healthy_at is None:
                 self._healthy_at = self._now
         elif isinstance(event, ClockRead):

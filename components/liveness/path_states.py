@@ -46,7 +46,7 @@ class LastContact:
         self._contact_at[number, network] = now
 
     def retain_members(self, networks: Networks) -> None:
-        """Forget nodes that have left a network."""
+        """Keep the contact with a node on a network only if `networks` still lists the node there."""
         self._contact_at = {(n, net): at for (n, net), at in self._contact_at.items() if n in networks.get(net, {})}
 
     def report(self, detector: FailureDetector, networks: Networks, now: float) -> tuple[PathObservation, ...]:

@@ -249,6 +249,7 @@ class LivenessService:
     async def _transfer_leadership(self) -> None:
         log.warning("this node is the primary but hears no other node; asking another registry server to take over")
         try:
+            # The state machine repeats its request at this interval, so each attempt ends as the next begins.
             await self._bus.call("registry", "hand_over", timeout=self._settings.transfer_timeout / 4)
         except CoveyError as error:
             log.info("no other registry server took over: %s", error)
@@ -285,6 +286,7 @@ class LivenessService:
     async def _send_vouch(self, nodes: list[int]) -> None:
         if self._settings.interval <= MAX_VOUCH_PROBE_INTERVAL_SECONDS:
             with suppress(CoveyError):
+                # The report outlasts several refreshes, so that one that is lost or late does not let it expire.
                 await self._bus.send("bus", "vouch", nodes=nodes, seconds=3 * VOUCH_REFRESH_SECONDS)
 
     def _on_probe(self, number: int, message: Heartbeat | HeartbeatAck, queue_delay: float) -> None:
@@ -425,6 +427,7 @@ class LivenessService:
             self._driver.feed(ClockRead(time.time() - asyncio.get_running_loop().time()))
             failed = []
             try:
+                # Each check gets only a part of `health_timeout`, so that one hung check does not use it all up.
                 await self._bus.call("dcm", "ping", timeout=self._settings.health_timeout / 4)
             except (Timeout, ConnectionLost):
                 failed.append("broker or dcm")
@@ -451,7 +454,11 @@ def _write_check_file(path: Path) -> None:
 
 
 async def main(context: ComponentContext) -> None:
-    """Start up, recording steps 8, 10 and 11 of `covey node boot-log`, then run until cancelled."""
+    """Load the configuration and join the membership view, then run until cancelled.
+
+    The numbers 8, 10 and 11 are positions in `covey node boot-log`, whose steps all components of a node share. Step 9
+    is missing here because it belongs to the groups component.
+    """
     await context.need("dcm.local")
     await context.refresh()
     await context.step(8, "loaded the local configuration")

@@ -220,6 +220,7 @@ class Suspicions:
 
     def _expire_alerts(self, now: float) -> None:
         """Drop the alerts that their observers have stopped repeating."""
+        # This estimates the cluster's size, on which the observers' alert interval depends, by its largest network.
         member_count = max(map(len, self._observers.values()), default=0)
         # Tolerate as many lost alerts as lost heartbeats, plus half an interval of jitter.
         cutoff = now - (self.settings.silent_intervals + 0.5) * self.settings.alert_interval(member_count)

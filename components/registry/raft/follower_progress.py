@@ -53,6 +53,7 @@ class Progress(msgspec.Struct):
 
     def mark_damaged(self, run_id: int, round: int, current_round: int) -> bool:
         """Record a damage report, or return False if it is a duplicate or outdated."""
+        # Damage always changes the run id, so a report under the known one has been handled already.
         if run_id == self.run_id or (self.run_id and round <= self.run_first_seen_round):
             return False
         self.run_id, self.run_first_seen_round = run_id, current_round

@@ -56,7 +56,9 @@ class Leadership:
         # By server, the errors of the full disks that prevent any commit.
         self.blocking_full_disks: dict[int, str] = {}
         self.followers: dict[int, Progress] = {}
-        self.format = BASE_FORMAT  # A follower that cannot read the log's format gets only heartbeats.
+        # The format that a follower must be able to read to get entries; otherwise it gets only heartbeats. This is a
+        # placeholder: `RegistryMachine` sets it from the log after the election, and raises it with the first lease.
+        self.format = BASE_FORMAT
         self._record_format(raft.node, LEASE_FORMAT)
         assert raft.state_machine is not None
         self._log_time_at_election = raft.state_machine.log_time()
@@ -119,6 +121,7 @@ class Leadership:
         # The leader counts toward the quorum, unless its disk is full. Then no follower is spare.
         needed = len(self._other_voters) if self._raft.disk_full_reason else self._quorum_size - int(self._is_voter)
         voters = [self.followers[server] for server in self._other_voters]
+        # On a tie the current choice stands, so that equally fast followers do not keep swapping roles.
         ranked = sorted(
             voters,
             key=lambda follower: (
@@ -167,6 +170,7 @@ class Leadership:
             staying = set(new_configuration.voters) - {*new_configuration.stopped, change.server}
             available = self.healthy_servers(now) & staying
             if len(available) < membership.quorum_size(new_configuration):
+                # A new leader has had no responses yet. If those still due could make a quorum, a retry may succeed.
                 not_yet_heard = {
                     server
                     for server, progress in self.followers.items()
@@ -268,6 +272,7 @@ class Leadership:
         self._next_heartbeat_at = min(self._next_heartbeat_at, now + self._raft.settings.heartbeat_seconds)
         if heartbeat:
             self._announced_commit, self._commit_announced_at = self._raft.log.commit_index, now
+        # `_uncommitted_since` is infinite while nothing is pending, so this starts the clock but never restarts it.
         if now < self._uncommitted_since and self._raft.log.commit_index < self._raft.log.last_index:
             self._uncommitted_since = now
         for server, progress in self.followers.items():
@@ -510,6 +515,8 @@ class Leadership:
         if progress is None or progress.snapshot is None or progress.snapshot.index != message.last_included_index:
             return
         snapshot = progress.snapshot
+        # An unchanged offset may be a duplicate response, and answering it would double every later chunk. If the chunk
+        # was lost instead, `_maybe_send_snapshot` resends it.
         if message.offset != snapshot.offset and message.offset < len(snapshot.data):
             snapshot.offset = message.offset
             self._send_snapshot_chunk(source, progress, snapshot)
@@ -521,6 +528,7 @@ class Leadership:
 
         It starts at the end of this event loop iteration, or after the round in flight, so concurrent reads share it.
         """
+        # No other server can be elected without this one's vote, so its leadership needs no confirmation.
         if self._raft.is_only_voter:
             return self.confirmed_round
         if self.confirmed_round < self.round:

@@ -102,6 +102,7 @@ class Election:
             return
         if raft.state is State.PRE_CANDIDATE:
             self._campaign(now, is_transfer=False)
+        # Even with a majority of other votes, a candidate leads only once its own vote is durable and counted.
         elif raft.node in self._votes:
             raft.become_leader(now)
 

@@ -88,12 +88,17 @@ class Raft:
 
     @property
     def deadline(self) -> float | None:
-        """When `tick` must be called next."""
+        """When `tick` must be called next, or 0.0 if `flush` is due.
+
+        `tick` does not flush. On 0.0 the driver steps `RegistryMachine` at the end of this event loop iteration, and
+        that step calls `flush`.
+        """
         if self.flush_due:
             return 0.0
         deadline: float | None = None
         if self.leadership:
             deadline = self.leadership.deadline
+        # A damaged replica never campaigns, so it needs the timer only to forget a leader that has gone silent.
         elif self.state is not State.DAMAGED or self.leader:
             deadline = self.election.deadline
         if self.disk_retry_at is not None and (deadline is None or self.disk_retry_at < deadline):
@@ -103,6 +108,8 @@ class Raft:
     def start(self, now: float) -> None:
         """Start the election timer. A single server elects itself immediately."""
         # The first timeout is short, so that a cluster starts quickly. The pre-vote protects an existing leader.
+        # The range is wider than after a closed link, so that servers that start together seldom split the vote. Safety
+        # does not depend on the factor 3.
         delay = (
             0.0
             if self.is_only_voter
@@ -191,11 +198,13 @@ class Raft:
         failed_before = self.disk_full_reason != ""
         self.disk_full_reason = reason
         self.unsynced.discard_all()
+        # The discarded writes may have held the term, the vote or the commit index, so the retry writes them all.
         self.hard_state_dirty = True
         self.disk_retry_at = now + self.settings.disk_retry_seconds
         self._written_commit_hint = 0
         if not self.is_leader:
             self.transition(Trigger.DISK_FULL)
+            # A candidate must write its own vote, so an election before the retry would be futile.
             self.election.deadline = self.disk_retry_at + (
                 0.0 if self.is_only_voter else self.election.random_timeout()
             )
@@ -388,6 +397,7 @@ class Raft:
                 to_persist.append(self._truncate_after(index - 1))
             log.append(encoded, record)
             to_persist.append(encoded)
+        # Entries after `index` were not compared with the leader's, so its commit index says nothing about them.
         if min(message.leader_commit, index) > log.commit_index:
             log.commit_to(min(message.leader_commit, index))
         if to_persist:
@@ -484,6 +494,7 @@ class Raft:
         identity = (source, message.last_included_index, message.size)
         if incoming is None or (incoming.source, incoming.index, incoming.size) != identity:
             incoming = self._incoming_snapshot = IncomingSnapshot(*identity)
+        # Any other chunk is a duplicate or follows a lost one. The response tells the leader where to continue.
         if message.offset == len(incoming.data):
             incoming.data += message.data
         if self.state is not State.DAMAGED and incoming.is_prefix_of(self.log):
@@ -524,7 +535,7 @@ class Raft:
         if self.state is State.DAMAGED:
             # The lost replica may have voted in this term. A vote for the current leader is the only safe assumption.
             self.voted_for = self.leader
-        self.hard_state_dirty = False
+        self.hard_state_dirty = False  # The caller writes the term and vote together with the snapshot.
         self._unsynced_snapshot = record
         self.unsynced = self.unsynced.after_log_reset()
         self._written_commit_hint = position.index

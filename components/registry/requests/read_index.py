@@ -1,6 +1,10 @@
 """Linearizable reads by ReadIndex. Pure: no I/O.
 
 A read waits until a majority confirms the leader in a heartbeat round that started after the read arrived.
+
+The thesis (6.4) also records the commit index at arrival, and waits until that entry is applied. No index is needed
+here: `RegistryMachine` accepts reads only once the leader has committed an entry of its term, and it applies all
+committed entries before it serves the confirmed reads, so the store is never behind that index.
 """
 
 from __future__ import annotations
@@ -31,6 +35,8 @@ class ReadIndex:
         confirmed: list[tuple[Waiter, Callable[[], None]]] = []
         while self.waiting:
             round, waiter, read = self.waiting[0]
+            # A read that arrived during a round needs the next one. That starts here once the earlier round is
+            # confirmed, unless `flush` is about to start it.
             if (
                 round > leadership.round
                 and leadership.confirmed_round >= leadership.round
