@@ -319,7 +319,7 @@ lines:
   tap --trace: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int], from: text, to: text,
     (error): *error}
   tap (summary): &summary {summary: {passed: int, matched: int, shown: int, dropped: int, undecodable: int,
-    sampled_out: int}, (gaps): [*gap]}
+    sampled_out: int, (unread): int}, (gaps): [*gap]}
   tap.read: *message
   tap.read --pairs: *pair
   tap.read --trace: *step

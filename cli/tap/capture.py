@@ -289,8 +289,10 @@ class Capture:
         for tap in self.taps:
             counts = (tap.counters.get(name, 0) for name in ("passed", "matched", "sampled_out"))
             tap.bodies.add_counts(self.view.summary, *counts)
-            self.view.summary.dropped += tap.lost + tap.left_over
-            self.view.close(tap.node, tap.counters, tap.lost - tap.reported_lost, tap.left_over)
+            unread, left_over = (tap.left_over, 0) if self.view.full else (0, tap.left_over)
+            self.view.summary.unread += unread
+            self.view.summary.dropped += tap.lost + left_over
+            self.view.close(tap.node, tap.counters, tap.lost - tap.reported_lost, left_over)
         self.view.report_unreadable_bodies(sum(tap.bodies.unreadable for tap in self.taps))
         self.view.end()
 

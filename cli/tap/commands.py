@@ -280,7 +280,7 @@ def command(
     --destination are shortcuts. A message must match all filters; if an option is repeated, any of its values.
 
     Headers are filtered in the broker, and bodies in this command. A slow reader misses messages instead of slowing the
-    bus. The final summary counts every match as shown, dropped (missed or beyond --count), undecodable or sampled out.
+    bus. The final summary counts every match up to --count as shown, dropped, undecodable or sampled out.
     With --node all, timestamps are adjusted to this node's clock.
 
     After a broker restart or a link failure, the tap reconnects and marks the gap. It fails if no broker responds for

@@ -65,7 +65,7 @@ class PairView(View):
     def end(self) -> None:
         for request in self._pending_requests.values():
             if self.full:
-                self.summary.dropped += 1
+                self.summary.unread += 1
             else:
                 self.print(*self.pair(request, None, "awaited"))
         self._pending_requests.clear()

@@ -102,7 +102,7 @@ def show_recording(path: str, arguments: dict[str, Any], view: View) -> int:
                 taps[recorded.message.node] = RecordedTap(arguments)
             for record in taps[recorded.message.node].take(recorded.message):
                 if view.full:
-                    summary.dropped += 1
+                    summary.unread += 1
                 else:
                     view.take(record)
             view.until(recorded.message.at)

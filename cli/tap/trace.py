@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ...errors import CoveyError, Malformed
+from ...errors import CoveyError, Malformed, NoService
 from ..core.output import one_line, print_note
 from .pairs import PairView
 from .payload import decode_payload
@@ -45,6 +45,20 @@ class Span:
             reached = [str(number) for number in self.nodes if str(number) != origin]
             node = reached[-1] if reached else origin if node in ("", "any") else node
         return f"{service}@{node}"
+
+    @property
+    def found_no_provider(self) -> bool:
+        """Whether a broker is known to have rejected the request because the service was absent."""
+        error = _error_of(self.response) if self.response and is_from_broker(self.response) else None
+        return error is not None and error["code"] == NoService.code
+
+    @property
+    def address(self) -> str:
+        """The recipient to show without a handler. A request for `any` node keeps that unless another node took it."""
+        stayed = _node_of(self.target) == _node_of(self.first.source)
+        if _node_of(self.first.destination) == "any" and (stayed or self.found_no_provider):
+            return self.first.destination
+        return self.target
 
 
 class TraceView(PairView):
@@ -86,7 +100,7 @@ class TraceView(PairView):
         """Return a span as data and as text."""
         first, lanes = span.first, {"from": self._lane(span.first.source), "to": ""}
         if first.kind == "request":
-            lanes["to"] = self._lane(span.handler) if span.handler else span.target
+            lanes["to"] = self._lane(span.handler) if span.handler else span.address
             line, text = self.pair(first, span.response, fields=lanes)
         else:
             line, body = self.account_for(first)
@@ -184,7 +198,7 @@ def _link_spans(spans: list[Span], processes: Processes) -> list[Span]:
         if parent := _latest_open([requests[address] for address in addresses], span.first.at):
             parent.handler = parent.handler or process
         (parent.children if parent else roots).append(span)
-        if span.first.kind == "request":
+        if span.first.kind == "request" and not span.found_no_provider:
             requests[span.handler or span.target].append(span)
             if not span.handler:
                 unanswered[_node_of(span.target)].add(service_of(span.first))

@@ -54,7 +54,11 @@ class Gap:
 
 @dataclass
 class Summary:
-    """Message counts across all tapped brokers."""
+    """Message counts across all tapped brokers.
+
+    `unread` counts the matches that came after the line limit. They are reported apart from `matched`, which therefore
+    remains the sum of the other four outcomes.
+    """
 
     passed: int = 0
     matched: int = 0
@@ -62,17 +66,21 @@ class Summary:
     dropped: int = 0
     undecodable: int = 0
     sampled_out: int = 0
+    unread: int = 0
 
     def line(self) -> dict[str, Any]:
         """Return the summary as data."""
-        return {"summary": dict(vars(self))}
+        counts = {**vars(self), "matched": self.matched - self.unread}
+        if not self.unread:
+            del counts["unread"]
+        return {"summary": counts}
 
     def text(self) -> str:
         """Return the summary as text."""
         return (
-            f"{self.passed} passed, {self.matched} matched = {self.shown} shown + {self.dropped} dropped "
-            f"+ {self.undecodable} undecodable + {self.sampled_out} sampled out"
-        )
+            f"{self.passed} passed, {self.matched - self.unread} matched = {self.shown} shown "
+            f"+ {self.dropped} dropped + {self.undecodable} undecodable + {self.sampled_out} sampled out"
+        ) + (f"; {self.unread} more left unread after --count" if self.unread else "")
 
 
 class View:

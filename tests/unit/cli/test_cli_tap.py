@@ -59,12 +59,12 @@ def test_ctrl_c_prints_the_summary_after_the_messages(covey, bus) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_count_stops_the_tap_and_counts_the_rest_as_dropped(count: int, covey, bus) -> None:
+def test_count_stops_the_tap_and_counts_only_losses_as_dropped(count: int, covey, bus) -> None:
     FakeTap([record(1), record(2)], [record(3), record(4)], dropped=5).put_on(bus)
     shown, summary = lines(covey("tap", "--count", str(count)))
     assert len(shown) == count == summary["shown"]
-    assert summary["matched"] == 9
-    assert summary["dropped"] == 9 - count
+    assert summary["matched"] == count + 5
+    assert (summary["dropped"], summary.get("unread", 0)) == (5, 4 - count)
 
 
 def test_for_option_stops_the_tap(covey, bus) -> None:

@@ -123,7 +123,15 @@ def test_count_and_sample_apply_to_real_matches(covey: Any, bus: Any) -> None:
     tap = FakeTap(*batches).put_on(bus)
     _, summary = lines(covey("tap", "body == 1", "--sample", "1/2", "--count", "1"))
     assert "sample" not in tap.attached[0]
-    assert summary == {"passed": 100, "matched": 20, "shown": 1, "dropped": 9, "undecodable": 0, "sampled_out": 10}
+    assert summary == {
+        "passed": 100,
+        "matched": 11,
+        "shown": 1,
+        "dropped": 0,
+        "undecodable": 0,
+        "sampled_out": 10,
+        "unread": 9,
+    }
 
 
 def test_pairs_are_selected_by_the_body_of_the_request(tmp_path: Path, covey: Any) -> None:

@@ -10,7 +10,7 @@ from covey.bus.capture.record import Record
 from covey.bus.messages import FIRST_RECEIPT_ID
 from covey.cli.web import call_map
 from covey.cli.web.tap_views import MAX_BODY_BYTES, StepsView
-from covey.errors import Denied, NotFound
+from covey.errors import Denied, NoService, NotFound
 from support.bus.fake_tap import FakeTap, lines, record
 
 USER, SHOP, STOCK = "client-1@1", "client-2.7@1", "client-3@1"
@@ -46,6 +46,28 @@ def steps(covey: Any, bus: Any, records: list[dict[str, Any]]) -> list[tuple[int
 )
 def test_a_provider_calls_from_the_lane_of_its_service(covey: Any, bus: Any, records: list[dict[str, Any]]) -> None:
     assert steps(covey, bus, records) == [(0, USER, "shop@1"), (1, "shop@1", "stock@1")]
+
+
+@pytest.mark.parametrize("ending", ["error", "error without body", "declined by another node", "no response"])
+def test_an_absent_service_is_not_placed_on_a_node(ending: str) -> None:
+    request = RESERVE | {"destination": "stock@any"}
+    error = answer(3.0, "bus@1", request, "error", body=codec.encode_error(NoService("absent")))
+    records = {
+        "error": [error],
+        "error without body": [error | {"body": None}],
+        "declined by another node": [request | {"at": 2.5, "node": 2}, error],
+        "no response": [],
+    }[ending]
+    view = StepsView(True)
+    for message in (BUY, request, *records, NESTED[3]):
+        view.take(Record(**message))
+    view.end()
+    assert [(step["from"], step["to"]) for step in view.trace()["data"]] == [(USER, "shop@1"), ("shop@1", "stock@any")]
+
+
+def test_a_later_caller_is_not_named_after_an_absent_service(covey: Any, bus: Any) -> None:
+    error = answer(2.0, "bus@1", BUY, "error", body=codec.encode_error(NoService("absent")))
+    assert steps(covey, bus, [BUY, error, call(3.0, STOCK, "price")])[1] == (0, STOCK, "price@1")
 
 
 def test_a_second_connection_of_a_provider_shares_its_lane(covey: Any, bus: Any) -> None:
@@ -135,3 +157,10 @@ def test_slower_leaves_out_long_polls_unless_asked(covey: Any, bus: Any, words: 
     FakeTap([BUY, watch, NESTED[3], answer(9.0, "registry@1", watch), watch | {"at": 9.0, "id": 3}]).put_on(bus)
     found, summary = lines(covey("tap", "--pairs", "--slower", "1s", *words))
     assert (found[0]["topic"], len(found), summary["shown"]) == ("shop.get", shown, 5)
+
+
+def test_pairs_beyond_the_count_are_unread_and_not_dropped(covey: Any, bus: Any) -> None:
+    FakeTap(NESTED).put_on(bus)
+    assert covey("tap", "--last", "1m", "--pairs", "--count", "1", "-o", "table").stdout.endswith(
+        "2 matched = 2 shown + 0 dropped + 0 undecodable + 0 sampled out; 2 more left unread after --count\n"
+    )
