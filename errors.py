@@ -206,7 +206,7 @@ class TooLarge(Refused):
 class Malformed(CoveyError):
     """Data received on the bus is not a valid message of a supported protocol version. It was dropped.
 
-    `call_as` and `value_as` also raise it for data that does not have the requested type.
+    `call_as`, `value_as` and `body_as` also raise it for data that does not have the requested type.
     """
 
     code = "bus.malformed"

@@ -35,7 +35,8 @@ _conversions: dict[type, _Conversion] = {}
 def register_type(cls: type[T], encode: Callable[[T], object], decode: Callable[[Any], T] | None = None) -> None:
     """Let this process send instances of a class and its subclasses, as the plain data that `encode` returns.
 
-    `decode` rebuilds an instance where an annotation asks for one: in a handler's arguments, `call_as` and `value_as`.
+    `decode` rebuilds an instance where an annotation asks for one: in a handler's arguments, `call_as`, `value_as`
+    and `body_as`.
     It should raise ValueError for invalid data. Raises UsageError for a class that the bus already sends by itself.
     """
     is_container = issubclass(cls, dict | list | tuple | set | frozenset)

@@ -13,15 +13,17 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain, repeat
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from ...errors import CoveyError, Malformed, Timeout, UnknownNode, WrongCluster
-from .. import codec
+from .. import codec, models
 from ..messages import ALL_NODES, RESOLVE, SUBSCRIBE, UNSUBSCRIBE, Header, Resolve, Subscribe, topic_matches
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 MAX_QUEUED_EVENTS = 10_000
 """Maximum number of queued events per subscription."""
@@ -61,6 +63,10 @@ class Event(msgspec.Struct, frozen=True, gc=False):
     missed: int = 0
     cause: str = ""
     welcome: bool = False
+
+    def body_as(self, annotation: type[T]) -> T:
+        """Return the body as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
+        return models.convert(self.body, annotation, f"the body of '{self.topic}'")
 
     @property
     def node(self) -> int:
