@@ -277,10 +277,10 @@ class Client:
             if isinstance(error, CoveyError):
                 error.failed_call = topic
             elif type(error) is TimeoutError:
-                raise Timeout(
-                    f"{destination} did not respond to '{verb}' within {budget:g} s",
-                    "the request may still take effect",
-                ) from None
+                message = f"{destination} did not respond to '{verb}' within {budget:g} s"
+                timed_out = Timeout(message, "the request may still take effect")
+                timed_out.failed_call = topic
+                raise timed_out from None
             elif isinstance(error, asyncio.CancelledError) and future.cancelled():
                 self._send_cancel(call_id)
             raise

@@ -325,6 +325,8 @@ class RequestDispatcher:
                 "hint": error.hint,
             }
             error = upstream
+        elif error.failed_call and isinstance(error, Timeout) and not self.relays_errors:
+            error.details.setdefault("call", error.failed_call)
         return codec.encode_error(error)
 
 

@@ -68,6 +68,23 @@ async def test_a_rejected_nested_call_becomes_an_upstream_error(
             assert (type(caught.value.cause), caught.value.details["call"]) == (cause, f"{service}.{method}")
 
 
+async def test_a_nested_timeout_names_its_call(folder: Path) -> None:
+    async with (
+        cluster(folder, 1) as (bus,),
+        bus.serve("inner", {"hang": lambda: asyncio.Event().wait()}),
+        bus.serve("async", {"run": lambda: bus.call("inner", "hang", timeout=0.05)}),
+        serve_blocking(folder / "1", "blocking", lambda own: {"run": lambda: own.call("inner", "hang", timeout=0.05)}),
+        bus.serve("outermost", {"run": lambda: bus.call("async", "run")}),
+    ):
+        for outer in ("async", "blocking", "outermost"):
+            with pytest.raises(errors.Timeout) as caught:
+                await bus.call(outer, "run", timeout=60)
+            assert caught.value.details == {"call": "inner.hang"}
+        with pytest.raises(errors.Timeout) as caught:
+            await bus.call("inner", "hang", timeout=0.05)
+        assert caught.value.details == {}
+
+
 async def test_other_errors_reach_the_caller_unchanged(folder: Path) -> None:
     def refuse() -> None:
         raise errors.Overloaded("come back later")
