@@ -12,8 +12,8 @@ export function callMap({ edges, unmapped }) {
   return [
     scrolling(diagram(edges.slice(0, MOST_DRAWN))),
     table([
-      ["Caller", (edge) => edge.from, "strong"],
-      ["Service", (edge) => edge.to, "strong"],
+      ["Caller", (edge) => edge.from, "strong wrap"],
+      ["Service", (edge) => edge.to, "strong wrap"],
       ["Rate", (edge) => `${number(edge.rate)}/s`, "number"],
       ["Median", (edge) => ms(edge.p50_ms), "number"],
       ["p99", (edge) => ms(edge.p99_ms), "number"],
