@@ -29,6 +29,7 @@ class LocalHost(msgspec.Struct, frozen=True):
         resolved_ips = {ipaddress.ip_interface(address).ip for address in resolved}
         if own_ips & resolved_ips:
             return True
+        # An entry that is a literal address means exactly that address, so the rules for names do not apply.
         if server.host in resolved or all(address.is_loopback for address in own_ips):
             return False
         if any(address.is_loopback for address in resolved_ips):
@@ -43,6 +44,7 @@ class LocalHost(msgspec.Struct, frozen=True):
         return [
             address
             for address in resolved
+            # A link-local IPv6 address may end in "%" and an interface name, which `local` lacks.
             if address.partition("%")[0] not in local and (shares_host or not ipaddress.ip_address(address).is_loopback)
         ]
 

@@ -48,6 +48,7 @@ class Announcer:
 
     async def _keep_resolving(self, server: Server) -> None:
         while True:
+            # A failed lookup keeps the last addresses, so that announcements outlast a name server's outage.
             self._listed[server] = await lookup_host(server.host) or self._listed.get(server, [])
             await asyncio.sleep(ANNOUNCE_LOOKUP_INTERVAL_SECONDS)
 
@@ -64,6 +65,7 @@ class Announcer:
         local_host = self._state.local_host()
         for target in self._targets(cluster_id):
             if not local_host.is_server(target, [target.host]):
+                # A node listens for datagrams on its peer port + 1, the number of its join port.
                 self._listener.send(announcement, target.host, target.port + 1, local_host.source_for(target.host))
 
     def _targets(self, cluster_id: str) -> Iterable[Server]:

@@ -117,6 +117,7 @@ async def contact_server(host: str, port: int, source: str, key: str, secrets: S
             while loop.time() < deadline:
                 sock.send(msgspec.msgpack.encode(request))
                 response = await _receive_response(sock)
+                # A rejection has no proof, so only the nonce ties it to this request.
                 if isinstance(response, Rejection) and response.nonce == request.nonce:
                     return _REJECTION_TEXTS[response.reason]
                 if isinstance(response, Greeting):

@@ -1,4 +1,7 @@
-"""Runs the `Applicant` state machine against the network, the disk and the registry."""
+"""Runs the `Applicant` state machine against the network, the disk and the registry.
+
+`node/crash_points.py` defines the labels e1 to e8, which are logged steps and crash-injection points.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +67,7 @@ class Enroller:
             self._wakeup.set()
 
     async def _run_rounds(self, tasks: asyncio.TaskGroup) -> None:
+        """Step the machine and perform its actions forever, starting afresh when a reload changes the section."""
         input: machine.Input = machine.Woken()
         section: ClusterSection | None = None
         announcing: asyncio.Task[None] | None = None
@@ -84,6 +88,7 @@ class Enroller:
                 self._rpc.waiting_for = ""
                 await self._sleep(None)
                 continue
+            # The datagrams use UDP on the join port's number, which is the peer port + 1.
             self._listener.listen(
                 [address.partition("/")[0] for address in self._local_node.selection.present], self._local_node.port + 1
             )
@@ -103,6 +108,7 @@ class Enroller:
     async def _perform(self, section: ClusterSection, action: machine.Action) -> machine.Input:
         try:
             if isinstance(action, machine.Sleep):
+                # The jitter keeps nodes that booted together from retrying in step.
                 await self._sleep(min(action.seconds * random.uniform(0.75, 1.25), ENROL_IDLE_SECONDS))
                 return machine.Woken()
             if isinstance(action, machine.Survey):
@@ -131,6 +137,7 @@ class Enroller:
     # --- datagrams --------------------------------------------------------------------------------------------
 
     def _respond(self, hello: Hello, sender: str) -> Greeting | Rejection:
+        """Answer a `Hello`. Only a sender that proves the secret learns this node's status."""
         section = self._state.section
         if section is None or not section.enrol:
             response: Greeting | Rejection = Rejection(hello.nonce, "closed")
@@ -149,12 +156,14 @@ class Enroller:
         return response
 
     def _on_announcement(self, announcement: Announcement, host: str, port: int) -> None:
+        """Remember a sender that is in a cluster of this name of which this node is not a member."""
         section = self._state.section
         if section is None or announcement.name != section.name:
             return
         defined = self._state.snapshot(section).defined
         if announcement.cluster_id != defined:
             proved = messages.verify_announcement(self._state.readable_secrets(), announcement)
+            # The datagram came from the peer port + 1, and servers are identified by their peer port.
             member = HeardMember(Server(host, port - 1), announcement.cluster_id, proved, self._now())
             if self._surveyor.heard.add(member) and proved and not defined:
                 self._wakeup.set()
@@ -168,6 +177,7 @@ class Enroller:
 
     async def _bootstrap(self, section: ClusterSection) -> None:
         async with self._rpc.exclusive():
+            # The node may have been defined since the survey that permitted the bootstrap.
             if not self._state.snapshot(section).holds:
                 replica = await bootstrap(self._local_node, self._rpc.daemon, section.name)
                 log.info("enrolment: bootstrapped the cluster %s (%s)", section.name, replica.cluster.id)
@@ -175,6 +185,7 @@ class Enroller:
                 await self._local_node.audit("enrolment", "cluster_define", "done", None, **details)
 
     async def _apply(self, action: machine.Apply) -> None:
+        """Ask a member to define this node, and accept that define while the request is open."""
         local_node, contact = self._local_node, self._surveyor.contacts[action.status.instance]
         original = await asyncio.to_thread(local_node.read_original_id)
         if original is None:
@@ -185,6 +196,7 @@ class Enroller:
         application = Application(
             status.cluster_id, status.key, local_node.key, os.urandom(NONCE_BYTES), original, local_node.name, endpoints
         )
+        # The contact has the UDP port, which is one above the peer port that `join_endpoint` expects.
         target = join_endpoint(endpoint(contact.host, contact.port - 1), status.key)
         body = messages.encode_application(application, messages.Intent(server=action.listed))
         proof = messages.sign_application(contact.secret, application)

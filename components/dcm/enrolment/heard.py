@@ -26,10 +26,12 @@ class HeardMembers:
 
     def add(self, member: HeardMember) -> bool:
         """Record an announcement, and return whether its sender is new."""
+        # The two kinds are kept apart, so that a forged announcement cannot replace a proved one.
         key = (member.server, member.proved)
         is_new = self._members.pop(key, None) is None
         self._members[key] = member
         if len(self._members) > MAX_HEARD_MEMBERS:
+            # Unproved entries are evicted first, so that a flood of them cannot push out a real member.
             del self._members[min(self._members, key=lambda key: (key[1], self._members[key].heard_at))]
         return is_new
 

@@ -65,12 +65,14 @@ class LocalState:
 
     def snapshot(self, section: ClusterSection) -> LocalSnapshot:
         """Return the node's state with respect to the section's cluster."""
+        # An operator may have repaired the file since the last attempt.
         if self._load_error:
             self._load()
         local_node, replica = self._local_node, self._local_node.replica
         record = self.record if self.record and self.record.name == section.name else None
         recorded, clusters = record.cluster_id if record else "", local_node.clusters.defined()
         named = [cluster for cluster, known in clusters.items() if known.name == section.name]
+        # The recorded id comes first, because the cluster may have been renamed since.
         defined = next((cluster for cluster in (recorded, *named) if cluster in clusters), "")
         current = replica if replica is not None and replica.cluster.id == defined else None
         return LocalSnapshot(

@@ -11,6 +11,8 @@ Invariants (INV-40 to INV-44 in docs/invariants.md):
 2. A node records the cluster's id before it applies. From then on it neither bootstraps nor consents.
 3. A node that has a definition never applies, so enrolment cannot undo a move or bring it online.
 4. A listed node makes itself a registry server once per definition, so a removal by an administrator lasts.
+
+`node/crash_points.py` defines the labels e1 to e8, which are logged steps and crash-injection points.
 """
 
 from __future__ import annotations
@@ -240,6 +242,7 @@ class Applicant:
         if local.defined:
             if local.recorded != local.defined or (local.server and not local.promoted):
                 return [*self._report(""), Record(local.defined, local.server)]
+            # A member surveys only to learn whether it is listed and must become a registry server.
             if local.promoted or self._unlisted or not local.online:
                 return self._idle()
             return []
@@ -252,10 +255,12 @@ class Applicant:
         return []
 
     def _on_surveyed(self, local: LocalSnapshot, survey: Surveyed) -> list[Effect]:
+        """Choose this round's action: a member may promote itself, and any other node applies if it can."""
         self._consent, probes = "", survey.probes
         if local.defined:
             if any(probe.own for probe in probes):
                 return [Promote()]
+            # An entry that does not resolve may yet be this node, so the surveys go on until all do.
             self._unlisted = all(probe.problem != UNRESOLVED for probe in probes)
             return self._idle()
         others = [_check_cluster_name(probe, local.name) for probe in probes if not probe.own]
@@ -275,7 +280,9 @@ class Applicant:
             )
         if not members:
             return self._decide_without_member(local, survey, others, heard)
+        # The members are tried in turn, so that one that keeps failing cannot block the enrolment.
         server, status = members[self._attempts % len(members)]
+        # The id is durable before the node applies, so that it can never bootstrap a second cluster.
         if local.recorded != status.cluster_id:
             return [Record(status.cluster_id)]
         self._attempts += 1
@@ -297,6 +304,7 @@ class Applicant:
             return self._wait(f"a usable etcd: {survey.stored}")
         if duplicates := _duplicate_entries(probes):
             return self._wait(f"a corrected `cluster.servers`: {' and '.join(duplicates)} are the same node")
+        # Every server computes the same first entry, whatever the order in its own file.
         first = min(probes, key=lambda probe: probe.server)
         if not first.own:
             assert first.status is not None
@@ -320,6 +328,7 @@ class Applicant:
         return [probe.server for probe in others if not probe.status or probe.status.consent != self.instance]
 
     def _wait(self, subject: str, max_delay: float = ENROL_BACKOFF_SECONDS[1]) -> list[Effect]:
+        """Report a reason for waiting and sleep. The delay doubles while the reasons repeat."""
         reason = f"waiting for {subject}"
         self._delay = backoff(self._delay, max_delay, 1) if reason in self._recent_reasons else ENROL_BACKOFF_SECONDS[0]
         return [*self._report(reason), Sleep(self._delay)]
@@ -339,6 +348,7 @@ class Applicant:
 
 
 def _check_cluster_name(probe: ServerProbe, name: str) -> ServerProbe:
+    """Turn the response of a server whose file names another cluster into a problem."""
     if probe.status is None or probe.status.name == name:
         return probe
     return ServerProbe(probe.server, problem=f"is configured for the cluster {probe.status.name}, not {name}")
@@ -377,5 +387,6 @@ def _duplicate_entries(probes: Sequence[ServerProbe]) -> list[str]:
     """Return entries that lead to the same node, which would hide a server that was not asked."""
     by_node: dict[str, list[str]] = {}
     for probe in probes:
+        # No entry is silent at this point, so the key "" collects those that lead to this node.
         by_node.setdefault(probe.status.instance if probe.status and not probe.own else "", []).append(probe.server)
     return next((servers for servers in by_node.values() if len(servers) > 1), [])

@@ -148,6 +148,7 @@ def verify_application(secrets: Sequence[str], application: Application, proof: 
 
 def derive_token(secret: str, application: Application) -> Token:
     """Derive the join token for an application's define. Each side computes it, so it is never sent."""
+    # The expiry is 0 because it is not used: the applicant accepts the token only while it applies.
     return Token(
         application.nonce[:ID_BYTES].hex(), _mac(secret, "token", application)[:SECRET_BYTES], application.key, 0
     )

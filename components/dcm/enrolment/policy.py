@@ -63,6 +63,8 @@ def definition_to_replace(application: Application, facts: MemberFacts) -> NodeD
 
 
 def _is_same_host(application: Application, node: NodeDefinition, listed: bool) -> bool:
+    """Return whether two of address, name and id match. Only a listed server may have changed its address."""
+    # A define appends the node's number to a name that is taken.
     same_name = node.name in (application.name, f"{application.name}-{node.number}")
     if application.endpoint in node.endpoints():
         return same_name or node.id == application.id
@@ -77,10 +79,12 @@ def _find_predecessor(application: Application, facts: MemberFacts) -> NodeDefin
     full = len(facts.registry_servers) >= facts.servers
     for node in sorted(facts.nodes, key=lambda node: node.name != application.name):
         server, silent = node.number in facts.registry_servers, node.number in facts.silent
+        # The list names the applicant and no longer this server, as if its entry had been reassigned.
         displaced = server and facts.listed and node.number in facts.unlisted
         if node.name == application.name:
             if displaced or (silent and (server or facts.listed or facts.lists_itself)):
                 return node
+        # Under another name, the applicant may just be an addition, unless the list has no place left.
         elif displaced and silent and full:
             return node
     return None
@@ -95,6 +99,7 @@ def _replace_hint(node: NodeDefinition, facts: MemberFacts) -> str:
 
 
 def _refuse_conflict(application: Application, node: NodeDefinition, facts: MemberFacts) -> None:
+    """Raise if the applicant has the key, the id or an address of a node that it does not replace."""
     replace_hint = _replace_hint(node, facts)
     same_key = bool(node.key) and node.key == application.key
     if same_key or node.id == application.id:

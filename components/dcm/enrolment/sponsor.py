@@ -1,4 +1,7 @@
-"""RPC methods of a member: define an applicant that knows the secret, and readmit an undefined node."""
+"""RPC methods of a member: define an applicant that knows the secret, and readmit an undefined node.
+
+`node/crash_points.py` defines the labels e4 and e5, which are logged steps and crash-injection points.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +60,7 @@ class SponsorHandlers:
             reach_step("e4", self._local_node, logging.DEBUG)
             try:
                 await self._admit(section, application, intent, token)
+            # The applicant simply tries again, so this is not audited as a rejection.
             except Busy:
                 raise
             except CoveyError as error:
@@ -79,6 +83,7 @@ class SponsorHandlers:
         try:
             secret = messages.verify_application(self._state.load_secrets(), application, proof)
         except SecretFileError:
+            # An unreadable secret file gets the same response as a wrong secret.
             secret = None
         if (
             section is None
@@ -90,6 +95,7 @@ class SponsorHandlers:
         return section, application, intent, messages.derive_token(secret, application)
 
     async def _admit(self, section: ClusterSection, application: Application, intent: Intent, token: Token) -> None:
+        """Define the applicant. If its old definition is a registry server, remove that and have it apply again."""
         old = policy.definition_to_replace(application, await self._gather_facts(section, application, intent))
         define_request = Wanted(
             application.endpoint,
@@ -115,6 +121,7 @@ class SponsorHandlers:
     async def _gather_facts(
         self, section: ClusterSection, application: Application, intent: Intent
     ) -> policy.MemberFacts:
+        """Collect what `policy.definition_to_replace` decides on."""
         bus, servers = self._local_node.bus, section.endpoints(self._local_node.port)
         config, online = await asyncio.gather(read_global(bus, application.cluster_id), online_members(bus))
         keys = exclusions.exclusion_keys(application.name, application.id, application.key)
@@ -125,6 +132,7 @@ class SponsorHandlers:
         }
         nodes = [entry.definition for entry in config.entries]
         local_host, own_number = self._state.local_host(), self._local_node.require_replica().node.number
+        # This host's own name may resolve to a loopback address, which its definition does not have.
         if any(map(local_host.is_server, servers, hosts)):
             listed |= set(self._local_node.endpoints())
         unlisted = {node.number for node in nodes if listed.isdisjoint(node.endpoints())}

@@ -50,6 +50,7 @@ class Surveyor:
             probes += merge_probes(by_address or [ServerProbe(str(server), problem=UNRESOLVED)])
         if defined:
             return Surveyed(tuple(probes))
+        # etcd matters only to a bootstrap, so it is not contacted when none is possible.
         may_bootstrap = any(probe.own for probe in probes) and not any(p.status and p.status.holds for p in probes)
         stored, abandoned = await self._check_etcd(section.name) if may_bootstrap else ("", False)
         return Surveyed(
@@ -86,8 +87,10 @@ class Surveyor:
         if not secrets:
             return "was not asked"
         source = self._state.local_host().source_for(target.host)
+        # A node listens for datagrams on its peer port + 1, the number of its join port.
         response = await contact_server(target.host, target.port + 1, source, self._local_node.key, secrets)
         if isinstance(response, Contact):
+            # A node has a key exactly if it is in mode curve.
             if bool(response.status.key) != self._local_node.curve:
                 return "has a different `security.mode`"
             self.contacts.setdefault(response.status.instance, response)
@@ -126,6 +129,7 @@ class Surveyor:
 def _to_probe(server: Server, address: str, response: Contact | str, instance: str) -> ServerProbe:
     if isinstance(response, str):
         return ServerProbe(str(server), problem=response, address=address)
+    # This node answered its own `Hello`, at an address that it did not recognise as its own.
     if response.status.instance == instance:
         return ServerProbe(str(server), own=True)
     return ServerProbe(str(server), status=response.status, address=address)

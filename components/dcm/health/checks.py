@@ -56,6 +56,8 @@ class Health(msgspec.Struct, frozen=True):
 
     `mtus` maps addresses to interface MTUs; `mtu_mismatches` lists the paths with a lower MTU. `absent` explains each
     entry of `node.adapters` that the host lacks. `moving` means that the node has yet to record its new addresses.
+    `operator` means that an operator took it offline, and `identity` is the code of its last identity check. `defined`
+    and `listens` are the endpoints in its definition and in use. `number` is 0 for a node in no cluster.
     """
 
     number: int
@@ -339,6 +341,7 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
         yield Finding(ETCD_CODES[problem["kind"]], "error", None, problem["message"], problem["hint"])
         # The lost quorum and the offline servers are only consequences.
         return
+    # On etcd the servers do not vote, so a single one is enough to have a primary.
     if not status["quorate"] and "etcd" in registry:
         hint = "start any one registry server; see `covey registry status`"
         yield Finding("doctor.no_quorum", "error", None, "this node is in contact with no primary", hint)
@@ -366,6 +369,7 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
             if "etcd" in registry and number in running:
                 hint += ", or run `covey doctor` on that node: it may be unable to use etcd"
             yield Finding("doctor.server", "warning", number, message, hint)
+    # Tolerating a failure takes three servers, so a smaller cluster could not follow the advice.
     if registry.get("tolerates") == 0 and registry["writable"] and len(survey.names) >= 3:
         hint = "add two servers with `covey registry define-server`: three servers tolerate one failure"
         yield Finding("doctor.no_spare", "warning", None, "the loss of one registry server would stop all writes", hint)
@@ -376,6 +380,7 @@ def _recovery_hint(registry: dict[str, Any]) -> str:
     voters = [server for server in registry["servers"] if server.get("voter", True)]
     if sum(server["state"] == "damaged" for server in voters) <= registry.get("tolerates", len(voters)):
         return ""
+    # `incarnation` is a replica's log position, so the highest one loses the fewest writes.
     if intact := [server for server in voters if server.get("incarnation")]:
         best = max(intact, key=lambda server: server["incarnation"])["number"]
         return (
@@ -388,6 +393,7 @@ def _recovery_hint(registry: dict[str, Any]) -> str:
 
 
 def _check_reachability(survey: Survey) -> Iterator[Finding]:
+    """Report failed probes, except those of nodes that are silent or in another cluster, which explains them."""
     for health in survey.health:
         probes = [
             probe
@@ -450,6 +456,7 @@ def _check_path_mtus(survey: Survey) -> Iterator[Finding]:
     paths_by_mtu: dict[tuple[str, int, int], list[str]] = {}
     for health in survey.health:
         for path in health.mtu_mismatches:
+            # A smaller MTU at the target's interface is not the path's fault.
             size = min(path.size, sizes.get(path.target, path.size))
             if path.path_mtu < size:
                 subnet = survey.subnets.get(path.target, "")
@@ -559,4 +566,5 @@ DOCTOR_CHECKS: tuple[Callable[[Survey], Iterator[Finding]], ...] = (
 def run_doctor(survey: Survey) -> list[Finding]:
     """Run all checks and return the findings, errors first."""
     findings = [finding for check in DOCTOR_CHECKS for finding in check(survey)]
+    # The severities sort as text, which puts "error" before "warning".
     return sorted(findings, key=lambda finding: (finding.severity, finding.node or 0, finding.code, finding.message))

@@ -62,6 +62,7 @@ async def node_report(probes: Iterable[Coroutine[Any, Any, ProbeResult]] = ()) -
 
 def without_offline_nodes(report: NodeReport, offline: Iterable[NodeDefinition]) -> NodeReport:
     """Return a report without the probes of offline nodes."""
+    # A target has the form HOST:PORT#KEY, but a probe's result names it without the key.
     offline_endpoints = {target.partition("#")[0] for node in offline for target in join_endpoints(node)}
     return msgspec.structs.replace(
         report, probes=tuple(probe for probe in report.probes if probe.endpoint not in offline_endpoints)
@@ -70,6 +71,7 @@ def without_offline_nodes(report: NodeReport, offline: Iterable[NodeDefinition])
 
 def clock_skew(clock: float, sent_at: float, received_at: float) -> float:
     """Return the minimum skew, in seconds, of a remote clock read between `sent_at` and `received_at`."""
+    # A clock of 0 comes from a release that does not report one.
     if sent_at <= clock <= received_at or not clock:
         return 0.0
     return clock - sent_at if clock < sent_at else clock - received_at
@@ -77,12 +79,14 @@ def clock_skew(clock: float, sent_at: float, received_at: float) -> float:
 
 async def probe_endpoint(bus: Client, node: int, target: str, method: str, **arguments: Any) -> ProbeResult:
     """Probe one endpoint of a node."""
+    # The public key after "#" is needed to connect, but is left out of the report, which must be small.
     endpoint = target.partition("#")[0]
     try:
         await bus.call("dcm", method, node=target, timeout=PROBE_TIMEOUT_SECONDS, **arguments)
     except NO_RESPONSE_ERRORS as error:
         return ProbeResult(node, endpoint, _KEY_SUFFIX.sub("", error.message)[:MAX_PROBLEM_LENGTH])
     except CoveyError:
+        # An error response also shows that the endpoint is reachable.
         pass
     return ProbeResult(node, endpoint)
 
@@ -93,6 +97,7 @@ async def probe_endpoint(bus: Client, node: int, target: str, method: str, **arg
 def probe_members(bus: Client, pending: PendingDefine) -> list[Coroutine[Any, Any, ProbeResult]]:
     """Return probes of the members that can resolve this define if its coordinator fails."""
     arguments = {"cluster_id": pending.cluster.id, "definition_id": pending.definition_id}
+    # All have the node number 0, so they count as one peer and reaching any member is enough.
     return [probe_endpoint(bus, 0, target, "verdict", **arguments) for target in pending.resolvers]
 
 
@@ -127,6 +132,7 @@ def check_stopped_node(state_dir: Path) -> list[Finding]:
         hint = "check that process and its log; it may be suspended"
         message = f"the daemon of {layout.state_dir}, process {pid}, does not respond"
         findings = [Finding("doctor.hung", "error", None, message, hint)]
+        # The holder is "unknown" if the lock file has no pid in it yet.
         findings += check_file_limit(None, "the daemon", open_files_limit(int(pid))) if pid.isdecimal() else ()
     else:
         hint = "run `covey node start FILE`, or start the system service"

@@ -24,6 +24,7 @@ def check_own_unit(node: int | None, node_name: str) -> tuple[Finding, ...]:
     try:
         cgroups = Path("/proc/self/cgroup").read_text().replace("\n", "/").split("/")
         units = [name for name in cgroups if name.endswith(".service")]
+        # systemd sets this variable for a unit's processes. The last unit in the path is the innermost.
         if not units or "INVOCATION_ID" not in os.environ:
             return ()
         command = ["systemctl", "show", "--property=Id,MainPID,KillMode,Delegate,After,ExecReload", "--", units[-1]]
@@ -31,6 +32,7 @@ def check_own_unit(node: int | None, node_name: str) -> tuple[Finding, ...]:
     except (OSError, subprocess.SubprocessError):
         return ()
     properties = dict(line.partition("=")[::2] for line in output.splitlines())
+    # The main process is the supervisor: the DCM's parent, or this process with `isolation: inline`.
     if properties.get("MainPID") not in (str(os.getpid()), str(os.getppid())):
         return ()  # The node was started from within an unrelated service.
     return tuple(

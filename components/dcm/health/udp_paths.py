@@ -35,6 +35,7 @@ async def _read_blocked_paths(bus: Client) -> set[Path]:
         rows: list[dict[str, Any]] = await bus.call("liveness", "paths", timeout=PATHS_TIMEOUT_SECONDS)
     except CoveyError:
         return set()
+    # `arrives` is None while a path's state is unknown, which is not a fault.
     return {(row["from_node"], row["to_node"], row["to"]) for row in rows if row["arrives"] is False}
 
 

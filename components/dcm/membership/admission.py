@@ -62,6 +62,7 @@ class Admission:
     ) -> Admitted | Refusal:
         """Verify a `Knock` from the connection authenticated as `caller_key`. `nonce` must be random."""
         existing = self.handshakes.get(message.transaction)
+        # A resent `Knock` must get the same nonce again, but only if it comes from the same key.
         if existing is not None and not (context.curve and caller_key != existing.knock.key):
             return existing.admitted if existing.knock == message else Refusal("replayed", message.token)
         issued = context.tokens.get(message.token)
@@ -96,6 +97,7 @@ class Admission:
         """
         handshake = self.handshakes.get(message.transaction)
         if handshake is None:
+            # Only mode open allows a define without a handshake, and only if it claims no proof.
             return Refusal("missing") if context.curve or message.proof else None
         token = handshake.knock.token
         if context.curve and caller_key != handshake.knock.key:

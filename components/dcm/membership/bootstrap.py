@@ -28,6 +28,7 @@ async def bootstrap(local_node: LocalNode, daemon: Daemon, name: str) -> Replica
     original = await asyncio.to_thread(local_node.read_original_id)
     if original is None:
         raise IdentityUnreadable(local_node.original_id_problem, "see `node: {identity: …}` in this node's YAML")
+    # The data in etcd outlives a wiped server, which must not create its cluster a second time.
     for stored in await asyncio.to_thread(stored_clusters, local_node.settings.get("registry")):
         if stored.name == name and was_served_by(stored, original, local_node.key, local_node.endpoints()):
             raise AlreadyDefined(describe(stored), advice(stored))

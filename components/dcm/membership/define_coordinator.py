@@ -6,6 +6,8 @@ join token, both sides first prove that they know its secret.
 Invariants: 1. `Commit` is sent only after the registry has the entry. 2. `Finish` is the last effect and occurs once.
 3. A failure after `Write` finishes only after `RollBack`. 4. With a token, no cluster configuration is sent until the
 new node has proved the secret.
+
+`node/crash_points.py` defines the labels d1 to d14, which are logged steps and crash-injection points.
 """
 
 from __future__ import annotations
@@ -311,6 +313,7 @@ class DefineCoordinator:
 
     def _on_registry_failed(self, now: float, input: RegistryFailed) -> list[Effect]:
         self._error = input.error
+        # The request is resent until the phase times out, and a write may have been applied meanwhile.
         if not input.definite:
             self._write_in_doubt = self._write_in_doubt or self.state == "writing"
             return []
@@ -351,6 +354,7 @@ class DefineCoordinator:
             assert self._commit is not None
             return Send(self._commit)
         if self.state == "writing":
+            # The first request is unanswered, so it may be applied even if this one is refused.
             self._write_in_doubt = True
             return self._write_effect()
         return self._read_effect() if self.state == "reading" else RollBack(self.definition_id, self._token_id)
@@ -372,6 +376,7 @@ class DefineCoordinator:
         return [RollBack(self.definition_id, self._token_id)]
 
     def _fail(self, error: CoveyError | None) -> list[Effect]:
+        """End with an error. If the new node may hold a pending record, tell it to drop that."""
         prepare_sent = self.state not in ("knocking", "beginning")
         self._mark_done()
         return [*([Send(Abort(self.transaction))] if prepare_sent else []), Finish(None, error)]
@@ -404,6 +409,7 @@ def trim_replica(replica: Replica) -> Replica:
     free_bytes = MAX_COMMIT_BYTES - len(msgspec.msgpack.encode(msgspec.structs.replace(replica, nodes=NodeTable({}))))
     included: dict[int, NodeDefinition] = {}
     for number in [*required, *(number for number in sorted(nodes) if number not in required)]:
+        # The node's number is its key in the table, and takes up to 5 bytes in msgpack.
         free_bytes -= len(msgspec.msgpack.encode(nodes[number])) + 5 if number in nodes else 0
         if number not in nodes or (free_bytes < 0 and number not in required):
             continue

@@ -1,4 +1,7 @@
-"""Runs both sides of the define protocol against the bus, the registry and the disk."""
+"""Runs both sides of the define protocol against the bus, the registry and the disk.
+
+`node/crash_points.py` defines the labels d1 to d14, which are logged steps and crash-injection points.
+"""
 
 from __future__ import annotations
 
@@ -109,6 +112,7 @@ class DefineDriver:
     async def _define(self, request: DefineRequest) -> tuple[NodeDefinition, tuple[checks.Finding, ...]]:
         """Run one define's coordinator to its end. Return the new definition and the preflight findings."""
         replica = self._local_node.require_replica()
+        # The new node asks these members for the outcome if it hears no more from this one.
         resolvers = [*join_endpoints(replica.node), *other_join_endpoints(replica.node, replica.servers, replica.nodes)]
         machine = coordinator.DefineCoordinator(
             request,
@@ -158,6 +162,7 @@ class DefineDriver:
         try:
             if isinstance(effect, coordinator.Send):
                 target = machine.request.address
+                # The new node does not trust this one yet, so only its join port accepts the connection.
                 if self._local_node.curve and machine.request.token is not None:
                     target = join_endpoint(target, machine.request.token.key)
                 sent_at = time.time()
@@ -209,6 +214,7 @@ class DefineDriver:
         online = frozenset(await online_members(bus))
         offline = [entry.definition for entry in config.entries if entry.definition.number not in online]
         token_use = (await read_value(bus, node_transactions.token_key(effect.token)))[0] if effect.token else None
+        # An earlier attempt whose response was lost may have consumed the token already.
         used_by_this_define = isinstance(token_use, dict) and token_use.get("definition_id") == effect.definition_id
         return RegistryState(
             config.entries,
@@ -220,6 +226,7 @@ class DefineDriver:
                 checks.PreflightFacts(
                     address,
                     report,
+                    # It is not the new node's fault if it cannot reach a member that is offline.
                     probes.without_offline_nodes(prepared.report, offline),
                     effect.skew,
                     prepared.addresses,
@@ -231,6 +238,7 @@ class DefineDriver:
     async def _write_entry(
         self, machine: coordinator.DefineCoordinator, effect: coordinator.Write
     ) -> coordinator.WriteFinished:
+        """Write the node's entry. A resent attempt keeps its request id, so the registry applies it only once."""
         transaction = node_transactions.define(effect.node, effect.erase, effect.begin_revision, effect.token)
         with_exclusions = exclusions.unless_excluded if machine.request.enrolling else exclusions.with_readmission
         result = await self._local_node.bus.call(
@@ -258,6 +266,7 @@ class DefineDriver:
                 # Only `Committed` was lost. The node has become a registry server, which must keep its definition.
                 return None, None
             transaction = node_transactions.undefine(entry, token)
+            # The node must not become a registry server between the check above and this write.
             transaction["compare"].append({"key": SERVERS_KEY, "mod_revision": servers_revision})
             return transaction, None
 
@@ -288,6 +297,7 @@ class DefineDriver:
     @contextmanager
     def expect_token(self, token: Token) -> Iterator[None]:
         """Accept a define with this token, which is never stored, while the block runs."""
+        # The block limits the token's life, so no setting of the clock may expire it.
         self._expected_tokens[token.id] = IssuedToken(token.secret, token.key, -math.inf, math.inf)
         try:
             yield
@@ -335,7 +345,9 @@ class DefineDriver:
             del self._responses[request_id]
 
     def _node_facts(self, message: Any) -> define_participant.NodeFacts:
+        """Describe this node with respect to the cluster that a message names, if any. Blocks."""
         local_node = self._local_node
+        # `Prepare` names the cluster itself, and `Commit` does so in its configuration.
         cluster = getattr(message, "cluster", None) or getattr(getattr(message, "replica", None), "cluster", None)
         if local_node.original_id is None:
             local_node.read_original_id()
@@ -404,7 +416,9 @@ class DefineDriver:
             self._background.start(self._write_rejections(due), "audit a rejected join")
 
     def _count_rejection(self, reason: str, caller_key: str, token: str, address: str) -> list[Refusal]:
+        """Count a rejection, and return those that the rate limit allows to be written now."""
         now = self._now()
+        # `Refusals` has one field for the sender, so key and token share it until they are written.
         due = [*self._refusals.record(now, reason, address, f"{caller_key} {token[:16]}"), *self._refusals.due(now)]
         if self._refusals.has_pending and not self._flushing:
             self._flushing = True
@@ -428,6 +442,7 @@ class DefineDriver:
 
     def _commit_local(self, effect: define_participant.CommitLocal) -> None:
         store, replica = self._local_node.store, effect.replica
+        # What is there belongs to an older definition or an interrupted commit, and must not be reused.
         if replica.cluster.id in store.clusters().clusters:
             store.erase_cluster(replica.cluster.id)
         store.make_cluster(replica.cluster)
@@ -439,6 +454,7 @@ class DefineDriver:
     def _discard_pending(self, transaction: str, cluster_id: str) -> None:
         store = self._local_node.store
         clusters = store.clusters()
+        # Only an interrupted commit is erased. A complete cluster belongs to an older definition.
         if cluster_id in clusters.clusters and clusters.clusters[cluster_id].state == "making":
             store.erase_cluster(cluster_id)
         self._local_node.clusters = store.update_clusters(_remove_pending(transaction))
@@ -479,6 +495,7 @@ def _reword_peer_error(error: CoveyError, address: str) -> CoveyError:
     host = re.escape(address.rpartition(":")[0])
     message = re.sub(rf"dcm@{host}:\d+(#[0-9a-f]*)?", f"the new node at {address}", error.message)
     # A node does not respond to a client that expects another key.
+    # A "#" in the message shows that the endpoint had a key (HOST:PORT#KEY).
     maybe_wrong_key = isinstance(error, Unreachable) and "#" in error.message
     hint = (
         f"{error.hint}; the token must come from `covey node prepare` on that node" if maybe_wrong_key else error.hint

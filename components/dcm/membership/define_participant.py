@@ -6,6 +6,8 @@ requires a join token, which the commit consumes atomically.
 Invariants: 1. `Prepared` is sent only after the pending record is durable. 2. Only a pending define that the registry
 has committed is committed locally. 3. A transaction ends once, and later messages get the same outcome. 4. If a token
 is required, nothing is written or disclosed before it is proved, and no two pending defines share one.
+
+`node/crash_points.py` defines the labels d3 and d12, which are logged steps and crash-injection points.
 """
 
 from __future__ import annotations
@@ -245,6 +247,7 @@ class DefineParticipant:
     # --- messages from the member -----------------------------------------------------------------------------
 
     def _on_message(self, now: float, received: MessageReceived) -> list[Effect]:
+        """Answer a duplicate as before, refuse a foreign caller, and pass any other message to its handler."""
         message = received.message
         transaction: str = getattr(message, "transaction", "")
         if isinstance(message, Knock):
@@ -252,6 +255,7 @@ class DefineParticipant:
         if transaction in self._outcomes:
             return [Respond(received.request_id, self._outcomes[transaction])]
         define = self.defines.get(transaction)
+        # Only the member that proved the token may continue or abort its define.
         if define is not None and received.facts.admission.curve and received.caller_key != define.pending.key:
             return self._deny_admission(received, Refusal("key", define.pending.token))
         if define is None and (response := _response_if_committed(message, received.facts)):
@@ -270,6 +274,7 @@ class DefineParticipant:
             return self._on_commit(define, message, received)
         if isinstance(message, Abort):
             define.waiting_requests.append(received.request_id)
+            # A commit or drop that has begun is not interrupted, and its outcome answers this request.
             return self._drop(define) if define.state in ("storing", "ready", "querying") else []
         return []
 
@@ -350,6 +355,7 @@ class DefineParticipant:
         return []
 
     def _on_commit(self, define: _Define, message: Commit, received: MessageReceived) -> list[Effect]:
+        """Commit a matching definition. The response waits for that write, also if it has begun already."""
         replica = message.replica
         if (replica.cluster.id, replica.node.definition_id, replica.node.key) != (
             define.pending.cluster.id,

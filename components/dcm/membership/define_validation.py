@@ -1,4 +1,7 @@
-"""Step d7 of a define: validates the new node against the registry's contents. Pure: no I/O."""
+"""Step d7 of a define: validates the new node against the registry's contents. Pure: no I/O.
+
+`node/crash_points.py` defines the step labels, which are logged steps and crash-injection points.
+"""
 
 from __future__ import annotations
 
@@ -71,8 +74,10 @@ def validate_define(request: DefineRequest, prepared: Prepared, state: RegistryS
     ]
     for entry in same_host:
         old = entry.definition
+        # This define's own write was applied, although its response was lost.
         if old.definition_id == definition_id:
             return Decision(old, written=True, findings=state.findings)
+        # The host still has this definition on its disk, so it was not reinstalled.
         if prepared.local == old or (prepared.local and prepared.local.definition_id == old.definition_id):
             raise AlreadyDefined(f"the node at {request.address} is already defined as {old.name} ({old.number})")
         if old.number in state.online:
@@ -81,6 +86,7 @@ def validate_define(request: DefineRequest, prepared: Prepared, state: RegistryS
                 f"is online at {', '.join(old.endpoints())}",
                 "give one of the hosts its own identity: `node: {identity: generated}`",
             )
+        # No administrator confirms an enrolment, so it erases only what `enrolment/policy.py` chose.
         if request.enrolling and old.definition_id != request.replaces:
             raise IdentityClone(f"the id {prepared.id!r} belongs to {old.name} ({old.number})")
         if old.number in state.servers.all:
@@ -108,6 +114,7 @@ def validate_define(request: DefineRequest, prepared: Prepared, state: RegistryS
                 f"the address {host} belongs to {address_owners[host].name} ({address_owners[host].number})"
             )
     raise_on_errors(request.address, state.findings)
+    # This comes last, so that the user is asked to confirm only a define that would succeed.
     if same_host and not request.may_replace:
         old = same_host[0].definition
         raise IdentityClone(
@@ -150,6 +157,7 @@ def find_existing_definition(request: DefineRequest, nodes: Iterable[NodeDefinit
 def _check_trust(
     request: DefineRequest, prepared: Prepared, state: RegistryState, others: list[NodeDefinition]
 ) -> None:
+    """Raise unless the define is still open, its token is fresh and is this node's, and the key is unique."""
     if not state.begun:
         raise Refused("the new node abandoned the define before it was committed", "try again")
     token = request.token
@@ -171,6 +179,7 @@ def _check_trust(
 def _choose_number(request: DefineRequest, others: list[NodeDefinition]) -> int:
     taken = {other.number: other.name for other in others}
     if request.number is None:
+        # Among one more number than there are nodes, at least one is free.
         return next(number for number in range(1, len(taken) + 2) if number not in taken)
     if not 1 <= request.number <= 1_000_000:
         raise Refused(f"invalid node number {request.number}", "use a number from 1 to 1000000")
@@ -180,6 +189,7 @@ def _choose_number(request: DefineRequest, others: list[NodeDefinition]) -> int:
 
 
 def _choose_name(request: DefineRequest, prepared: Prepared, number: int, taken: set[str]) -> str:
+    """Return the node's name. A requested one must be free; the host's own gets the number as a suffix if taken."""
     if request.name is not None:
         if check_name(request.name) in taken:
             raise AlreadyDefined(f"a node named {request.name} already exists")

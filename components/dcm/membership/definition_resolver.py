@@ -15,7 +15,7 @@ from .update_driver import compare_and_swap
 
 
 class DefinitionResolver:
-    """Answers for the cluster. `by` is the caller's authenticated key, empty in mode open."""
+    """Answers for the cluster. `caller_key` is the caller's authenticated key, empty in mode open."""
 
     def __init__(self, local_node: LocalNode) -> None:
         self._local_node = local_node

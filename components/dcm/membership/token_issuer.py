@@ -66,6 +66,7 @@ class TokenIssuer:
     def describe_all(self) -> list[dict[str, Any]]:
         """Return the tokens that are remembered, without their secrets."""
         tokens, now = self._local_node.clusters.tokens, time.time()
+        # A define consumes its token only when it commits; until then it merely holds it.
         reserved = {pending.token for pending in self._local_node.clusters.pending.values()}
         rows = []
         for token, issued in sorted(tokens.items(), key=lambda item: item[1].issued_at):

@@ -1,6 +1,8 @@
 """Undefines nodes and clusters: takes a node offline, writes its tombstone, then has it erase its data.
 
 A notified node erases nothing until a member confirms the tombstone. An absent node finds it at its next join.
+
+`node/crash_points.py` defines the labels u1 to u6, which are logged steps and crash-injection points.
 """
 
 from __future__ import annotations
@@ -178,6 +180,7 @@ class Undefiner:
                     "dcm", "definition_gone", node=endpoint, cluster_id=cluster_id, timeout=5.0
                 )
             except CoveyError as error:
+                # The part after "#" is the node's public key, which would only clutter the log.
                 log.info("cannot notify %s that it was undefined: %s", endpoint.partition("#")[0], error)
                 continue
             return bool(response["erased"])
@@ -218,6 +221,7 @@ class Undefiner:
 
     async def _erase(self, cluster_id: str, status: DefinitionStatus | None, reason: str) -> None:
         local_node = self._local_node
+        # Another host with the same id took this definition, perhaps by mistake, so the data is kept.
         if status is not None and status.replaced:
             await asyncio.to_thread(quarantine, local_node.layout, cluster_id, status.definition_id)
         await asyncio.to_thread(local_node.store.erase_cluster, cluster_id)

@@ -1,4 +1,7 @@
-"""Runs the `Change` and `UndefineCoordinator` state machines against the registry."""
+"""Runs the `Change` and `UndefineCoordinator` state machines against the registry.
+
+`node/crash_points.py` defines the labels that they report, which are logged steps and crash-injection points.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +80,7 @@ async def compare_and_swap(
         conflicts += revision is None
         return update_machine.WriteFinished(revision is not None)
 
+    # `plan` both reads and decides, so the machine's own decision just passes its result on.
     machine = update_machine.Change(lambda planned: planned, conflict_error, max_attempts)
     result: Result = await run_machine(machine, perform_effect, on_step)
     return result, revision

@@ -5,6 +5,8 @@ its tombstone and notifies it. Pure: no I/O.
 
 Invariants: 1. Every write follows a read that permits it. 2. A node is notified only after its tombstone exists. 3.
 `Finish` is the last effect and occurs once. 4. Repeating a request gives the same outcome.
+
+`node/crash_points.py` defines the step labels, which are logged steps and crash-injection points.
 """
 
 from __future__ import annotations
@@ -187,12 +189,14 @@ class UndefineCoordinator:
             case "writing", WriteFinished(succeeded):
                 return self._on_write_finished(succeeded)
             case "notifying", Notified(erased):
+                # The undefine succeeds either way: a node that missed it finds the tombstone at its next join.
                 return [*([StepReached("u6")] if erased else []), *self._finish(erased)]
             case (("reading" | "leaving" | "writing"), Failed(error)):
                 return self._finish(False, error)
         raise ImpossibleTransition(f"undefine {self.number}: {self.state} + {type(input).__name__}")
 
     def _on_read(self, facts: UndefineFacts) -> list[Effect]:
+        """Decide the next step. After a write conflict this runs again, with `_entry` from the earlier read."""
         if facts.entry is None:
             if self._entry is not None:
                 # It was undefined concurrently.

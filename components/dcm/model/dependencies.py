@@ -55,11 +55,13 @@ def build_graphs(components: Iterable[Component]) -> DependencyGraphs:
                     f"{name} reads the data of {owner!r}, and there is no such component",
                     "available: " + ", ".join(sorted(by_name)),
                 )
+    # This call only rejects a cycle; the start order follows from the functions.
     topological_order(data, "data")
     order: list[str] = []
     for function in topological_order(functions, "functions"):
         if offered_by[function] not in order:
             order.append(offered_by[function])
+    # A component that offers no function has no position yet, and nothing waits for it.
     order += [name for name in by_name if name not in order]
     return DependencyGraphs(functions, data, offered_by, tuple(order))
 

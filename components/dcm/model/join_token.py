@@ -88,6 +88,7 @@ def rejection_reason(
         return "unknown"
     if issued.used:
         return "cancelled" if issued.cancelled else "used"
+    # The lower bound keeps a clock that was set back from prolonging the token's life.
     if not issued.issued_at - MAX_CLOCK_STEP_SECONDS <= clock < issued.expires:
         return "expired"
     return None if issued.key == key else "key"

@@ -47,6 +47,7 @@ REVOKED_PREFIX = "/cluster/revoked/"
 
 
 def decision_key(definition_id: str) -> str:
+    """Return the key that records the outcome of a define, and later the definition's tombstone."""
     return f"/index/definition/{definition_id}"
 
 
@@ -174,6 +175,10 @@ def modify(entry: NodeEntry, **changes: Any) -> Transaction:
 
 
 def _tombstone_operations(node: NodeDefinition, replaced: bool = False) -> list[dict[str, Any]]:
+    """Return the writes that mark a definition as gone and revoke its key.
+
+    `replaced` tells the old host that another took its place, so that it quarantines its data.
+    """
     value = {"undefined": True, "number": node.number, "key": node.key, **({"replaced": True} if replaced else {})}
     revoked = (
         [{"op": "put", "key": f"{REVOKED_PREFIX}{node.key}", "value": {"number": node.number}}] if node.key else []

@@ -66,6 +66,7 @@ def minimums_at(pool: PoolSection, now: datetime.datetime) -> tuple[dict[str, in
 
 
 def _check_pools(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
+    """Yield the problems that involve several fields. The data is not validated yet, so any type may occur."""
     seen: dict[str, str] = {}
     pools = data.get("pools") if isinstance(data, Mapping) else None
     for name, pool in pools.items() if isinstance(pools, Mapping) else ():
@@ -97,6 +98,7 @@ def _check_pools(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
 
 
 def _check_total(path: tuple[str | int, ...], clusters: Any, nodes: int) -> Iterator[Problem]:
+    # `isinstance` would accept a boolean. The model reports values that are not integers.
     if isinstance(clusters, Mapping) and all(type(number) is int for number in clusters.values()):
         total = sum(clusters.values())
         if total > nodes:

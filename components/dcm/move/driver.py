@@ -1,4 +1,7 @@
-"""Performs the effects of `MoveMachine` in order, times each step and reports the outcome."""
+"""Performs the effects of `MoveMachine` in order, times each step and reports the outcome.
+
+`node/crash_points.py` defines the labels m1 to m6, which are logged steps and crash-injection points.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +51,7 @@ class Mover:
             return self._last_result
         state = self.machine.state
         summary = self._summary(self.machine.current, self.machine.target)
+        # The machine is idle before its result is stored, and a caller must not take that for the end.
         return {"state": "ending" if self._local_node.moving and state == "idle" else state, **summary, "error": None}
 
     def start(self) -> None:
@@ -68,6 +72,7 @@ class Mover:
         future = self._finished if wait else self._departed
         self._begin()
         self._driver.feed(machine.MoveRequested(clusters.current, target, force, clusters.offline))
+        # A caller that gives up must not cancel the future, which the move still has to resolve.
         return await asyncio.shield(future)
 
     def hold(self) -> None:
@@ -139,9 +144,11 @@ class Mover:
             # The lifecycle will meet the same error and report it.
             log.error("%s", error)
             server = False
+        # The node was taken offline after this effect was queued, and a switch would bring it online.
         if self.machine.held:
             return
         self._daemon.feed(lifecycle_events.Switch(new_id(), server, effect.reason))
+        # A component may have extended its stop before the move's deadline was set.
         self._daemon.stop_extensions.notify()
         if self._departed is not None and not self._departed.done():
             self._departed.set_result(self._summary(self.machine.current, self.machine.target))
@@ -152,6 +159,7 @@ class Mover:
         await self._local_node.reload()
         if self._local_node.replica is None and self._daemon.machine.state in machine.IDLE_STATES:
             self._daemon.feed(lifecycle_events.Undefined())
+        # A node that was idle already reports no change of state, but the machine waits for one.
         self._on_node_state(self._daemon.machine.state, self._local_node.clusters.target or "")
 
     async def _report_result(self, effect: machine.Ended) -> None:
@@ -188,6 +196,7 @@ class Mover:
         if not local_node.is_server or self._daemon.machine.state not in JOINED_STATES:
             return
         own_number, servers = local_node.require_replica().node.number, local_node.require_replica().servers.servers
+        # A learner does not vote, so the quorum does not depend on it.
         if own_number not in servers:
             return
         try:
@@ -229,6 +238,7 @@ class Mover:
         try:
             for query in asyncio.as_completed(queries):
                 status = await query or status
+                # Only these answers are final; after any other, a slower member may still give one.
                 if status is not None and status.state in ("defined", "gone"):
                     break
         finally:

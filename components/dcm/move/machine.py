@@ -6,6 +6,8 @@ node therefore tries the target, and falls back to the current cluster on timeou
 Invariants: 1. The node joins only the cluster named by the durable target pointer. 2. The current pointer moves only
 when the node is online in the target. 3. The request is answered once, after the last write. 4. A node that is
 taken offline during a move stays offline.
+
+`node/crash_points.py` defines the labels m1 to m6, which are logged steps and crash-injection points.
 """
 
 from __future__ import annotations
@@ -128,7 +130,7 @@ class MoveMachine:
         self.current: str | None = None
         self.target = ""
         self.reached_steps: list[str] = []
-        self.held = False
+        self.held = False  # whether the node was taken offline during this move
         self._offline = False
         self._deadline: float | None = None
         self._problem: CoveyError | None = None
@@ -165,6 +167,7 @@ class MoveMachine:
         self.reached_steps, self._problem, self._deadline, self.held = [], None, None, False
 
     def _on_checked(self, _now: float, input: Checked) -> list[Effect]:
+        # `_problem` is set if the node was taken offline during the check.
         if problem := input.problem or self._problem:
             return self._end(problem)
         self.state = "pointing"
@@ -181,6 +184,7 @@ class MoveMachine:
 
     def _on_state_while_moving(self, _now: float, input: NodeStateChanged) -> list[Effect]:
         """Record the node's progress in the target, and roll back if it stops there."""
+        # The node is still leaving its previous cluster, which says nothing about the target.
         if "m3" not in self.reached_steps and input.state == "leaving":
             return []
         if input.state in IDLE_STATES:
@@ -190,6 +194,7 @@ class MoveMachine:
             return self._revert()
         if input.cluster != self.target:
             return []
+        # A state implies all earlier steps, and `_reach_step` reports each only once.
         effects = self._reach_step("m3")
         if input.state in ("starting", "configuring", "online"):
             effects += self._reach_step("m4")
@@ -204,6 +209,7 @@ class MoveMachine:
 
     def _on_move_committed(self, now: float, input: PointersWritten) -> list[Effect]:
         if input.problem:
+            # The node is online in the target already, so the write is retried instead of rolled back.
             self._deadline = now + POINTER_RETRY_SECONDS
             return []
         return [*self._reach_step("m6"), *self._end(None)]
@@ -221,9 +227,11 @@ class MoveMachine:
         )
         if self.state == "returning":
             return [GoOffline(self._problem.message)]
+        # In the other states a check or write is in flight, and its handler sees `_problem`.
         return self._revert() if self.state == "moving" else []
 
     def _extend_deadline(self, now: float, input: StopExtended) -> list[Effect]:
+        """Do not count the time that a component needs to stop against the join that follows."""
         assert self._deadline is not None
         self._deadline = max(self._deadline, now + input.seconds + MOVE_TIMEOUT_SECONDS)
         return []

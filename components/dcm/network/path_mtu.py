@@ -24,6 +24,7 @@ def measure_path_mtu(source: str, target: str, size: int, timeout: float = REPLY
     with open_probe_socket(source, target) as prober:
         if prober.send_probe(timeout) is None:
             return None
+        # Silence may be a lost packet or the ICMP rate limit, so the last attempt waits that limit out.
         for pause in (0.0, 0.0, RATE_LIMIT_SECONDS):
             time.sleep(pause)
             reply = prober.send_probe(timeout, size=size)

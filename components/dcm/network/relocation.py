@@ -88,6 +88,7 @@ def wanted_addresses(defined: Sequence[str], selection: Selection, appeared: Col
     defined_by_host = {_host(item): item for item in defined}
     declared = {_host(item): item for item in selection.declared}
     new = [item for item in selection.present if _host(item) not in defined_by_host]
+    # A host that has lost its network may be left with only loopback, where no other node can reach it.
     if not new or (_all_loopback(new) and defined and not _all_loopback(defined)):
         return tuple(defined)
     if not defined_by_host or defined_by_host.keys() - declared.keys():
@@ -124,6 +125,7 @@ def plan_relocation(
     """
     by_number = {entry.definition.number: entry for entry in entries}
     entry = by_number.get(own_location.number)
+    # The node was undefined, and its number may belong to another node by now.
     if entry is None or entry.definition.definition_id != own_location.definition_id:
         return None, own_location.addresses
     others = address_holders(
@@ -159,6 +161,7 @@ def _merge_transactions(parts: Sequence[Transaction]) -> Transaction:
     deleted = {item["key"] for part in parts for item in part["then"] if item["op"] == "delete"}
     return {
         "compare": [item for part in parts for item in part["compare"] if item["key"] not in deleted],
+        # The last operation on a key wins, so an address that changes owner is put and not deleted.
         "then": list({item["key"]: item for part in parts for item in part["then"]}.values()),
     }
 

@@ -25,6 +25,7 @@ async def lookup_host(name: str) -> list[str]:
 async def run_detached(work: Callable[[], Result]) -> Result:
     """Run blocking `work` in a thread that nothing waits for once the caller is cancelled."""
     future: concurrent.futures.Future[Result] = concurrent.futures.Future()
+    # A running future cannot be cancelled, so the thread can still set its result after the caller left.
     future.set_running_or_notify_cancel()
 
     def run() -> None:

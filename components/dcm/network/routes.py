@@ -56,6 +56,7 @@ def compute_routes(networks: Networks, own_number: int, unchanged: Mapping[int, 
 
 def unaffected_peers(routes: Routes, old: Networks, new: Networks, own_number: int) -> dict[int, Peer]:
     """Return the peers of `routes`, which were computed from `old`, that are the same in `new`."""
+    # Hop counts depend on this node's own subnetworks, so a change of its addresses affects every peer.
     if not old.table.same_networks(new.table) or old.addresses(own_number) != new.addresses(own_number):
         return {}
     return {number: peer for number, peer in routes.peers.items() if old.nodes[number] == new.nodes.get(number)}

@@ -115,6 +115,7 @@ class Networks:
             return 1
         if not subnet.hops and not any(own.hops for own in attached):
             return DEFAULT_HOPS
+        # A distance may be stored on either of the two subnetworks.
         configured = [
             hops for own in attached for hops in (own.hops.get(subnet.prefix), subnet.hops.get(own.prefix)) if hops
         ]
@@ -156,5 +157,6 @@ class Networks:
 
 @lru_cache(maxsize=65536)
 def _implicit_subnet(address: str) -> SubnetDefinition:
+    """Return the subnetwork that an address implies. Its prefix also serves as its id and its name."""
     prefix = str(ipaddress.ip_interface(address).network)
     return SubnetDefinition(prefix, prefix, prefix, DEFAULT_NETWORK)

@@ -73,6 +73,7 @@ class Trial:
             # A route that stays as it is may be broken already, so a majority has to confirm those too.
             self._quorum = len(servers) // 2 + 1
             self.routes = list(dict.fromkeys([*routes(permutations(self._servers, 2), QUORUM_SERVICES), *self.routes]))
+        # These nodes cannot try their routes, so they cause a warning instead of a refusal.
         self._offline = [
             number
             for number in sorted(new.nodes.keys() - set(self._online))
@@ -119,6 +120,7 @@ class Trial:
     def _peers_of(self, origin: int) -> list[int]:
         servers = [number for number in self._servers if number != origin]
         others = [number for number in self._online if number != origin and number not in self._servers]
+        # Higher numbers come first and then the order wraps around, which spreads the trials over all nodes.
         others.sort(key=lambda number: number < origin)
         return servers + others[: max(MIN_NEIGHBOURS, MAX_PEERS - len(servers))]
 

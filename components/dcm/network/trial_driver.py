@@ -30,6 +30,7 @@ PAYLOAD_BYTES = 10_000
 async def confirm_routes(bus: Client, old: Networks, new: Networks, servers: Collection[int]) -> list[str]:
     """Raise Refused unless the nodes can still reach each other in `new`. Return warnings about what is unknown."""
     # A node that has just failed is still in the view, and a busy one can miss the timeout.
+    # A refusal therefore counts only if a second trial confirms it.
     with suppress(Refused):
         return await _run_trial(bus, old, new, servers)
     return await _run_trial(bus, old, new, servers)

@@ -127,6 +127,7 @@ def modify_subnet(topology: Networks, reference: str, id: str, changes: Mapping[
     table = _with_subnet(topology.table, new)
     if new.prefix == old.prefix:
         return table
+    # Other subnetworks store their distance to this one under its prefix.
     subnets = {key: _rekey_hops(subnet, old.prefix, new.prefix) for key, subnet in table.subnets.items()}
     return msgspec.structs.replace(table, subnets=subnets)
 
@@ -167,6 +168,7 @@ def parse_prefix(text: str) -> str:
         network = ipaddress.ip_network(text, strict=False)
     except ValueError:
         raise UsageError(f"invalid subnetwork prefix {text!r}", "write PREFIX/BITS, for example 10.1.0.0/16") from None
+    # Host bits are set. The lenient parse above allows the hint to name the intended prefix.
     if int(ipaddress.ip_interface(text).ip) != int(network.network_address):
         raise UsageError(f"invalid subnetwork prefix {text!r}", f"did you mean {network}?")
     if "/" not in text or not network.prefixlen:
@@ -272,6 +274,7 @@ def nested_subnets(subnets: Iterable[SubnetDefinition]) -> Iterator[tuple[Subnet
     """
     enclosing: list[tuple[Any, SubnetDefinition]] = []
     prefixes: list[tuple[Any, SubnetDefinition]] = [(ipaddress.ip_network(subnet.prefix), subnet) for subnet in subnets]
+    # In this order a prefix follows all that contain it, so a stack of those is enough.
     for prefix, subnet in sorted(prefixes, key=lambda pair: (pair[0].version, pair[0])):
         while enclosing and (enclosing[-1][0].version != prefix.version or not prefix.subnet_of(enclosing[-1][0])):
             enclosing.pop()

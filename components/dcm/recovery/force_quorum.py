@@ -57,7 +57,11 @@ class Survey(msgspec.Struct, frozen=True):
         return [number for number in self.servers if number not in intact]
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the survey as plain data."""
+        """Return the survey as plain data. The keys are released, so they keep their names.
+
+        `copies` are the replicas, and `state` is the best one's state directory. `doubtful` is the index range of its
+        entries that are not known to be committed, and `unsure` counts the user writes among them.
+        """
         best = self.best.copy
         return {
             "cluster": {"name": self.cluster.name, "id": self.cluster.id},
@@ -72,6 +76,11 @@ class Survey(msgspec.Struct, frozen=True):
 
 
 def _replica_to_dict(replica: FoundReplica) -> dict[str, Any]:
+    """Return a replica as plain data. The keys are released, so they keep their names.
+
+    `state` is the node's state directory, `aside` means quarantined, and `sound` means intact. `incarnation` is the log
+    position: the generation, the term of the last entry, and the last index.
+    """
     copy = replica.copy
     return {
         "state": str(replica.directory.layout.state_dir),
@@ -94,6 +103,7 @@ def check_engine(state_dir: Path, selector: str | None = None) -> None:
     layout = Layout(state_dir)
     defined = Store(layout).clusters().defined()
     chosen = [cluster_id for cluster_id, known in defined.items() if selector in (None, cluster_id, known.name)]
+    # `survey_replicas` reports a selector that matches no cluster or several.
     if len(chosen) == 1:
         check_embedded(layout.cluster(chosen[0]).directory)
 
@@ -135,6 +145,7 @@ def _inspect_replica(directory: StoppedNode, cluster_id: str) -> FoundReplica | 
 
 
 def _check_defined(replica: FoundReplica) -> None:
+    """Raise Refused if the replica's own node was undefined, since that node is to become the only server."""
     item = replica.copy.store.get(node_key(replica.node.number))
     value = unpack_value(item.value) if item else None
     if not isinstance(value, dict) or value.get("definition_id") != replica.node.definition_id:

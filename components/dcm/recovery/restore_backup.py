@@ -32,6 +32,7 @@ from ..storage.layout import Layout
 from .stopped_node import StoppedNode
 
 NOT_GENERATED = "not generated yet"
+"""Stands for a key or an id that does not exist yet, so that a restore can be planned without writing one."""
 
 
 class HostIdentity(msgspec.Struct, frozen=True):
@@ -108,6 +109,7 @@ def plan_restore(backup: Backup, host: HostIdentity, number: int | None = None) 
     for entry in nodes.values():
         _check_no_conflict(entry.definition, host)
     node = NodeDefinition(number, host.name, host.id, uuid.uuid4().hex, host.addresses, host.port, host.key)
+    # An ordinary define leaves a tombstone for the old definition, in case its host returns.
     transaction = define(node, [old] if old else [])
     try:
         copy = next_generation(
@@ -188,6 +190,7 @@ def adopt(directory: StoppedNode, plan: RestorePlan, section: Section, stored: B
 
 
 def _commit(directory: StoppedNode, plan: RestorePlan, action: str, install: Callable[[Path], None]) -> None:
+    """Write a plan to an empty state directory. `install` writes the registry's part."""
     check_empty(directory)
     store, replica = directory.store, plan.replica
     cluster = replica.cluster
@@ -197,6 +200,7 @@ def _commit(directory: StoppedNode, plan: RestorePlan, action: str, install: Cal
             "move it away; nothing was changed, and nothing removed",
         )
     details = {"cluster": cluster.id, "name": cluster.name, "number": replica.node.number, "taken": plan.label.taken_at}
+    # The released audit field `incarnation` is the log position at which the backup was taken.
     with directory.audited(action, **details, incarnation=list(plan.label.incarnation)):
         try:
             store.make_cluster(cluster)

@@ -46,6 +46,7 @@ class StoppedNode:
 def lock_stopped_node(state_dir: Path) -> Iterator[StoppedNode]:
     """Lock a state directory. Raises AlreadyRunning if it is in use, or Refused if another user owns it."""
     layout = Layout(state_dir)
+    # A restore may name a state directory that does not exist yet.
     nearest = next(directory for directory in (layout.state_dir, *layout.state_dir.parents) if directory.exists())
     owner = nearest.stat().st_uid
     if layout.state_dir.exists() and owner != os.geteuid():

@@ -18,7 +18,11 @@ from ..node.plugin_status import PluginList, PluginReport
 from .context import RpcContext
 
 DISCOVERY_STEPS = {22: "j4", 23: "j5", 24: "j6"}
-"""The join step that corresponds to each discovery step of the boot."""
+"""The label in `node/crash_points.py`, a logged step and crash-injection point, for each discovery step of a boot.
+
+The numbers are those of `covey node boot-log`: discovery has started (22), its resources are in the registry (23), and
+all controllers have reported (24).
+"""
 
 
 class ComponentHandlers:
@@ -50,6 +54,7 @@ class ComponentHandlers:
             raise BadArguments(str(error)) from error
         if number in DISCOVERY_STEPS:
             reach_step(DISCOVERY_STEPS[number], self._local_node)
+        # The join waits for the report that covers all controllers, not for that of a single one.
         if number == 24 and not component.startswith("controller:"):
             self._daemon.feed(lifecycle_events.ControllersReady())
 
@@ -124,6 +129,7 @@ class ComponentHandlers:
     @verb(Role.COMPONENT)
     async def audit(self, *, who: str, uid: int, what: str, outcome: str, about: dict[str, Any]) -> None:
         """Append an audit entry for a component. `uid` is -1 if unknown."""
+        # These names would collide with the entry's own fields.
         about = {name: value for name, value in about.items() if name not in ("who", "what", "outcome", "uid")}
         await self._local_node.audit(who, what, outcome, uid if uid >= 0 else None, **about)
 
@@ -153,6 +159,7 @@ class ComponentHandlers:
         """Start a plugin component that waits for demand, and wait up to `wait` seconds (at most 60) for it."""
         wait = min(max(wait, 0.0), 60.0)
         await self._host.settled(wait / 2, [name])
+        # The first wait lets the plugin load, since only a loaded component can be woken.
         self._host.wake(name)
         await self._host.settled(wait / 2, [name])
 

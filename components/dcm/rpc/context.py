@@ -85,6 +85,7 @@ class RpcContext:
         """Raise Denied unless both the caller and this node are defined to the cluster."""
         if cluster_id in self.local_node.clusters.defined():
             table = await asyncio.to_thread(self.local_node.store.nodes, cluster_id)
+            # Mode open has no keys, so the caller's role is all that can be checked there.
             if self.local_node.curve:
                 if any(request.key == node.key for node in table.nodes.values()):
                     return
@@ -100,6 +101,7 @@ class RpcContext:
 
         async def call() -> dict[str, Any]:
             target = number if self.is_remote(number) else None
+            # A component may extend its stop, so waiting for it can outlast a fixed timeout.
             if arguments.get("wait"):
                 return dict(
                     await call_through_stop(

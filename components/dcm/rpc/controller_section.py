@@ -47,6 +47,7 @@ class ControllerSection:
         self._handlers = handlers
 
     async def plan(self, file: ClusterFile) -> Plan:
+        # Read the guard before the entries, so that comparing it covers them.
         guard_revision, stored = await revision_of(self._bus, GUARD_KEY), await self._read_stored()
         folder = self._local_node.settings["folder"]
         parsed = await asyncio.to_thread(
@@ -103,6 +104,7 @@ class ControllerSection:
     async def _check_with_nodes(self, file: ClusterFile, changes: list[Change], plan: Plan) -> list[Problem]:
         """Add what the nodes report to the plan, and return the problems that refuse the file."""
         try:
+            # Removing entries needs no support, so it stays possible while older nodes are members.
             if any(change.action != "delete" for change in changes):
                 await require_feature(self._bus, "controllers", f"the section `{SECTION}`")
         except Refused as error:
@@ -168,6 +170,7 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
     if not plan.classes and not plan.removed_classes:
         return []
     guard_key = GUARDS + "failover"
+    # The file must not commit if a failover service changes after this check.
     plan.compare.setdefault(guard_key, await revision_of(bus, guard_key))
     values = {item["key"]: item["value"] for item in await read_all(bus, DEFINITIONS_PREFIX)} | plan.put
     problems = []
@@ -176,6 +179,7 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
             continue
         for resource in (each for field in ("resources", "checks", "requires") for each in service.get(field, ())):
             cls, planned = resource["class"], plan.classes.get(resource["class"])
+            # `has_key` returns None if the keys are unknown, which is no reason to refuse the file.
             if cls in plan.removed_classes or (planned and planned.has_key(resource["key"]) is False):
                 name = key.removeprefix(DEFINITIONS_PREFIX)
                 message = f"the failover service {name} uses {cls} {quoted(resource['key'])}, which would not exist"
@@ -201,6 +205,7 @@ def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings:
     errors = []
     for problem, nodes in nodes_by_problem.items():
         everywhere = nodes_by_path[problem.path] >= trials.keys() - set(disabled)
+        # A problem without a path concerns no single option: the whole controller fails to start.
         ends_controller = not problem.path and any(trials[node].running for node in nodes)
         reason = problem.message if problem.path else f"the controller {controller} would not start: {problem.message}"
         message = f"on {_format_names(nodes)}: {reason}"
@@ -218,6 +223,7 @@ def _add_classes(trials: Mapping[str, NodeTrial], classes: dict[str, PlannedClas
         for description in result.trial.classes:
             known = classes.get(description["name"], PlannedClass(description, keys=()))
             listed, keys = result.trial.keys.get(description["name"]), None
+            # If one node cannot list its keys, the keys of the whole class are unknown (None).
             if listed is not None and known.keys is not None:
                 keys = (*known.keys, *(key for key in listed if key not in known.keys))
             fullest = max(known.description, description, key=lambda variant: len(variant["attributes"]))

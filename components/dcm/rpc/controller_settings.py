@@ -134,15 +134,18 @@ class ControllerSettingsHandlers:
         local_node, daemon = self._local_node, self._daemon
         settings = merge_settings(entry, own_entries(local_node.config).get(name, {}))
         runs = settings.get("enabled", True) and name not in local_node.blocked
+        # This is set only if the cluster wants the controller and this node prevents it from running.
         disabled = bool(entry) and entry.get("enabled", True) and not runs
         row = self._plugins.row(name, daemon.crashed, daemon.machine.running) or {}
         current_classes = tuple(row.get("classes", ()))
+        # Options in a file are validated even if the controller will not run here, since they get stored.
         if not (runs or (file and entry.get("options"))):
             return NodeTrial(disabled=disabled, current_classes=current_classes)
         replica = local_node.require_replica()
         node = Node(replica.node.number, replica.node.name, replica.cluster.name, str(local_node.layout.state_dir))
         source = (file.text, file.name) if file and entry else ("", "")
         request = TrialRequest(name, settings.get("options", {}), local_node.settings["folder"], node, *source)
+        # Third-party code is kept out of the DCM's process, unless the node runs everything in one.
         in_process = self._plugins.is_shipped(name) or local_node.config.isolation == "inline"
         try:
             trial = await (call_on_thread if in_process else call_in_new_process)(try_controller, request)

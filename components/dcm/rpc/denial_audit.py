@@ -33,6 +33,7 @@ class DenialAuditor:
         uid, now = header.uid, asyncio.get_running_loop().time()
         if len(self._counts) >= MAX_TRACKED_USERS:
             self._counts.clear()
+        # One header can stand for a batch of requests.
         self._counts[uid] += header.count
         if self._rate_limit.allow(now, str(uid)):
             times = self._counts.pop(uid)

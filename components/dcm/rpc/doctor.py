@@ -70,6 +70,7 @@ class DoctorHandlers:
             self._plugin_findings(),
         )
         findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey), *resource_findings]
+        # Without a quorum, a node's own claim to be online may be out of date.
         online = [each.number for each in survey.health if each.state == "online" and survey.status["quorate"]]
         findings += await self._drift([each.number for each in survey.health], online)
         findings += [
@@ -115,6 +116,7 @@ class DoctorHandlers:
         return msgspec.convert(response, list[checks.Finding])
 
     async def _survey(self) -> checks.Survey:
+        """Collect the facts that the checks evaluate, from all nodes at once."""
         replica = self._local_node.replica
         names = {number: node.name for number, node in sorted(replica.nodes.nodes.items())} if replica else {}
         own_number = replica.node.number if replica else 0
@@ -124,6 +126,7 @@ class DoctorHandlers:
             self._measure_hops(),
             *(self._query_health(number) for number in names if number != own_number),
         )
+        # The type of each result tells its outcome; see `_query_health`.
         health = (own_health, *(result for result in results if isinstance(result, checks.Health)))
         silent = {number: reason for result in results if isinstance(result, tuple) for number, reason in [result]}
         elsewhere = frozenset(result for result in results if isinstance(result, int))
@@ -192,6 +195,7 @@ class DoctorHandlers:
         path_probes = []
         if replica is not None:
             others = [node for number, node in sorted(local_node.nodes.items()) if number != replica.node.number]
+            # Each node probes its successors in a ring, so every node is probed at a bounded cost.
             higher = [node for node in others if node.number > replica.node.number]
             neighbours = [*higher, *(node for node in others if node not in higher)][:PROBED_NEIGHBOURS]
             path_probes = [

@@ -37,6 +37,7 @@ class HistoryHandlers:
         self._rpc.require_online("read the history")
         before = await self._history.content(old)
         after = await (self._history.current() if new is None else self._history.content(new))
+        # A section is None if its owner did not respond, which must not be mistaken for an empty section.
         unread = {section for side in (before, after) for section, entries in side.items() if entries is None}
         changes = [change for change in versions.differences(before, after) if change.section not in unread]
         return {

@@ -89,6 +89,7 @@ def _read_audit_log(log: AuditLog, select: str, last: int) -> dict[str, Any]:
     try:
         for entry in log.entries():
             if matches is None or matches(entry):
+                # The field `previous` only links the hash chain, whose state is reported as `breaks`.
                 entries.append({name: value for name, value in entry.items() if name != "previous"})
         breaks = [
             {"file": chain_break.path.name, "line": chain_break.line, "reason": chain_break.reason}

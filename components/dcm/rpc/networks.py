@@ -135,6 +135,7 @@ class NetworkHandlers:
         if service not in services:
             raise NotFound(f"there is no service {service!r}", "services: " + ", ".join(sorted(services)))
         topology = self._topology()
+        # Only the servers receive registry traffic; every node runs the other services.
         served = replica.servers.running if service == "registry" else replica.nodes.nodes
         chosen, rejected = topology.rank_addresses(
             service, node, [node_address for node_address in topology.all_addresses() if node_address.node in served]
@@ -178,11 +179,13 @@ class NetworkHandlers:
         targets: dict[str, str] = {}
         for node, address in topology.all_addresses():
             if node != own_number:
+                # Hop counts are stored per subnetwork, so one address stands for each.
                 targets.setdefault(topology.subnet_of(address).id, address)
         pairs = [
             (own_address, target)
             for own_address in topology.addresses(own_number)
             for subnet, target in targets.items()
+            # A probe needs both ends in the same address family, and only IPv6 has colons.
             if subnet != topology.subnet_of(own_address).id and (":" in own_address) == (":" in target)
         ]
 
@@ -261,6 +264,7 @@ class NetworkHandlers:
         def update(topology: Networks) -> NetworkTable:
             nonlocal subnet_id
             old = changes.find_subnet(topology, subnet).id
+            # An implicit subnetwork is not in the table, and gets the new id when it is stored.
             subnet_id = old if old in topology.table.subnets else id
             return changes.modify_subnet(topology, subnet, id, fields)
 
@@ -372,6 +376,7 @@ class NetworkHandlers:
                 changes.check_topology(Networks(table, nodes))
                 if table == config.networks:
                     return None, table
+                # The list is changed in place, because `submit` holds it and records it in the history.
                 planned[:] = table_changes(config.networks, table)
                 return update_table(config.networks, table, guard_revision, guard_value), table
 

@@ -86,6 +86,7 @@ class NodeHandlers:
         return {**msgspec.to_builtins(verdict), "fix": join_check.remedy_for(verdict)}
 
     async def _last_verdict(self) -> join_check.Verdict:
+        """Return the last identity check's result or, if there is none, what the local files alone show."""
         local_node = self._local_node
         # The local files are unusable, so there is nothing to compare.
         if local_node.problem:
@@ -165,6 +166,7 @@ class NodeHandlers:
         """Bring a node online. Returns once the join has started."""
         async with self._rpc.audited(request, "node_online", number=number):
             async with self._rpc.cluster_lock:
+                # An operator may have restored a corrupt file since this node failed.
                 await self._rpc.reload_if_idle()
                 if number is None or not self._rpc.is_remote(number):
                     self._require_same_cluster(request)
@@ -183,6 +185,7 @@ class NodeHandlers:
                 return await self._rpc.forward("node_offline", number, wait=wait, operator=operator)
             self._require_same_cluster(request)
             self._local_node.require_replica()
+            # Such a request comes from another node's undefine, not from a person.
             if not operator:
                 self._undefiner.check_not_mutual(request.node)
             self._mover.hold()
@@ -234,6 +237,7 @@ class NodeHandlers:
     # --- helpers ----------------------------------------------------------------------------------------------
 
     def _enrolment_wait_reason(self) -> str:
+        """Return what keeps this node from entering a cluster. A member's wait for promotion does not count."""
         return self._rpc.waiting_for if self._daemon.machine.state == "undefined" else ""
 
     async def _component_status(self, service: str) -> dict[str, Any] | None:
@@ -255,6 +259,7 @@ class NodeHandlers:
         }
 
     def _require_same_cluster(self, request: Request) -> None:
+        """Refuse a request from a cluster that this node has left, where its number may mean another node."""
         replica = self._local_node.replica
         if request.cluster and replica is not None and request.cluster != replica.cluster.id:
             raise WrongCluster(

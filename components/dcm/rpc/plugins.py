@@ -73,6 +73,7 @@ class PluginHandlers:
             return await self._change_blocked(name, None, force)
 
     async def _change_blocked(self, name: str, blocked: BlockRecord | None, force: bool) -> dict[str, Any]:
+        """Store or remove a block, and restart the processes that it affects. Return the plugin's entry."""
         async with self.lock, self._controllers.drained(self._affected_controllers(name), force=force):
             others = {key: value for key, value in self._local_node.blocked.items() if key != name}
             await self._local_node.save_blocked(others if blocked is None else {**others, name: blocked})
@@ -103,6 +104,7 @@ class PluginHandlers:
             row = self._row(name)
             if controller:
                 state, reason = await self._controllers.wait_until_started(name, PLUGIN_RESTART_WAIT_SECONDS)
+                # If a component has the same name, its entry is returned unless the controller failed.
                 if not row["group"].endswith("components") or state == "failed":
                     row = await self._wait_for_row(name, state) | {"state": state, "reason": reason}
             warnings = self._stale_code_warnings(name)
@@ -134,6 +136,7 @@ class PluginHandlers:
         """Return a controller's entry once the Resource Manager has reported its new state, or after a timeout."""
         with suppress(TimeoutError):
             async with asyncio.timeout(CONTROLLER_STATUS_TIMEOUT_SECONDS):
+                # The state "found" means that the controller has not started, so no report is to be expected.
                 while state != "found" and self._row(name).get("state") != state:
                     await self._daemon.wait_for_change()
         return self._row(name)
@@ -151,11 +154,13 @@ class PluginHandlers:
             raise Refused(f"{name} is not enabled on this node", "enable it in the node file and run `covey reload`")
 
     def _stale_code_warnings(self, name: str) -> list[str]:
+        """Return why a restart cannot have loaded the plugin's new code, if that is so."""
         if self._plugins.is_shipped(name):
             return [f"{name} is part of covey; restart the node to load a new version"]
         return [INLINE_CODE_WARNING] if self._local_node.config.isolation == "inline" else []
 
     def _affected_controllers(self, name: str) -> list[str]:
+        """Return the controllers that stop with this plugin, because they run in its process."""
         return self._controllers.sharing_process([name]) if name in self._plugins.controller_names() else []
 
     def _row(self, name: str) -> dict[str, Any]:

@@ -93,6 +93,7 @@ class ServerHandlers:
                             "registry",
                             method,
                             server=number,
+                            # Every attempt has the same id, so that the registry applies the change only once.
                             request_id=request.request_id,
                             timeout=min(max(remaining, RETRY_DELAY_SECONDS), ATTEMPT_TIMEOUT_SECONDS)
                             if before_attempt is not None

@@ -1,6 +1,8 @@
 """Reload, by RPC or on SIGHUP: apply a changed node file and changes in the installed plugins.
 
 A reload applies all changes or none. Only the settings of plugins and the roles are reloadable.
+
+`node/crash_points.py` defines the labels f1 to f5, which are logged steps and crash-injection points.
 """
 
 from __future__ import annotations
@@ -123,6 +125,8 @@ class ReloadHandlers:
         return config_file.changed_settings(self._local_node.flat_controllers, flat)
 
     def _stopping_controllers(self, changes: _Changes) -> list[str]:
+        """Return the controllers whose running actions these changes would interrupt."""
+        # The Resource Manager restarts, and every action passes through it.
         if changes.affects_polling:
             return self._plugins.controller_names()
         return self._controllers.sharing_process(changes.affected(CONTROLLERS))
@@ -156,6 +160,7 @@ class ReloadHandlers:
             )
             names = config_file.changed_settings(self._local_node.flat_settings, config_file.flatten_settings(new))
             entries = self._local_node.cluster_controllers
+            # Controller settings are also compared as they take effect, merged with those of the cluster.
             names = sorted({*names, *await self.changed_controller_settings(new, entries)})
             changes = _Changes(names, _plugin_differences(self._plugins.installed(), installed))
             needs_restart = [name for name in names if not name.startswith(RELOADABLE_PREFIXES)]
@@ -203,6 +208,7 @@ class ReloadHandlers:
 
     async def _check_options(self, config: Any, changes: _Changes, installed: list[Candidate]) -> None:
         """Raise InvalidFile if the new settings of an enabled component have invalid options."""
+        # A plugin that was only installed or updated is left out, since this check is about the file.
         edited = _Changes(changes.settings, {}).affected(COMPONENTS)
         for plugin in installed:
             if (
@@ -222,6 +228,7 @@ class ReloadHandlers:
     async def _apply_or_roll_back(
         self, config: Any, entries: ControllerEntries, changes: _Changes, installed: list[Candidate]
     ) -> None:
+        """Switch to the new settings. On any failure, even a cancellation, switch the same plugins back."""
         before = self._local_node.config, self._local_node.cluster_controllers, changes, self._plugins.installed()
         try:
             await self._switch_to(config, entries, changes, installed)
@@ -262,6 +269,7 @@ class ReloadHandlers:
     async def controller_warnings(self, names: list[str]) -> list[str]:
         """Wait for these controllers to start; return a warning for each that does not."""
         names = [name for name in names if name in self._plugins.controller_names()]
+        # Do not wait for a controller that will not start: it has no work, or the node is offline.
         names = [name for name in names if self._plugins.has_work(name) and self._daemon.machine.running]
         warnings = []
         for name, (state, reason) in zip(

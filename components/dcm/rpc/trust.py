@@ -56,6 +56,7 @@ class TrustHandlers:
     @verb(anywhere=True)
     async def join_message(self, request: Request, *, body: bytes) -> bytes:
         """Handle a define message on the join port. The caller must prove a join token."""
+        # Only the join port authenticates a caller's key, so a request without one came another way.
         key = request.key
         if not key:
             raise Denied("define messages are accepted only on the join port", "use `covey node define`")
@@ -164,6 +165,7 @@ class TrustHandlers:
             *(query_definition_status(self._local_node.bus, [target], cluster_id, node) for target in targets)
         )
         by_state = {status.state: status for status in statuses if status is not None}
+        # One node that still lists this definition outweighs the others, because erasing cannot be undone.
         return by_state.get("defined") or by_state.get("gone") or by_state.get("unknown")
 
     async def _find_online_peer(self, cluster_id: str) -> str:
@@ -177,6 +179,7 @@ class TrustHandlers:
             except CoveyError:
                 return ""
             return (
+                # A target has the form HOST:PORT#KEY, and the public key would only clutter the message.
                 target.partition("#")[0]
                 if (response["cluster_id"], response["state"]) == (cluster_id, "online")
                 else ""
