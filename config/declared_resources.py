@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from .fields.field_types import Name
+from .loading.error_messages import validation_error
+
+ALL_NODES_HINT = "omit 'nodes' to declare the resource on every node that has the class"
 
 
 class DeclarationEntry(BaseModel):
@@ -24,3 +27,10 @@ class DeclarationEntry(BaseModel):
     drift: Literal["correct", "report"] = Field(
         default="correct", description="Whether a later change of the resource is undone, or only reported."
     )
+
+    @field_validator("nodes", mode="before")
+    @classmethod
+    def _refuse_all(cls, value: Any) -> Any:
+        if value in ("all", "*"):
+            raise validation_error("wrong_type", f"'nodes' must be a list of node names, not '{value}'", ALL_NODES_HINT)
+        return value

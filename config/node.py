@@ -374,6 +374,10 @@ def _validation_context(
 
 def cross_field_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Problem | Part]:
     """Run the cross-field checks on data of any shape."""
+    if _get_nested(data, "covey") is not None and _get_nested(data, "node") is None:
+        message = "this is not a node file: 'covey' starts a cluster file or a controller's description"
+        hint = "check a cluster file with `covey cluster apply FILE --plan`"
+        yield Problem(("covey",), "unknown_key", message, hint, at_key=True, wrong_file=True)
     adapters, mode = _get_nested(data, "node", "adapters"), _get_nested(data, "security", "mode")
     yield from _duplicate_addresses(adapters)
     if _get_nested(data, "lab") is True:

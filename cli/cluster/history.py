@@ -15,7 +15,21 @@ from .node_changes import apply_and_undefine, undefine_option
 from .settings_file import ACTION_SIGNS, TIMEOUT_SECONDS, render_changes, render_result
 
 MAX_NAMED_CHANGES = 5
-VERSION = click.IntRange(1, 2**63 - 1)
+
+
+class VersionNumber(click.IntRange):
+    """The number of a version, with an error that says where to find one."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter:
+            self.fail(
+                f"{value!r} is not a version; they start at 1, and `covey cluster history` lists them", param, ctx
+            )
+
+
+VERSION = VersionNumber(1, 2**63 - 1)
 
 
 @standalone_command("history", examples=["covey cluster history", "covey cluster history -o json"])

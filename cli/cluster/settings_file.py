@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -65,12 +66,25 @@ def render_result(data: dict[str, Any], source: str) -> Iterator[Block]:
 def _changed_fields(before: Any, after: Any) -> Iterator[str]:
     if not (isinstance(before, dict) and isinstance(after, dict)):
         before, after = {"value": before}, {"value": after}
+    for path, old, new in _differences(before, after):
+        yield f"    {path}: {old} -> {new}" if before else f"    {path}: {new}"
+
+
+def _differences(before: dict[str, Any], after: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str, str]]:
+    """Yield the dotted path and both texts of each value that differs. A list is one value."""
     for key in after | before:
-        old, new = (
-            json.dumps(fields[key], ensure_ascii=False) if key in fields else "(unset)" for fields in (before, after)
-        )
-        if before.get(key) != after.get(key):
-            yield f"    {key}: {old} -> {new}" if before else f"    {key}: {new}"
+        if before.get(key) == after.get(key) and (not prefix or (key in before) == (key in after)):
+            continue
+        path = prefix + (key if re.fullmatch(r"[\w/-]+", key) else json.dumps(key, ensure_ascii=False))
+        old, new = before.get(key, {}), after.get(key, {})
+        if isinstance(old, dict) and isinstance(new, dict) and (old or new):
+            yield from _differences(old, new, f"{path}.")
+        else:
+            yield path, _format_field(before, key), _format_field(after, key)
+
+
+def _format_field(fields: dict[str, Any], key: str) -> str:
+    return json.dumps(fields[key], ensure_ascii=False) if key in fields else "(unset)"
 
 
 def dump_file() -> int:

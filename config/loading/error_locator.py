@@ -22,7 +22,10 @@ from .yaml_tree import Scalar, Section, Sequence, Tree, child_of, entry_span, su
 
 
 class Problem(NamedTuple):
-    """An error from a cross-field check. `within` narrows it to an (offset, length) inside a string."""
+    """An error from a cross-field check. `within` narrows it to an (offset, length) inside a string.
+
+    `wrong_file` means that the file is of another kind, so it is not validated further.
+    """
 
     path: error_messages.Path
     code: str
@@ -32,6 +35,7 @@ class Problem(NamedTuple):
     at_key: bool = False
     repair: Repair | None = None
     within: tuple[int, int] | None = None
+    wrong_file: bool = False
 
 
 class Part(NamedTuple):
@@ -152,12 +156,12 @@ class ErrorLocator:
         """Report an unknown key, and return the path of a similar valid key if there is one."""
         key, parent = str(located.path[-1]), located.path[:-1]
         section = self._subtree(parent)
-        allowed = set(self._fields_at(parent))
+        allowed = self._fields_at(parent)
         present = set(section.items) if isinstance(section, Section) else set()
         text = error_messages.unknown_key(key, parent, allowed, present, section_allowing(key, self.model))
         fix = self._to_fix(located.path, True, text.repair)
         self._report(self._position_of(located.path, at_key=True), text.code, text.message, text.hint, fix=fix)
-        similar = closest_match(key, allowed - present)
+        similar = closest_match(key, set(allowed) - present)
         return (*parent, similar) if similar else None
 
     def _fields_at(self, path: error_messages.Path) -> dict[str, FieldInfo]:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, get_args
 
+from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 from pydantic_core.core_schema import ErrorType
 
@@ -65,6 +66,9 @@ _LENGTHS: dict[str, str] = {
 _SAFE_FIX_LEAD = 0.1
 """The lead in similarity over the runner-up that makes a suggestion a safe fix."""
 _BOOLS = {"y": "true", "n": "false"}
+_FREE_FORM = dict[str, Any]
+_FREE_FORM_KEYS = {"options": "an option of the plugin", "values": "an attribute"}
+"""Mappings whose keys a plugin defines, and what those keys are. An unknown key beside one probably belongs in it."""
 
 
 class ErrorText(NamedTuple):
@@ -174,16 +178,18 @@ def as_item(text: str, quoted: bool) -> str:
 
 
 def unknown_key(
-    key: str, parent: Path, allowed: Iterable[str], present: Iterable[str] = (), valid_section: str = ""
+    key: str, parent: Path, allowed: Mapping[str, FieldInfo], present: Iterable[str] = (), valid_section: str = ""
 ) -> ErrorText:
     """Describe an unknown key. `valid_section` is the section in which it would be valid."""
     section = f" in {format_path(parent)}" if parent else ""
     names = list(allowed)
+    free_form = next((name for name in _FREE_FORM_KEYS if name in names and allowed[name].annotation == _FREE_FORM), "")
     hint, repair = suggestion_hint(key, names), closest_repair(key, names)
     if valid_section and "did you mean" not in hint:
         hint, repair = "\n".join(part for part in (f"it belongs in '{valid_section}'", hint) if part), DROP
     elif repair is None or repair.text in present:
-        hint, repair = "\n".join(part for part in ("" if repair else "remove it", hint) if part), DROP
+        advice = f"move it under '{free_form}' if it is {_FREE_FORM_KEYS[free_form]}" if free_form else "remove it"
+        hint, repair = "\n".join(part for part in ("" if repair else advice, hint) if part), DROP
     return ErrorText("unknown_key", f"unknown key {quoted(key)}{section}", hint, repair=repair)
 
 

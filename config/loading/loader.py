@@ -168,6 +168,9 @@ def _validate_tree(
             keep_text(root, result.path)
         elif isinstance(result, Expected):
             locator.expected.append(result)
+        elif isinstance(result, Problem) and result.wrong_file:
+            locator.add_problem(result)
+            return None
     values = with_defaults(plain(root))
     instance = None
     try:

@@ -152,19 +152,21 @@ class Controller:
         """Set writable attributes to the validated values. May return a mapping of the resulting values."""
         raise _unsupported_error(self, "set", "resources cannot be changed")
 
+    _define_hint: ClassVar[str] = ""
+    """How to add a resource to a built-in controller that takes its resources from its options."""
+
     def define(self, resource: Resource, values: dict[str, Any]) -> Any:
         """Create a resource from validated values, with defaults applied. May return the resulting values."""
-        raise _unsupported_error(self, "define", "resources cannot be defined")
+        raise _unsupported_error(self, "define", "resources cannot be defined", self._define_hint)
 
     def undefine(self, resource: Resource) -> Any:
         """Remove a resource permanently. The next discovery must not report it."""
         raise _unsupported_error(self, "undefine", "resources cannot be removed")
 
 
-def _unsupported_error(controller: Controller, method: str, consequence: str) -> Unsupported:
-    return Unsupported(
-        f"{type(controller).__name__} does not implement {method}(), so {consequence}", "add it to the controller"
-    )
+def _unsupported_error(controller: Controller, method: str, consequence: str, hint: str = "") -> Unsupported:
+    hint = hint or "make the change with another tool, then run `covey resource refresh`"
+    return Unsupported(f"{type(controller).__name__} does not implement {method}(), so {consequence}", hint)
 
 
 def action(class_name: str, name: str = "") -> Callable[[Method], Method]:

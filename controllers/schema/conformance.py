@@ -156,6 +156,8 @@ def checked_definition(
     definable |= {
         attribute.name: attribute for attribute in description.attributes if attribute.required or attribute.writable
     }
+    allowed = _format_choices("", definable, "allowed")
+    misspelled: set[str | None] = set()
     values = _with_current_names(description, values, problems)
     for name, value in values.items():
         if name in definable and value is None and _defaults_to_null(definable[name]) and name not in description.key:
@@ -163,13 +165,15 @@ def checked_definition(
         elif name in definable:
             _validate_into(description, valid, problems, definable[name], value, as_text)
         elif description.attribute(name) is None:
-            problems.append(f"there is no attribute {name!r}: {_format_choices(name, definable, 'to define')}")
+            match = closest_match(name, definable)
+            misspelled.add(match)
+            problems.append(f"there is no attribute {name!r} ({f'did you mean {match!r}?' if match else allowed})")
         else:
-            problems.append(f"{name} is set by the controller: {_format_choices('', definable, 'to define')}")
+            problems.append(f"{name} is set by the controller ({allowed})")
     for name, declared in definable.items():
         if name not in values and declared.has_default and not (name in description.key and declared.default is None):
             valid[name] = declared.default
-        elif name not in values and (declared.required or name in description.key):
+        elif name not in values and name not in misspelled and (declared.required or name in description.key):
             problems.append(f"{name} ({declared.type_text}) is missing")
     if problems:
         raise BadAttribute(f"{description.name}: {'; '.join(problems)}", "nothing was defined")

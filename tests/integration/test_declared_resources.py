@@ -17,7 +17,9 @@ from covey.components.dcm.rpc.reload import ReloadHandlers
 from covey.components.registry.settings import MAX_OPERATIONS
 from covey.components.resources.declared import section
 from covey.components.sections import features
-from covey.errors import Busy, InvalidFile
+from covey.controllers.api.base import Resource
+from covey.controllers.builtin.exec import Exec
+from covey.errors import Busy, InvalidFile, Unsupported
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
 
@@ -345,6 +347,40 @@ def test_invalid_declarations_are_refused_with_their_lines(node: HostedNode) -> 
         ((found_line, message),) = refusal(node, entries)
         assert text in message and abs(found_line - line) <= 1, (entries, found_line, message)
     assert revision(node) == before
+
+
+def test_common_mistakes_get_a_hint_that_leads_to_a_valid_file(node: HostedNode) -> None:
+    for content, hint in [
+        ({"resources": account(entry={"nodes": "all"})}, "omit 'nodes'"),
+        ({"resources": account(entry={"nodes": ["all"]})}, "omit 'nodes'"),
+        ({"resources": account(entry={"Quota": 1})}, "move it under 'values'"),
+        ({"resources": account(Home=1.1)}, "put the value in quotes"),
+        ({"controllers": {"exec": {"classes": {}}}}, "move it under 'options'"),
+    ]:
+        with pytest.raises(InvalidFile) as caught:
+            node.call("dcm", "cluster_apply", text=yaml.safe_dump({"covey": 1, **content}), file="c.yaml")
+        (finding,) = caught.value.details["findings"]
+        assert hint in finding["hint"], finding
+
+
+def test_declaring_a_resource_of_an_exec_class_says_where_to_list_it(cluster: Start) -> None:
+    node = cluster(controllers={"exec": {}})[1]
+    marker = {
+        "version": 1,
+        "key": ["Name"],
+        "attributes": {"Name": {"type": "string", "kind": "persistent"}},
+        "exec": {"resources": [{"Name": "web"}], "command": ["true"]},
+    }
+    content = {
+        "covey": 1,
+        "controllers": {"exec": {"options": {"classes": {"Marker": marker}}}},
+        "resources": {"a": {"class": "Marker", "values": {"Name": "a"}}},
+    }
+    planned = node.call("dcm", "cluster_apply", text=yaml.safe_dump(content), file="c.yaml", plan=True)
+    assert any("cannot create or change a resource; list it under `exec.res" in each for each in planned["warnings"])
+    with pytest.raises(Unsupported) as caught:
+        Exec().define(Resource("Marker", {"Name": "a"}, "a"), {})
+    assert "under `exec.resources`" in caught.value.hint
 
 
 def test_the_section_is_refused_until_every_node_supports_it(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:

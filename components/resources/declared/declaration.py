@@ -128,6 +128,9 @@ def _replace_references(
                 raise error(
                     "is not sensitive, so the registry would show the file's contents", "write the value itself"
                 )
+            items = value if field.many and isinstance(value, list) else [value]
+            if field.type == "string" and any(isinstance(item, int | float) for item in items):
+                raise error("takes text, and YAML reads this as a number or a boolean", "put the value in quotes")
             return value
         if not field.sensitive and isinstance(value, Mapping):
             return {name: visit(attribute, item, field.field(name)) for name, item in value.items()}

@@ -42,6 +42,9 @@ CLASS_REPORT_TIMEOUT_SECONDS = 5.0
 
 CLASS_REPORT_POLL_SECONDS = 0.1
 
+CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`controllers.ocf.options.agents`"}
+"""The controllers that have neither `define` nor `set`, and where their resources are listed instead."""
+
 Variants = list[tuple[ClassDescription, set[str]]]
 """The descriptions of a class, each with the names of the nodes that use it."""
 
@@ -207,6 +210,9 @@ def _find_problems(
             if not classes.get(declaration.cls):
                 message = f"no online node has a class '{declaration.cls}'"
                 yield _problem((name, "class"), message, _suggest(declaration.cls, known_classes))
+            elif place := CONFIGURED_RESOURCES.get(controller := classes[declaration.cls][0][0].controller):
+                message = f"the {controller} controller cannot create or change a resource; list it under {place}"
+                yield _problem((name, "class"), message)._replace(severity="warning")
             yield from _check_nodes(name, declaration, nodes)
             if other := next((other for other in others if _overlap(declaration, declarations[other])), None):
                 hint = "declare it once, or for different nodes; --prune removes an entry that the file omits"
@@ -222,9 +228,12 @@ def _check_values(declaration: Declaration, variants: Variants) -> str:
 
 
 def _check_nodes(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:
+    from ....config.declared_resources import ALL_NODES_HINT
+
     for index, node in enumerate(declaration.nodes):
         if node not in nodes:
-            yield _problem((name, "nodes", index), f"there is no node named '{node}'", _suggest(node, nodes))
+            hint = ALL_NODES_HINT if node == "all" else _suggest(node, nodes)
+            yield _problem((name, "nodes", index), f"there is no node named '{node}'", hint)
         elif node in declaration.nodes[:index]:
             yield _problem((name, "nodes", index), f"the node {node} is listed twice")
 

@@ -84,6 +84,7 @@ class Exec(Controller):
     """Resources backed by external commands."""
 
     options: ExecOptions
+    _define_hint = "list the resource under `exec.resources` in its class, or make its `discover` command report it"
 
     def __init__(self) -> None:
         self._files: dict[str, LoadedFile] = {}

@@ -22,6 +22,7 @@ class Ocf(Controller):
     """OCF resource agents as resources."""
 
     options: OcfOptions
+    _define_hint = "list the resource under `controllers.ocf.options.agents`"
 
     def __init__(self) -> None:
         self._instances: dict[str, Instance] = {}

@@ -271,3 +271,9 @@ def test_suggested_name_is_valid(name: str) -> None:
     assert problem is not None
     suggested = problem[1].splitlines()[0].removeprefix("write ")
     assert name_problem(suggested) is None
+
+
+def test_a_cluster_file_gets_one_finding_that_names_the_right_command(tmp_path: Path) -> None:
+    (tmp_path / "c.yaml").write_text("covey: 1\nresources: {}\ncontrollers: {exec: {pol: 5s}}\n")
+    (finding,) = check_node(tmp_path / "c.yaml")
+    assert "covey cluster apply FILE --plan" in finding.hint and finding.fix is None

@@ -307,7 +307,10 @@ def test_definition_needs_key_and_required_values_and_gets_defaults() -> None:
         checked_definition(lamp, {"Wats": 3, "Hours": 1, "Colour": 5})
     for expected_text in ("did you mean 'Watts'?", "Hours is set by the controller", "Colour: 5 is not a valid string"):
         assert expected_text in caught.value.message
-    assert "Name (string) is missing; Watts (float64) is missing" in caught.value.message
+    assert caught.value.message.endswith("; Name (string) is missing")
+    with pytest.raises(BadAttribute) as caught:
+        checked_definition(lamp, {"Name": "desk", "watts": 3})
+    assert caught.value.message.endswith(": there is no attribute 'watts' (did you mean 'Watts'?)")
 
 
 def test_action_arguments_are_validated() -> None:

@@ -1,0 +1,37 @@
+"""How changes of the cluster's settings are printed, and how their versions are named."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+import pytest
+from covey.cli.cluster.history import VERSION
+from covey.cli.cluster.settings_file import render_changes
+
+
+def rendered(before: Any, after: Any) -> list[Any]:
+    change = {"action": "update", "section": "controllers", "name": "exec", "before": before, "after": after}
+    return list(render_changes([change]))[1:]
+
+
+def test_only_the_changed_values_are_printed_by_path() -> None:
+    before = {"options": {"same": {"a": 1}, "Marker": {"command": ["true"], "gone": {"a": 1}, "null": None}}}
+    after = {"options": {"same": {"a": 1}, "Marker": {"command": ["false"], "empty": {}}, "a.b": 2}}
+    assert rendered(before, after) == [
+        '    options.Marker.command: ["true"] -> ["false"]',
+        "    options.Marker.empty: (unset) -> {}",
+        "    options.Marker.gone.a: 1 -> (unset)",
+        "    options.Marker.null: null -> (unset)",
+        '    options."a.b": (unset) -> 2',
+    ]
+
+
+def test_a_new_entry_lists_its_values_by_path() -> None:
+    assert rendered(None, {"options": {"a": {"b": 1}}}) == ["    options.a.b: 1"]
+
+
+@pytest.mark.parametrize("text", ["0", "last", str(2**63)])
+def test_an_invalid_version_points_to_the_history(text: str) -> None:
+    with pytest.raises(click.BadParameter, match="they start at 1, and `covey cluster history` lists them"):
+        VERSION.convert(text, None, None)
