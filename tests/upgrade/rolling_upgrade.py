@@ -551,6 +551,22 @@ def test_the_history_has_the_settings_that_old_nodes_write(release: str) -> None
         assert drift.code == 3 and "unknown: n2: the node could not be compared: it runs an older release" in drift.out
 
 
+@pytest.mark.parametrize("release", RELEASES)
+def test_new_sections_are_refused_until_the_last_node_is_upgraded(release: str) -> None:
+    sections = ("controllers: {host: {poll: 1m}}", "resources: {lo: {class: Adapter, values: {Name: lo}}}")
+    with nodes_of(CURRENT, release, isolation="inline", hardware=True) as cluster:
+        new, old = cluster
+        bootstrap(new)
+        join(new, old)
+        for section in sections:
+            with pytest.raises(errors.CoveyError, match="n2 .*older release"):
+                new.call("dcm", "cluster_apply", text=f"covey: 1\n{section}\n")
+        upgrade(old)
+        cluster.wait_online()
+        assert new.call("dcm", "cluster_apply", text=f"covey: 1\n{sections[0]}\n", timeout=PATIENCE)["changed"]
+        old.wait("the settings", lambda status: "host" in status["controllers"], ask=("dcm", "settings_status"))
+
+
 def test_new_failover_features_are_refused_until_the_last_node_is_upgraded() -> None:
     with released_service(CURRENT, LATEST) as flags:
         new, old = flags.cluster
