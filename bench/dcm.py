@@ -17,7 +17,7 @@ import statistics
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -110,15 +110,15 @@ def read_memory(processes: Processes) -> dict[str, float]:
     return {"": round(sum(megabytes.values()), 1), **megabytes}
 
 
-def read_cpu_usage(processes: Processes) -> dict[str, tuple[float, int]]:
-    """Return the CPU seconds and the voluntary context switches of each process of a node."""
-    usage: dict[str, tuple[float, int]] = {}
+def read_cpu_usage(processes: Processes) -> dict[tuple[str, str], tuple[float, int]]:
+    """Return the CPU seconds and the voluntary context switches of a node's threads, by process name and thread id."""
+    usage = {}
     for pid, name in processes.items():
-        used, sleeps = usage.get(name, (0.0, 0))
         for thread in Path(f"/proc/{pid}/task").iterdir():
-            used += int((thread / "schedstat").read_text().split()[0]) / 1e9
-            sleeps += int((thread / "status").read_text().split("voluntary_ctxt_switches:")[1].split()[0])
-        usage[name] = used, sleeps
+            with suppress(FileNotFoundError, ProcessLookupError):  # The thread has ended.
+                used = int((thread / "schedstat").read_text().split()[0]) / 1e9
+                sleeps = int((thread / "status").read_text().split("voluntary_ctxt_switches:")[1].split()[0])
+                usage[name, thread.name] = used, sleeps
     return usage
 
 
@@ -132,10 +132,11 @@ def measure_idle(nodes: Sequence[Processes], seconds: float) -> list[dict[str, d
     results = []
     for node, (earlier, start_time) in zip(nodes, before, strict=True):
         now, elapsed = read_cpu_usage(node), time.monotonic() - start_time
-        by_process = {
-            name: {"share": 100 * (now[name][0] - used) / elapsed, "wakes": (now[name][1] - sleeps) / elapsed}
-            for name, (used, sleeps) in earlier.items()
-        }
+        by_process = {name: {"share": 0.0, "wakes": 0.0} for name in node.values()}
+        for (name, thread), (used, sleeps) in now.items():
+            used_before, sleeps_before = earlier.get((name, thread), (0.0, 0))
+            by_process[name]["share"] += 100 * (used - used_before) / elapsed
+            by_process[name]["wakes"] += (sleeps - sleeps_before) / elapsed
         by_process[""] = {
             figure: sum(figures[figure] for figures in by_process.values()) for figure in ("share", "wakes")
         }

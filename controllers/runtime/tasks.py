@@ -121,10 +121,8 @@ class Tasks:
     def _describe(self, label: str, error: BaseException | None) -> TaskFailure:
         if error is None:
             return TaskFailure(f"{label}: it returned, but must run until it is cancelled")
-        root, cause = self._executor.root, error
-        while isinstance(cause, BaseExceptionGroup):
-            cause = cause.exceptions[0]
-        reason = f"{label}: {cause.message}" if isinstance(cause, CoveyError) else format_failure(label, cause, root)
+        root = self._executor.root
+        reason = f"{label}: {error.message}" if isinstance(error, CoveyError) else format_failure(label, error, root)
         return TaskFailure(scrub(reason), format_traceback_tail(error, root))
 
     def _record_failure(self, name: str, failure: TaskFailure) -> None:

@@ -198,7 +198,7 @@ with open(sys.argv[1], "w") as file:
 def test_a_process_started_by_an_action_survives_a_restart_of_the_unit(tmp_path: Path, cgroups: list[Path]) -> None:
     (tmp_path / "n1.yaml").write_text(NODE)
     (tmp_path / "daemon.yaml").write_text(DAEMON)
-    systemd_unit.write(tmp_path / "n1.yaml", "n1", tmp_path / "unit")
+    systemd_unit.write(tmp_path / "n1.yaml", "n1", Path("/run/n1"), tmp_path / "unit")
     unit = (tmp_path / "unit").read_text().replace("[Unit]\n", "[Unit]\nDefaultDependencies=no\n")
     report = run_under_systemd(
         tmp_path, cgroups, {"covey-n1.service": unit, "tester.service": UNITS["tester.service"]}, RESTART_PROGRAM

@@ -36,7 +36,7 @@ def test_reordering_on_a_slow_link_does_not_multiply_messages() -> None:
     cluster = RegistryCluster(1, 3)
     world, primary = cluster.world, cluster.wait_writable()
     lagging = other_voters(cluster, primary)[0]
-    slow = Link(low=0.3, high=0.6, reorder=0.3, isolated_write=2.0)
+    slow = Link(low=0.3, high=0.6, reorder=0.3, late=2.0)
     world.set_link(primary, lagging, slow)
     world.set_link(lagging, primary, slow)
     for node in cluster.servers:
