@@ -559,7 +559,7 @@ def test_new_sections_are_refused_until_the_last_node_is_upgraded(release: str) 
         bootstrap(new)
         join(new, old)
         for section in sections:
-            with pytest.raises(errors.CoveyError, match="n2 .*older release"):
+            with pytest.raises(errors.CoveyError, match=r"n2 .*older release"):
                 new.call("dcm", "cluster_apply", text=f"covey: 1\n{section}\n")
         upgrade(old)
         cluster.wait_online()
