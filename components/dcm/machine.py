@@ -7,6 +7,9 @@ has a new boot id. A move is a leave and a join that keep the processes.
 Invariants: 1. Components run only while joining, online or leaving. 2. Local data is erased only in scenario 2 or 4,
 with nothing running. 3. The node is announced only after scenario 1 or a completed scenario 3. 4. Components stop one
 at a time, in reverse start order.
+
+The scenarios are defined by `SCENARIOS` in `identity/join_check.py`. The numbers in `START_STEPS` and `RecordStep` are
+boot log steps, defined by `STEPS` in `storage/boot_log.py`: 6 reads the global configuration, and 7 checks the id.
 """
 
 from __future__ import annotations
@@ -111,6 +114,7 @@ class NodeMachine:
         self._timers: dict[str, float] = {}
         self._wait_reason = ""
         self._replacement_pending = False
+        # The state and reason that follow once everything has stopped. "checking" means that the node joins again.
         self._after_leave: tuple[State, str] = ("offline", "")
         self._next_boot_id = ""
         self._keep_processes = False  # whether stopped components keep their processes, for a move
@@ -192,12 +196,15 @@ class NodeMachine:
         if input.name not in self.running or input.name in self._started:
             return []
         self._started.add(input.name)
+        # A restart after a crash must not record the step a second time.
         number = START_STEPS.get(input.name)
         steps: list[Effect] = []
         if number and number not in self._recorded_steps:
             self._recorded_steps.add(number)
+            # On a node that is not a server, the registry component only forwards requests to the servers.
             outcome = "remote" if input.name == "registry" and not self._is_server else "done"
             steps = [RecordStep(number, f"started {input.name}", outcome)]
+        # Only the newest component holds up the queue. An earlier one that reports here was restarted after a crash.
         return [*steps, *(self._start_next() if input.name == self.running[-1] else [])]
 
     def _on_function_ready(self, now: float, input: FunctionReady) -> list[Effect]:
@@ -206,6 +213,8 @@ class NodeMachine:
         if self.state == "checking" and input.function == "registry.reads":
             self._timers.pop("read", None)
             return [ReadGlobal()]
+        # A function that becomes ready on an online node belongs to a restarted component, which has lost what the join
+        # told it. That part of the join is therefore repeated.
         if self.state == "online" and not was_ready and input.function == "liveness":
             return [Announce()]
         if self.state == "online" and not was_ready and input.function == "resources":
@@ -246,9 +255,11 @@ class NodeMachine:
 
     def _retry_check(self, now: float, reason: str) -> list[Effect]:
         self._timers["read"] = now + READ_RETRY_SECONDS
+        # The check is repeated often, so only a new reason is published and logged.
         if reason == self._wait_reason:
             return []
         self._wait_reason = reason
+        # Until the registry allows reads, the join waits for the read (step 6) and not for the check (step 7).
         step = RecordStep(7 if "registry.reads" in self.ready else 6, reason, "waiting")
         return [self._enter("checking", reason), step]
 
@@ -260,6 +271,7 @@ class NodeMachine:
         if input.conflict:
             return self._on_clone_detected(now, CloneDetected(input.conflict))
         self._replacement_pending = not input.done
+        # If writes are not open yet, `_on_function_ready` makes the next attempt, so no timer is needed.
         if self._replacement_pending and "registry.writes" in self.ready:
             self._timers["replace"] = now + READ_RETRY_SECONDS
         return [RefreshLocal(), *self._enter_starting(now)] if self.state == "checking" else self._maybe_configure(now)
@@ -304,6 +316,7 @@ class NodeMachine:
         return [Discover()]
 
     def _on_discovery_done(self, _now: float, _input: DiscoveryDone | None = None) -> list[Effect]:
+        # Both the result and the timeout lead here. The timer is gone after the first, so the node is announced once.
         timer = self._timers.pop("discovery", None)
         return [Announce()] if timer is not None else []
 
@@ -327,6 +340,7 @@ class NodeMachine:
         effects += [CloseFunctions(tuple(sorted(lost)))] if lost else []
         recent = [crashed_at for crashed_at in self._crashes.get(name, []) if now - crashed_at < CRASH_WINDOW_SECONDS]
         self._crashes[name] = [*recent, now]
+        # The plan holds only the core components. Any other process runs controllers, which the node can do without.
         essential = name in self._plan.order
         if essential and len(recent) + 1 >= MAX_CRASHES:
             return [
@@ -347,6 +361,7 @@ class NodeMachine:
         delay = backoff(*REJOIN_BACKOFF_SECONDS, len(self._failure_times) - 1)
         message = f"{summary} {CRASH_WINDOW_SECONDS:g} s: {reason}; the node tries again after {delay:g} s"
         effects = self._stop_all(now, ("failed", message))
+        # This must follow `_stop_all`, which resets the delay so that no other failure leads to a rejoin.
         self._rejoin_delay = delay
         return effects
 
@@ -364,11 +379,13 @@ class NodeMachine:
     def _on_switch(self, now: float, input: Switch) -> list[Effect]:
         """Leave as usual but keep the processes, then join the target cluster."""
         self._next_boot_id, self._is_server = input.boot_id, input.server
+        # An idle node has no cluster to leave.
         if not self.running:
             return self._join(now, input.server, input.boot_id)
         return self._leave(now, ("checking", input.reason), keep=True)
 
     def _on_switch_while_leaving(self, _now: float, input: Switch) -> list[Effect]:
+        # The cluster has undefined this node, and no request may cancel the erasure of its data.
         if self._after_leave[0] != "undefined":
             self._after_leave = ("checking", input.reason)
             self._next_boot_id, self._is_server = input.boot_id, input.server
@@ -382,6 +399,7 @@ class NodeMachine:
         return self._stop_all(now, ("failed", input.reason))
 
     def _leave(self, now: float, after: tuple[State, str], keep: bool = False) -> list[Effect]:
+        """Leave the view, and then stop everything. Only Liveness can leave, so without it the node stops at once."""
         if "liveness" not in self.ready:
             return self._stop_all(now, after, keep)
         self._after_leave, self._keep_processes = after, keep
@@ -397,6 +415,7 @@ class NodeMachine:
         return []
 
     def _on_left(self, now: float, _input: Left | None = None) -> list[Effect]:
+        # Both the result and the timeout lead here. `_stop_all` clears the timer, so only the first of them counts.
         return self._stop_all(now, self._after_leave, self._keep_processes) if "leave" in self._timers else []
 
     def _stop_all(self, now: float, after: tuple[State, str], keep: bool = False) -> list[Effect]:
@@ -409,6 +428,7 @@ class NodeMachine:
         return [*entered, *([CloseFunctions(closed)] if closed else []), *self._stop_next(now)]
 
     def _stop_next(self, now: float) -> list[Effect]:
+        """Stop the newest component, or go on to the state in `_after_leave` if none is left."""
         if self.running:
             return [StopComponent(self.running[-1], STOP_TIMEOUT_SECONDS, self._keep_processes)]
         state, reason = self._after_leave
@@ -432,6 +452,7 @@ class NodeMachine:
         return [self._enter("undefined", self._after_leave[1])]
 
     def _on_online_while_leaving(self, _now: float, input: OnlineRequested) -> list[Effect]:
+        # The node's data is about to be erased, so there will be no cluster to join.
         if self._after_leave[0] == "undefined":
             return []
         self._after_leave, self._next_boot_id, self._is_server = (
@@ -449,6 +470,7 @@ class NodeMachine:
         return [self._enter("undefined")]
 
     def _on_offline_while_leaving(self, _now: float, input: OfflineRequested) -> list[Effect]:
+        # The request cancels a planned rejoin, but not a pending erasure.
         if self._after_leave[0] != "undefined":
             self._after_leave = ("offline", input.reason)
         return [PersistOffline(True)] if input.operator else []
@@ -468,6 +490,8 @@ class NodeMachine:
                 del self._timers[name]
                 effects += [ReadGlobal()] if "registry.reads" in self.ready else []
             elif name == "verdict":
+                # The identity check has no result yet. An undefined node may be unable to read the registry at all, so
+                # other nodes are asked.
                 self._status_query_delay = backoff(self._status_query_delay, STATUS_QUERY_BACKOFF_SECONDS[1], 1)
                 self._timers[name] = now + self._status_query_delay
                 effects.append(QueryDefinitionStatus())

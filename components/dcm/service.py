@@ -89,6 +89,7 @@ async def main(context: DcmContext) -> None:
         local_node.settings["controllers"], local_node.settings["components"]
     )
     daemon.hosted = host = ComponentHost(local_node, daemon, plugins, core)
+    # Core components are never retired, and `processes` lists only the controllers that may still run.
     daemon.is_retired = lambda process: process not in order and process not in plugins.processes()
     controllers = ControllerProcesses(local_node, daemon, plugins)
     watcher = Watcher(local_node, daemon)
@@ -99,6 +100,7 @@ async def main(context: DcmContext) -> None:
     rpc, undefiner = RpcContext(local_node, daemon), Undefiner(local_node, daemon)
     enrolment = LocalState(local_node, daemon)
     nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover)
+    # `files` is created below and needs `history`, so the lambda postpones the lookup.
     history = SettingsHistory(local_node, lambda wait: files.read_settings(wait))  # noqa: PLW0108
     networks = NetworkHandlers(rpc, watcher, host.graphs, history)
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
@@ -168,6 +170,7 @@ async def _run_until_shutdown(daemon: Daemon, coroutines: Iterable[Awaitable[Non
     try:
         daemon.start()
         await asyncio.wait([*tasks, shutdown], return_when=asyncio.FIRST_COMPLETED)
+        # A task that failed ends the DCM with its error and without leaving, so that the supervisor restarts it.
         for task in tasks:
             if task.done():
                 task.result()
@@ -194,6 +197,8 @@ async def _recover(local_node: LocalNode, spawner: Spawner) -> None:
         await local_node.audit("dcm", "local_erased", "done", cluster=cluster_id, reason="cleanup after a crash")
     await local_node.report_repairs()
     await local_node.configure_broker(force=True)
+    # Processes that outlived a crashed DCM belong to its boot, and the next join starts them again. An inline spawner
+    # has no such processes.
     for name in sorted(getattr(spawner, "running", ()), reverse=True):
         await spawner.stop(name, STOP_TIMEOUT_SECONDS)
 
@@ -216,6 +221,7 @@ def core_components(plugins: PluginManager) -> list[Component]:
         manager.load("covey.components", CORE)
         return [component for plugin, component in manager.call("covey_component") if plugin in CORE]
 
+    # A safe manager loads no third-party plugin, so no wrapper takes part in this call.
     core = declared_by(PluginManager(safe=True))
     wrapped = declared_by(plugins)
     if changed := [component.name for component in core if component not in wrapped]:
@@ -231,6 +237,7 @@ def _load_and_clean_up(local_node: LocalNode) -> list[str]:
     local_node.load()
     erased: list[str] = []
     if not local_node.problem:
+        # Erasing changes the list of clusters and may move the pointers, so the state is loaded again.
         erased = local_node.store.erase_incomplete()
         local_node.load()
     if local_node.replica is not None:

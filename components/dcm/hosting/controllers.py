@@ -43,6 +43,7 @@ class ControllerProcesses:
     @asynccontextmanager
     async def drained(self, names: Iterable[str], *, force: bool = False) -> AsyncIterator[None]:
         """Wait for the actions of these controllers and hold off new ones, unless `force`. Raises Busy."""
+        # Only controllers that answer a quick call are drained, so that a hung one does not cost the whole wait.
         responding = [] if force else list(await self._call_each(names, "running"))
         try:
             if unfinished := _flatten_actions(await self._call_each(responding, "drain", wait=DRAIN_TIMEOUT_SECONDS)):
@@ -83,16 +84,21 @@ class ControllerProcesses:
         runs, machine = self._daemon.runs, self._daemon.machine
         self._daemon.crashed.pop(process, None)
         if process in machine.running:
+            # The built-in controllers are covey's own code, so a new run in the same process is enough to apply the
+            # settings. A third-party controller needs a new process, which imports the code that is on disk now.
             await runs.end(process, STOP_TIMEOUT_SECONDS, keep=process == BUILTIN_PROCESS)
+            # `running` is tested again because the node may have left its cluster during the wait. A process whose
+            # controllers are now blocked, disabled or uninstalled stays stopped.
             if process in machine.running and process in self._plugins.processes():
                 await runs.begin(process, self._local_node.boot_id)
+        # The state machine does not know this process yet. It must start it, so that it also stops it later.
         elif machine.running and process in self._plugins.processes():
             self._daemon.feed(lifecycle_events.ControllersRequested((process,)))  # ignored until controllers may run
 
     async def wait_until_started(
         self, name: str, seconds: float = CONTROLLER_STATUS_TIMEOUT_SECONDS
     ) -> tuple[str, str]:
-        """Wait for a controller to start; return its state (`running`, `failed` or `status`) and the reason."""
+        """Wait for a controller to start; return its state (`running`, `failed` or `found`) and the reason."""
         service = f"controller.{name}"
         try:
             await self._local_node.bus.wait_for_service(service, timeout=seconds)

@@ -63,6 +63,7 @@ def unmet_dependencies(
         else:
             admitted[plugin] = declaration
     known = [*declared.values(), *unavailable]
+    # Rejecting a plugin takes its functions away from the others, so the checks repeat until none is rejected.
     while rejected := _missing_dependencies(core_declarations, admitted, known) or _find_cycle(admitted):
         problems |= rejected
         admitted = {plugin: declaration for plugin, declaration in admitted.items() if plugin not in rejected}
@@ -105,6 +106,7 @@ def _find_cycle(admitted: Mapping[str, Declaration]) -> dict[str, str]:
         try:
             graphlib.TopologicalSorter({vertex: needs for vertex, (_, needs) in graph.items()}).prepare()
         except graphlib.CycleError as error:
+            # graphlib lists each vertex before the one that needs it. Reversed, an arrow reads as "needs".
             cycle = error.args[1][::-1]
             problem = f"the declared dependencies of {kind} form a cycle: {' → '.join(cycle)}"
             return {graph[vertex][0]: problem for vertex in cycle}

@@ -47,6 +47,7 @@ class ComponentHost:
         self._background = Background()
         self._thread_inspector = ThreadInspector()
         self._inspectors = asyncio.Semaphore(MAX_CONCURRENT_INSPECTIONS)
+        # Effects run concurrently, and the lock keeps a component's stop from overtaking its start.
         self._process_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._raised: dict[str, tuple[str, str]] = {}  # by component: the reason and traceback that it reported
         self._offered: set[str] = set()
@@ -86,6 +87,7 @@ class ComponentHost:
         wrappers = () if candidate.shipped else self._plugins.declaration_wrappers()
         request = InspectionRequest(candidate.name, settings, self._local_node.settings["folder"], wrappers)
         try:
+            # covey's own plugins are trusted, and an inline node runs every plugin in this process anyway.
             if candidate.shipped or self._local_node.config.isolation == "inline":
                 return await self._thread_inspector(request)
             async with self._inspectors:
@@ -175,6 +177,7 @@ class ComponentHost:
         """Handle the unexpected exit of a process; return False unless it is a plugin component's."""
         if not self.runs(name):
             return False
+        # The exception that the component reported says more than the way in which its process ended.
         self.machine.exited(self._now(), name, status, *self._raised.pop(name, (reason, "")))
         self._advance()
         return True
@@ -195,6 +198,8 @@ class ComponentHost:
     def _advance(self) -> None:
         """Give the state machine the node's current state, start its effects, and report what changed."""
         daemon, node, machine = self._daemon, self._daemon.machine, self.machine
+        # The node's state machine runs ahead of its effects. The boot id and `dcm.join` show that the daemon has caught
+        # up, so that no component starts with the previous boot's configuration.
         joined = (
             node.state in JOINED_STATES
             and node.boot_id == self._local_node.boot_id
@@ -204,9 +209,12 @@ class ComponentHost:
         for effect in machine.advance(self._now(), daemon.waiting()):
             self._background.start(self._perform(effect), repr(effect))
         self._watch_demand(self.dormant() if joined and "registry.writes" in daemon.open_functions else {})
+        # Components that depend on each other stop one after another, so their timeouts add up.
         node.leave_delay = sum(hosted.declared.stop_timeout for hosted in machine.plugins.values() if hosted.active)
         deadline = machine.deadline
+        # The margin keeps a timer that fires slightly early from finding nothing due.
         self._timer.set(None if deadline is None else deadline + 0.002)
+        # Waking the daemon makes `run` call this method again, so it must happen only on a change.
         if self._offered != machine.functions:
             self._offered = machine.functions
             daemon.wake()

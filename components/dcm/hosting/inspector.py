@@ -40,6 +40,8 @@ async def inspect_in_new_process(request: InspectionRequest) -> Inspection:
 
 async def call_in_new_process(function: Callable[[Request], T], request: Request) -> T:
     """Call a module's function whose annotated argument and result can be JSON. Raises PluginError or OSError."""
+    # -B writes no bytecode, which would hide an edit made within the same second. -P keeps the working directory off
+    # the import path.
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-B", "-P", "-m", __name__, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
         limit=2**20,
@@ -77,6 +79,7 @@ class ThreadInspector:
 
     async def __call__(self, request: InspectionRequest) -> Inspection:
         earlier = self._pending.get(request.plugin)
+        # The earlier import still hangs, and a thread cannot be killed, so each retry would leak another one.
         if earlier is not None and not earlier.done():
             return _TIMED_OUT
         result = self._pending[request.plugin] = run_on_daemon_thread(lambda: inspect_plugin(request), request.plugin)
@@ -88,12 +91,14 @@ class ThreadInspector:
 def run_on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
     """Run a function on a thread that does not keep the process from exiting."""
     result: Future[T] = Future()
+    # A running future cannot be cancelled, so the thread can still set its result after the caller has timed out.
     result.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
             result.set_result(work())
         except BaseException as error:
+            # A plugin's SystemExit or KeyboardInterrupt must not be raised again in the caller's event loop.
             result.set_exception(error if isinstance(error, Exception) else RuntimeError(repr(error)))
 
     threading.Thread(target=run, name=name, daemon=True).start()

@@ -38,6 +38,7 @@ def inspect_plugin(request: InspectionRequest) -> Inspection:
     """Load a plugin in this process. Never raises for what the plugin does."""
     inspection = read_declaration(request.plugin, request.wrappers)
     declaration = inspection.declaration
+    # A component that is off until it is listed or needed must not be reported as failed for options that nobody set.
     if declaration is None or ((declaration.opt_in or declaration.on_demand) and request.settings is None):
         return inspection
     try:

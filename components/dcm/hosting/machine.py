@@ -35,7 +35,7 @@ READY_GRACE_SECONDS = 5.0
 
 
 class PluginSettings(msgspec.Struct, frozen=True):
-    """The operator's settings. `off` is why the plugin must not run, and `listed` whether the node file names it."""
+    """The operator's settings. `disabled_reason` is "" if the plugin may run. `listed`: the node file names it."""
 
     disabled_reason: str = ""
     listed: bool = False
@@ -81,8 +81,8 @@ class HostedPlugin:
     inspection: Inspection = field(default_factory=Inspection)
     outdated: bool = False
     removed: bool = False
-    woken: bool = False
-    must_stop: bool = False
+    woken: bool = False  # whether an `on_demand` component has been needed
+    must_stop: bool = False  # set from the decision to stop it, which may wait for dependants, until it has stopped
     process_kept: bool = False  # whether its process was kept through a move
     ready: set[str] = field(default_factory=set)
     start_order: int = 0  # rises with each start on this node
@@ -92,7 +92,7 @@ class HostedPlugin:
     retry_at: float | None = None
     main_called: bool = False  # whether its `main` was called
     expected_since: float | None = None  # when it last stopped waiting for other components
-    ready_by: float | None = None
+    ready_by: float | None = None  # when it fails, or counts as running, unless it has reported its functions ready
     running_since: float | None = None
 
     @property
@@ -132,9 +132,13 @@ class HostMachine:
         self._core = core
         self._joined = False
         self._moving = False
+        # The functions of the core components that are ready now. Those of plugins are in `functions`.
         self._core_functions: frozenset[str] = frozenset()
+        # By plugin: why it cannot run (a name collision, a missing provider or a cycle), as of the last `advance`.
         self._unmet: dict[str, str] = {}
+        # Counts all starts. It gives each component its `start_order`, from which the order of stopping follows.
         self._starts = 0
+        # Inputs return no effects, so their failures wait here for the next `advance`.
         self._failures: list[Effect] = []
 
     # --- inputs -----------------------------------------------------------------------------------------------
@@ -164,8 +168,11 @@ class HostMachine:
     def inspected(self, now: float, plugin: str, inspection: Inspection) -> None:
         """Handle the result of `Inspect`."""
         hosted = self.plugins[plugin]
+        # After a failed load the previous declaration is kept, because it still tells whether the plugin is enabled and
+        # which functions the others are missing.
         declaration = inspection.declaration or (hosted.inspection.declaration if inspection.problem else None)
         hosted.phase, hosted.inspection = "idle", msgspec.structs.replace(inspection, declaration=declaration)
+        # An incompatible plugin stays so until another version is installed, so a retry would not help.
         if inspection.problem and not inspection.incompatible:
             self._schedule_retry(now, hosted)
 
@@ -237,8 +244,10 @@ class HostMachine:
             return "found", "not enabled: this node's YAML does not list it under `components`"
         if hosted.inspection.problem:
             return "incompatible" if hosted.inspection.incompatible else "failed", hosted.inspection.problem
+        # A plugin that only wraps the hook has no component to start, so it is running once it has loaded.
         if hosted.phase == "idle" and hosted.inspection.declaration is None:
             return "running", ""
+        # A plugin that is still being inspected may turn out to offer what is missing.
         if plugin in self._unmet and not any(other.phase == "inspecting" for other in self.plugins.values()):
             return "failed", self._unmet[plugin]
         if hosted.failure:
@@ -295,9 +304,10 @@ class HostMachine:
         return [*failures, *effects]
 
     def _maybe_inspect(self, now: float, plugin: str, hosted: HostedPlugin) -> list[Effect]:
-        """Inspect a plugin that has no process, if that is due."""
+        """For a plugin that is not running: apply a removal or restart, end its back-off, and inspect it if due."""
         if hosted.phase not in ("new", "idle"):
             return []
+        # The idle process that a move left behind holds the old code, so it must end first.
         if hosted.process_kept and (hosted.removed or hosted.outdated):
             hosted.phase, hosted.process_kept = "stopping", False
             return [Stop(hosted.declared.name, hosted.declared.stop_timeout)]
@@ -305,11 +315,14 @@ class HostMachine:
             del self.plugins[plugin]
             return []
         if hosted.outdated:
+            # A new record drops the failures and the back-off, so that a corrected plugin starts at once.
             inspection = Inspection(hosted.inspection.declaration)
             hosted = self.plugins[plugin] = HostedPlugin(hosted.settings, inspection=inspection, woken=hosted.woken)
         due = hosted.retry_at is not None and hosted.retry_at <= now
         if due:
             hosted.retry_at = None
+        # A disabled plugin's code must not run at all. A retry loads a plugin again only if loading was what failed:
+        # after a crash, `advance` just starts it.
         if hosted.settings.disabled_reason or not (
             hosted.phase == "new" or (due and hosted.inspection.problem and hosted.enabled)
         ):
@@ -336,6 +349,11 @@ class HostMachine:
         )
 
     def _can_start(self, hosted: HostedPlugin) -> bool:
+        """Return whether the needs of at least one of its functions are ready.
+
+        Waiting for all needs would block two components that each need a function of the other. Functions of a
+        component that is about to stop do not count, and a process with the same name must have ended.
+        """
         stable = self._core_functions | {
             function for other in self.plugins.values() if not other.must_stop for function in other.ready
         }
@@ -367,7 +385,10 @@ class HostMachine:
             hosted.must_stop, hosted.ready_by = True, None
 
     def _start_limit(self, hosted: HostedPlugin) -> float | None:
-        """Return the time that a component has to become ready, or None if it is ready or need not be."""
+        """Return the time that a component has to become ready, or None if it is ready or need not be.
+
+        Without a `start_timeout`, an unreported function is a failure only if another component needs it.
+        """
         if hosted.main_called and not hosted.unreported:
             return None
         needed = any(other.needs.intersection(hosted.unreported) for other in self.admitted())
@@ -388,10 +409,16 @@ class HostMachine:
                 self._stop_dependants(other)
 
     def _maybe_stop(self, hosted: HostedPlugin) -> list[Effect]:
+        """Stop a component, unless it must wait for a dependant. `advance` tries again after each change.
+
+        A dependant that started later always stops first. One that started earlier is awaited only if it is already
+        stopping and this component does not need it in turn, so that two components never wait for each other.
+        """
         for other in self._dependants(hosted):
             mutual = hosted.declared.needs & other.ready
             if other.start_order > hosted.start_order or (other.phase == "stopping" and not mutual):
                 return []
+        # Only a healthy process with current code, which will run again, is worth keeping for the next cluster.
         hosted.process_kept = self._moving and hosted.phase == "running" and hosted.enabled and not hosted.outdated
         hosted.phase, hosted.ready_by = "stopping", None
         return [Stop(hosted.declared.name, hosted.declared.stop_timeout, hosted.process_kept)]
@@ -402,6 +429,7 @@ class HostMachine:
         hosted.ready.clear()
 
     def _fail(self, now: float, hosted: HostedPlugin, status: int, reason: str, detail: str) -> None:
+        # After a long healthy run, the back-off starts again from its first delay.
         if hosted.running_since is not None and now - hosted.running_since >= CRASH_WINDOW_SECONDS:
             hosted.failures = 0
         hosted.failure, hosted.detail = reason, detail

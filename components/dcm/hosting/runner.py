@@ -36,6 +36,7 @@ async def run_plugin(base: component_context.ComponentContext) -> None:
     except BaseException as error:
         log_handlers.restore()
         task = asyncio.current_task()
+        # Only a cancellation of this task is a requested stop. One that escapes from the plugin's own tasks is a crash.
         if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
             raise
         cause = error

@@ -110,8 +110,8 @@ def check_identity(
 ) -> Verdict:
     """Compare the three ids and return the action to take.
 
-    `global_=None` means that a linearizable read found no such node. `known=False` means that the read failed with
-    `failure` and `code`. `replacement` is the record of an unfinished id change.
+    `global_=None` means that a linearizable read found no such node. `global_known=False` means that the read
+    failed with `failure` and `code`. `replacement` is the record of an unfinished id change.
     """
 
     def verdict(scenario: Literal[1, 2, 3, 4] | None, action: Action, reason: str, code: str = "") -> Verdict:
@@ -129,11 +129,13 @@ def check_identity(
     action: Action
     if global_ is not None and global_.id != local.id and msgspec.structs.replace(local, id=global_.id) == global_:
         # The definition still exists under another id. It was not undefined, so this is never scenario 2 or 4.
+        # An id that is neither this host's nor in its pending record was written by another host.
         if global_.id not in (original, *((replacement.old, replacement.new) if replacement else ())):
             return verdict(None, "refuse", SUPERSEDED_REASON, "identity.clone")
         scenario, action, reason = 3, "replace", "completing an interrupted identity replacement"
     else:
         scenario, action, reason = SCENARIOS[(original == local.id, local == global_)]
+    # Only a host that would join can clash with a clone. An undefined one erases its data either way.
     if scenario in DEFINED_SCENARIOS and evidence.online_at:
         reason = f"this node is already online at {evidence.online_at}: one of the two hosts is a clone"
         return verdict(None, "refuse", reason, "identity.clone")

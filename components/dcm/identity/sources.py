@@ -80,6 +80,7 @@ def _read_machine_id(_value: Any, _state_dir: Path) -> str:
 
 
 def _read_dmi(_value: Any, _state_dir: Path) -> str:
+    # Kernel versions differ in the case of these digits, and an upgrade must not change the id.
     return _PRODUCT_UUID_PATH.read_text(encoding="ascii").lower()
 
 
@@ -108,6 +109,7 @@ def _read_command(value: Any, _state_dir: Path) -> str:
     result = run_command([str(part) for part in value], timeout=COMMAND_TIMEOUT_SECONDS, directory=".")
     if result.code != 0:
         raise Failed(f"{value[0]} failed with {result.reason}")
+    # `run_command` substitutes this for invalid bytes, so different outputs could otherwise give the same id.
     if "\N{REPLACEMENT CHARACTER}" in result.output:
         raise Failed(f"the output of {value[0]} is not UTF-8")
     return result.output[:4096]

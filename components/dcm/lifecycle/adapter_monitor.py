@@ -25,6 +25,7 @@ class AdapterMonitor:
         self._local_node = local_node
         self._on_change = on_change
         self._adapters = local_node.config.node.adapters
+        # Without CURVE any host could connect, and a lab is not meant to be reached from outside.
         self._loopback_only = not local_node.curve or local_node.settings["lab"]
         self._problem = ""
 
@@ -49,6 +50,7 @@ class AdapterMonitor:
                 _log_changes(old.missing, selection)
                 local_node.selection = selection
                 self._on_change(old, selection)
+        # The DCM shuts down when any of its tasks returns, so this one waits to be cancelled.
         await asyncio.Event().wait()
 
     async def _bind(self, selection: Selection) -> bool:

@@ -52,6 +52,7 @@ class ComponentRuns:
 
     async def end(self, name: str, deadline: float, *, keep: bool) -> None:
         """End a run, by force after `deadline` seconds. `keep` leaves the process idle."""
+        # A process that has never polled cannot be told to go idle, so it is stopped instead.
         if keep and name in self._reported:
             self._set_desired(name, "")
             try:
@@ -60,6 +61,7 @@ class ComponentRuns:
                         await self._changed.wait()
             except TimeoutError:
                 keep = False
+        # `_reported` is tested again because the process may have exited during the wait.
         if not (keep and name in self._reported):
             self.forget(name)
             await self._spawner.stop(name, deadline)

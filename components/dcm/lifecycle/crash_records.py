@@ -35,6 +35,7 @@ def write_record(local_node: LocalNode, record: dict[str, Any]) -> Path:
 async def save_recording(local_node: LocalNode, file: Path) -> None:
     """Save the last `CRASH_RECORDING_SECONDS` seconds of bus traffic."""
     segments = Segments(file)
+    # One place is left for the recording that is about to be written.
     _prune_oldest(file.parent, "*.pcapng", MAX_CRASH_RECORDINGS - 1)
     try:
         attached = await local_node.bus.call("bus", "tap_attach", payload=True, last=CRASH_RECORDING_SECONDS)
@@ -43,6 +44,7 @@ async def save_recording(local_node: LocalNode, file: Path) -> None:
             batch = await local_node.bus.call("bus", "tap_next", tap=attached["tap"])
             for record in batch["records"]:
                 segments.write(Record(**record))
+            # The tap would go on with live traffic, so reading ends when the recorded past is used up.
             if not batch["counters"]["past"]:
                 break
         segments.end(attached["node"], await _detach_tap(local_node, attached["tap"]), 0)
@@ -59,5 +61,6 @@ async def _detach_tap(local_node: LocalNode, tap: int) -> dict[str, int]:
 
 
 def _prune_oldest(directory: Path, pattern: str, count: int) -> None:
+    # The names begin with the time of the crash, so they sort by age.
     for old in sorted(directory.glob(pattern))[:-count]:
         old.unlink(missing_ok=True)

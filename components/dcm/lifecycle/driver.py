@@ -2,6 +2,9 @@
 
 Effects run in order. Those that wait on other services run in the background, and their results are dropped if the boot
 id has changed, because the node may be in another cluster by then.
+
+Labels such as "j1" (join) and "r1" (identity replacement) are crash-injection points, which `node/crash_points.py`
+defines. Numbered steps are those of `storage/boot_log.py`, and the scenarios those of `identity/join_check.py`.
 """
 
 from __future__ import annotations
@@ -102,7 +105,9 @@ class Daemon:
         self.machine = NodeMachine(plan)
         # The functions that components may use. This follows `machine.ready` as the effects are performed.
         self.open_functions: set[str] = set()
+        # By component and function: the number of calls that are waiting for that function.
         self.waits: dict[str, dict[str, int]] = {}
+        # By process: the reason for its latest crash in this boot.
         self.crashed: dict[str, str] = {}
         self.started_at = _utc_now()
         self.spawner = spawner
@@ -173,6 +178,7 @@ class Daemon:
     def function_ready(self, functions: Iterable[str]) -> None:
         """Mark functions as ready."""
         for function in functions:
+            # In any other state the report is late, and must not reopen a function that leaving has closed.
             if self.machine.state in ("checking", *JOINED_STATES):
                 self.open_functions.add(function)
             self.feed(lifecycle_events.FunctionReady(function))
@@ -255,6 +261,7 @@ class Daemon:
 
     async def _restart_if_hung(self, name: str) -> None:
         """Kill a hung process and treat that as a crash, so that it is restarted."""
+        # A plugin component may have no service to ping, so its overdue poll is the evidence instead.
         if debugger.is_enabled() or not await is_hung(
             self.local_node.bus, name, partial(self.runs.is_overdue, name) if self.hosted.runs(name) else None
         ):
@@ -263,6 +270,7 @@ class Daemon:
         self.runs.forget(name)
         await self.spawner.stop(name, 0.0)
         silence = MAX_MISSED_PINGS * HANG_PING_TIMEOUT_SECONDS
+        # The spawner does not report an exit that was requested, so the crash is reported here.
         self._on_exit(name, -signal.SIGKILL, f"it hung: no response for {silence:g} s")
 
     def _on_stop_extended(self, component: str, seconds: float) -> None:
@@ -284,6 +292,7 @@ class Daemon:
         if effect.state in ("leaving", "offline", "failed"):
             await self.local_node.save_postponed()
         if effect.state in ("offline", "undefined", "failed"):
+            # Processes that were kept for a move are of no use once no join follows.
             await self.runs.stop_idle(STOP_TIMEOUT_SECONDS)
             self.local_node.boot_id = ""
             await self.local_node.configure_broker()
@@ -389,6 +398,7 @@ class Daemon:
             "at": _utc_now(),
             "boot_id": self.local_node.boot_id,
         }
+        # The event can be published only once the supervisor has restarted the broker.
         if effect.name == "broker":
             await self.local_node.bus.wait_for_service("bus")
         await self.local_node.bus.publish("dcm.crash", record)
@@ -396,6 +406,7 @@ class Daemon:
         if self.local_node.replica is None:
             return
         file = crash_records.write_record(self.local_node, record)
+        # The recorded traffic was in the broker's memory, and is lost when the broker crashes.
         if effect.name != "broker":
             self._background.start(
                 crash_records.save_recording(self.local_node, file.with_suffix(".pcapng")), "save the crash recording"
@@ -405,6 +416,7 @@ class Daemon:
         """Apply the configuration changes that the node missed."""
         if self._global_config is None:
             return
+        # The node table carries the registry's revision, so it differs at almost every join and is not audited.
         changed = [
             name for name in await self.local_node.refresh(self._global_config.updated_replica) if name != "nodes"
         ]
@@ -415,6 +427,7 @@ class Daemon:
         if verdict is not None and verdict.scenario == 1:
             replacement = await asyncio.to_thread(self.local_node.store.replacement, replica.cluster.id)
             if replacement is not None:
+                # The crash came after the local id was written, so the audit entry may be missing.
                 if replacement.new == replica.node.id:
                     await self.local_node.audit(
                         "dcm", "identity_replaced", "done", old=replacement.old, new=replacement.new
@@ -426,6 +439,7 @@ class Daemon:
         cluster, proof = self.local_node.require_replica().cluster, self._tombstone
         details: dict[str, Any] = {"cluster": cluster.id, "name": cluster.name, "scenario": effect.verdict.scenario}
         try:
+            # Another host took this node's place without an undefine. That may be a mistake, so the data is kept.
             if proof is not None and proof.replaced:
                 quarantined = await asyncio.to_thread(
                     quarantine, self.local_node.layout, cluster.id, proof.definition_id
@@ -462,6 +476,7 @@ class Daemon:
             return lifecycle_events.GlobalRead(original, local, None, global_known=False, failure=str(error))
         self._slow_registry.reset()
         self._global_config = config
+        # If the join has moved on during the read, controllers may be running and must be restarted to apply it.
         if self.machine.state == "checking":
             await local_node.adopt_controllers(config.controllers)
         owner = config.node_with_id(original)
@@ -499,6 +514,7 @@ class Daemon:
         local_node = self.local_node
         cluster, node = local_node.require_replica().cluster, local_node.require_replica().node
         candidates = other_join_endpoints(node, local_node.require_replica().servers, NodeTable(local_node.nodes))
+        # Each attempt goes on where the last one ended, so that all nodes of a large cluster are asked in turn.
         offset = self._endpoints_queried % len(candidates) if candidates else 0
         endpoints = [*candidates[offset:], *candidates[:offset]][:STATUS_QUERY_ENDPOINTS]
         self._endpoints_queried += len(endpoints)
@@ -514,6 +530,7 @@ class Daemon:
                 failure=failure,
                 code=code,
             )
+        # The node is still defined but cannot reach the registry, so its list of servers may be out of date.
         if status is not None and status.state == "defined":
             await self.fetch_config_from(
                 [endpoint for endpoint in endpoints if endpoint.partition("#")[0] == status.reported_by]
@@ -527,6 +544,7 @@ class Daemon:
             return lifecycle_events.GlobalRead(
                 original, stored_identity(cluster.id, node), None, failure=local_node.original_id_problem
             )
+        # "unknown" is no proof of an undefine, so the check is made inconclusive and nothing is erased.
         failure = str(NotDefined(*NO_TOMBSTONE))
         return lifecycle_events.GlobalRead(
             original, stored_identity(cluster.id, node), None, global_known=False, failure=failure
@@ -550,6 +568,8 @@ class Daemon:
             return None
         identity = stored_identity(replica.cluster.id, replica.node)
         original = await asyncio.to_thread(local_node.read_original_id)
+        # The registry was not read. The local identity stands in for the global one, so that the check gets as far as
+        # the evidence of the clone and refuses the join.
         return lifecycle_events.GlobalRead(original, identity, identity, evidence=CloneEvidence(endpoint))
 
     async def _find_clone(self, node: NodeDefinition) -> str:
@@ -568,7 +588,11 @@ class Daemon:
         return endpoint
 
     async def _replace_identity(self, effect: lifecycle_events.ReplaceIdentity) -> lifecycle_events.Input:
-        """Perform scenario 3 atomically: write a pending record, then the registry's id, then the local id."""
+        """Perform scenario 3: write a pending record, then the registry's id, then the local id.
+
+        The writes are not atomic. After a crash between them, the record lets the next identity check tell an
+        unfinished replacement from a clone.
+        """
         local_node = self.local_node
         replica, new = local_node.require_replica(), effect.original
         cluster_id = replica.cluster.id
@@ -586,6 +610,7 @@ class Daemon:
             if owner is not None and owner.number != replica.node.number:
                 await asyncio.to_thread(local_node.store.drop_replacement, cluster_id)
                 return lifecycle_events.IdentityReplaced(False, id_taken_reason(f"{owner.name} ({owner.number})"))
+            # An earlier attempt may have updated the registry already.
             if entry.definition.id != new:
                 await asyncio.to_thread(local_node.store.save, cluster_id, Replacement(entry.definition.id, new))
                 self._reach_step("r1")
@@ -605,6 +630,7 @@ class Daemon:
         self._reach_step("r3")
         await local_node.audit("dcm", "identity_replaced", "done", old=replica.node.id, new=new)
         await asyncio.to_thread(local_node.store.drop_replacement, cluster_id)
+        # The configuration that was read earlier has the old id, which `_refresh_local` must not write back.
         self._global_config = None
         return lifecycle_events.IdentityReplaced(True)
 
@@ -616,6 +642,7 @@ class Daemon:
 
     async def _announce(self, _effect: lifecycle_events.Announce) -> lifecycle_events.Input:
         self._reach_step("j9")
+        # Only a join waits for plugin components. An online node is repeating this for a restarted Liveness.
         if self.machine.state == "configuring":
             await self.hosted.settled(PLUGIN_JOIN_WAIT_SECONDS)
         return lifecycle_events.Announced(await self._try_call("liveness", "configured", ANNOUNCE_TIMEOUT_SECONDS))

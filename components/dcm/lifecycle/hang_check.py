@@ -41,6 +41,7 @@ async def is_hung(bus: Client, name: str, overdue: Callable[[], bool] | None = N
             if not excused:
                 log.warning("%s is slow because it is waiting for a CPU; it is not restarted", name)
             excused = True
+        # A period that took much longer than its timeout shows that this process itself stood still.
         elif broker_responsive and loop.time() - began < 1.5 * HANG_PING_TIMEOUT_SECONDS:
             missed += 1
     return True

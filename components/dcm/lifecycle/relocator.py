@@ -86,11 +86,14 @@ class Relocator:
         self._rotation = 0
         # Whether to compare the definition with the host's addresses. If not, an operator's edit is left in place.
         self._follow_host = True
+        # New addresses of the host that are to be added to the node's definition.
         self._appeared: set[str] = set()
+        # Addresses that could not be recorded because another node is defined with them.
         self._left_out: tuple[str, ...] = ()
         self._announced_until: dict[int, float] = {}  # until when each node needs no announcement
         self._uninformed: set[int] = set()  # nodes that may know only this registry server's old addresses
         self._clone_refusals: dict[int, str] = {}  # errors from the nodes that take this one for a clone
+        # By node: the endpoints at which other nodes believe it to be.
         self._hints: dict[int, tuple[str, ...]] = {}
         self._clones: dict[int, Location] = {}  # the last refused location of each node, which is audited once
         self._in_progress: set[Hashable] = set()
@@ -130,7 +133,7 @@ class Relocator:
     # --- this node ------------------------------------------------------------------------------------------------
 
     async def _step(self) -> float | None:
-        """Start what is due, and return the seconds until the next step."""
+        """Start what is due, and return the seconds until the next step, or None to wait for a wake-up."""
         local_node, state, now = self._local_node, self._daemon.machine.state, self._loop.time()
         if local_node.replica is None or state not in ("offline", "checking", *JOINED_STATES):
             return BUSY_TICK_SECONDS if state == "new" else None
@@ -140,6 +143,7 @@ class Relocator:
             self._reset_announcements()
         own_location = self._own_location()
         moved = own_location.apply_to(defined) != defined
+        # `nodes` includes the location that the previous step recorded, so this is true once for each change.
         if own_location.apply_to(defined) != local_node.nodes.get(own_location.number, defined):
             if moved:
                 log.warning(
@@ -147,9 +151,11 @@ class Relocator:
                     _format_endpoints(defined),
                     _format_endpoints(own_location.apply_to(defined)),
                 )
+                # Other nodes learn addresses from the registry, which they may not reach if its server has moved.
                 self._uninformed = set(local_node.nodes) - {own_location.number} if local_node.is_server else set()
             self._reset_announcements()
         await local_node.record_location(now, own_location)
+        # The definition matches the host, so until the host changes, a difference is an operator's edit.
         if not moved and state == "online":
             self._follow_host, self._appeared = False, set()
         lost = await self._is_cut_off(state, now)
@@ -228,6 +234,7 @@ class Relocator:
         replica, nodes = self._local_node.require_replica(), self._local_node.nodes
         self._uninformed &= nodes.keys()
         servers = [number for number in replica.servers.running if to_servers and number in nodes]
+        # Nodes that are defined with one of this node's addresses must have moved too, and are looked for as well.
         others = [
             holder.number
             for holder in address_holders(own_location.number, own_location.addresses, replica.nodes.nodes.values())
@@ -251,6 +258,7 @@ class Relocator:
         """Run `work` unless it is running or backing off. It returns whether it succeeded."""
         retries = self._retries
         not_before, delay = retries.get(key, (0.0, RETRY_BACKOFF_SECONDS[0]))
+        # Recording the addresses opens no link, and must not wait behind announcements to silent endpoints.
         at_capacity = len(self._in_progress) >= MAX_CONCURRENT_ANNOUNCEMENTS and key != "record"
         if key in self._in_progress or at_capacity or self._loop.time() < not_before:
             return
@@ -276,6 +284,10 @@ class Relocator:
         return any(results)
 
     async def _try_host(self, name: str, target: str) -> bool:
+        """Find out which node is at an address of a listed server, and return whether that is known now.
+
+        A connection needs the peer's key in advance, so each likely node is tried in turn.
+        """
         local_node, replica = self._local_node, self._local_node.require_replica()
         if target in local_node.endpoints():
             return True
@@ -309,6 +321,7 @@ class Relocator:
             # An older release learns the addresses from the registry.
             located = None
         except IdentityClone as error:
+            # The error may be about the other node, or about a location that this node has left in the meantime.
             if error.details.get("number") == own_location.number and own_location == self._own_location():
                 self._clone_refusals[number] = error.message
                 self._wakeup.set()
@@ -316,6 +329,7 @@ class Relocator:
         except (CoveyError, msgspec.ValidationError) as error:
             log.debug("node %d is not at %s: %s", number, target, error)
             return False
+        # If the addresses changed during the call, the other node has the old ones and must be told again.
         if own_location == self._own_location():
             self._mark_announced(number)
             self._hints |= (
@@ -369,8 +383,10 @@ class Relocator:
         self._wakeup.set()
 
     async def _refuse_clone(self, node: NodeDefinition, location: Location) -> None:
+        """Raise IdentityClone if a node that claims new addresses still responds at its old ones under another boot."""
         local_node = self._local_node
         member = (await online_members(local_node.bus)).get(node.number)
+        # The announcement comes from the very boot that is in the view, so the node has moved and is no clone.
         if member and member.get("boot_id") == location.boot_id:
             return
         skipped = [*location.apply_to(node).endpoints(), *local_node.endpoints()]

@@ -1,4 +1,7 @@
-"""Background watches that keep the local configuration and the broker up to date, and audit bus events."""
+"""Background watches that keep the local configuration and the broker up to date, and audit bus events.
+
+The labels "j7" and "c4" are crash-injection points, which `node/crash_points.py` defines.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,7 @@ class Watcher:
         mirror = self._mirror
         if mirror is None or mirror.cluster_id != cluster_id:
             mirror = GlobalMirror(cluster_id, {"items": [], "revision": 0})
-        # A listing must not undo a newer revision that `renew` has read, and changes need a copy to apply to.
+        # A listing must not undo a newer revision that `_reread` has read, and changes need a copy to apply to.
         is_usable = batch.revision >= mirror.revision if batch.is_listing else mirror.revision > 0
         if not is_usable:
             mirror = await read_mirror(self._local_node.bus, cluster_id)
@@ -116,6 +119,7 @@ class Watcher:
     async def _watch_own_membership(self) -> None:
         """React when Liveness reports, repeatedly, that this boot was removed from the view or refused as a clone."""
         async for event in self._local_node.bus.subscribe("liveness.*"):
+            # A `welcome` event is a retained message from before the subscription, and may concern an earlier boot.
             if event.welcome or self._local_node.replica is None or not isinstance(event.body, dict):
                 continue
             if event.topic == "liveness.removed" and event.body.get("boot_id") == self._local_node.boot_id:
@@ -137,6 +141,7 @@ class Watcher:
             delay = DISK_RETRY_SECONDS
             replica, broker_identity = self._local_node.replica, self._local_node.bus.node
             number, boot_id = (replica.node.number, self._local_node.boot_id) if replica else (0, "")
+            # A restarted broker has forgotten which node it serves. `force` is needed because nothing changed here.
             if (broker_identity.number, broker_identity.boot_id) != (number, boot_id):
                 try:
                     await self._local_node.configure_broker(force=True)
@@ -146,6 +151,7 @@ class Watcher:
             await self._local_node.save_pending()
             with suppress(TimeoutError):
                 async with asyncio.timeout(delay):
+                    # This is set whenever the client connects to the broker again.
                     await bus.welcomed.wait()
 
     async def _audit_refused_connections(self) -> None:

@@ -90,6 +90,7 @@ def overrides(config: Any, entries: Mapping[str, Any]) -> list[Keys]:
     own = {name: entry for name, entry in own_entries(config).items() if name in entries}
     defaults = ControllerSettings().model_dump(mode="json")
     base = {name: defaults | entry for name, entry in entries.items()}
+    # A path longer than (controller, "options", name) lies inside a group of options.
     groups = {keys[:-1] for keys, _ in leaf_settings(entries) if len(keys) > 3}
     known = {keys[:length] for keys, _ in leaf_settings(base) for length in range(1, len(keys) + 1)}
     added = (

@@ -88,6 +88,7 @@ class GlobalMirror:
         if batch.is_listing:
             self.revision, self._nodes, self._others = 0, {}, {}
         for change in batch.changes:
+            # A full read may have overtaken the watch, and an older change must not undo it.
             if change.revision > self.revision:
                 self._nodes.pop(change.key, None)
                 self._others.pop(change.key, None)
@@ -104,6 +105,7 @@ class GlobalMirror:
             revocations = sorted(
                 (item["mod_revision"], key) for key, item in others.items() if key.startswith(REVOKED_PREFIX)
             )
+            # The broker holds a limited number of revoked keys, so the newest are chosen.
             revoked = tuple(key.removeprefix(REVOKED_PREFIX) for _, key in revocations[-MAX_REVOKED_KEYS:])
             servers = parse_server_list(others["/cluster/servers"]["value"], revision)
             networks = parse_table([others[key] for key in sorted(others)], revision)

@@ -147,4 +147,5 @@ def roles_by_uid(config: Any) -> dict[int, Role]:
 
 def _is_controller_default(name: str, value: Any, defaults: dict[str, Any]) -> bool:
     section, _, rest = name.partition(".")
+    # The fallback is `...` because None is a possible value of a setting.
     return section == "controllers" and defaults.get(rest.partition(".")[2], ...) == value

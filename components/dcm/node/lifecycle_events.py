@@ -1,4 +1,8 @@
-"""Inputs and effects of the node lifecycle state machine. Pure: no I/O."""
+"""Inputs and effects of the node lifecycle state machine. Pure: no I/O.
+
+Numbered steps are those of the boot log (`STEPS` in `storage/boot_log.py`). Labels such as j3 and m1 are
+crash-injection points (`node/crash_points.py`). A `boot_id` in an input is the one that the next join will use.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ class Started(msgspec.Struct, frozen=True):
 
 
 class Defined(msgspec.Struct, frozen=True):
-    """The node was defined to its target cluster."""
+    """Join without changing the offline flag: the node was just defined, or it rejoins after a failure."""
 
     server: bool
     boot_id: str
@@ -89,7 +93,7 @@ class Removed(msgspec.Struct, frozen=True):
 
 
 class CloneDetected(msgspec.Struct, frozen=True):
-    """Liveness rejected this boot because the node is already online under another boot id."""
+    """Liveness or another node rejected this boot because the node is already online under another boot id."""
 
     reason: str
 

@@ -38,6 +38,8 @@ class NodeChanges:
     def since(self, version: str) -> list[int] | None:
         """Return the nodes added or changed after a version; None if it is unknown or a node was removed since."""
         run, _, count = version.partition("/")
+        # The version comes from the caller, and `int` raises for a very long number. A list of changed nodes cannot
+        # express a removal.
         if run != self._run or not count.isdecimal() or len(count) > 20 or int(count) < self._removed_in:
             return None
         return [number for number, changed in self._changed_in.items() if changed > int(count)]

@@ -139,6 +139,7 @@ class PluginList:
             state: str = status.state
             reason, classes = status.reason, tuple[str, ...]()
             report = self._reports.get(status.name) if status.group == CONTROLLERS else None
+            # Unlike `process_of`, this never names the shared process, whose crash no one built-in controller owns.
             process = f"controller:{status.name}"
             if report is not None and report.exited and self.process_of(status.name) not in crashed:
                 # It was stopped on purpose, as by `plugin restart`.

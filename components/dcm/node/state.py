@@ -97,6 +97,7 @@ class LocalNode:
         self.locations = Locations()
         self.sources = sources
         self._identity = config.node.identity
+        # The settings and peers that the broker last confirmed, or None if they are unknown.
         self._broker_state: tuple[dict[str, Any], dict[int, Peer]] | None = None
         self._latest_broker_call = object()  # identifies the latest call to the broker
         self._node_changes = NodeChanges(new_id())
@@ -214,6 +215,8 @@ class LocalNode:
     def routes(self) -> Routes:
         """The address order per peer and service, and the source addresses to use."""
         networks, own_number = self.networks, self.require_replica().node.number
+        # The cache holds (topology, own number, routes). `networks` returns the same object until something changes,
+        # and then only the routes to the affected peers are computed again.
         if self._routes is None or self._routes[0] is not networks or self._routes[1] != own_number:
             cached = self._routes
             unchanged = (
@@ -235,7 +238,11 @@ class LocalNode:
         return self.store.node(cluster_id) if cluster_id in known else None
 
     def replica_of(self, cluster_id: str) -> Replica:
-        """Read and validate the local configuration of one of this node's clusters. Blocks."""
+        """Read the local configuration of one of this node's clusters from disk. Blocks.
+
+        Unlike `replica`, it works for any defined cluster, and lacks changes whose write is still pending. Raises
+        LocalDamaged or KeyChanged.
+        """
         cluster, node = self.store.cluster(cluster_id), self.store.node(cluster_id)
         if cluster is None or node is None:
             directory = self.layout.cluster(cluster_id).configuration
@@ -406,6 +413,7 @@ class LocalNode:
 
     async def load_target(self) -> None:
         """Load the target cluster's files without updating the broker."""
+        # For the same cluster, memory may be newer than the disk and is kept. Pending writes of another are dropped.
         if self.replica is None or self.replica.cluster.id != self.clusters.target:
             self._unsaved, self._postponed = set(), False
             await asyncio.to_thread(self.load)
@@ -441,6 +449,7 @@ class LocalNode:
             info |= {"cluster_id": cluster.id, "cluster_name": cluster.name}
             routes = self.routes
             revoked = self.replica.nodes.revoked
+        # `force` is for a broker that may have restarted, which also loses the roles and the reserved names.
         if force:
             await self.configure_roles()
             await self.reserve_names()
@@ -451,11 +460,13 @@ class LocalNode:
         # Until the broker confirms, a concurrent call must send everything.
         self._broker_state = None
         call = self._latest_broker_call = object()
+        # `update_peers` can only add or change peers, but it avoids sending the whole table of a large cluster.
         if previous is not None and previous[0] == settings and previous[1].keys() <= peers.keys() and not force:
             changed = {number: peer for number, peer in peers.items() if previous[1].get(number) != peer}
             await self.bus.call("bus", "update_peers", peers=msgspec.to_builtins(changed))
         else:
             await self.bus.call("bus", "configure", peers=msgspec.to_builtins(peers), **settings)
+        # If a later call has begun meanwhile, the broker will end up with that one's values.
         if self._latest_broker_call is call:
             self._broker_state = (settings, peers)
 

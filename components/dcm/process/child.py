@@ -69,6 +69,7 @@ def sighup_reloads() -> bool:
 def die_with_parent(parent: int) -> bool:
     """Have the kernel kill this process when its parent exits. Return whether the parent is still alive."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    # No signal comes if the parent exited before that call.
     return os.getppid() == parent
 
 
@@ -81,6 +82,7 @@ def run_child(name: str, parent: int, work: Callable[[], None], reason_pipe: int
         return 1
     # A signal to the parent's process group is meant for the node, and the parent then stops its children in order.
     os.setpgid(0, 0)
+    # The kernel limits a process name to 15 bytes.
     ctypes.CDLL(None).prctl(_PR_SET_NAME, f"covey:{name}".encode()[:15], 0, 0, 0)
     ignore_signal(signal.SIGINT)
     set_up_logging(name, log_file)
@@ -89,6 +91,7 @@ def run_child(name: str, parent: int, work: Callable[[], None], reason_pipe: int
             work()
     except Exception as error:
         reason = summarize_failure(error)
+        # A CoveyError explains itself, so a traceback is logged only for other exceptions.
         expected = all(isinstance(cause, CoveyError) for cause in flatten_exceptions(error))
         log.error("%s", reason, exc_info=None if expected else error)
         with contextlib.suppress(OSError):
@@ -126,6 +129,7 @@ def summarize_failure(error: BaseException) -> str:
         location = f" (at {frames[-1].filename}:{frames[-1].lineno})" if frames else ""
         parts.append(f"{type(cause).__name__}: {cause}{location}")
     summary = "; ".join(" ".join(scrub(part).split()) for part in dict.fromkeys(parts))
+    # The text of an exception may contain lone surrogates, which could not be encoded later.
     return summary.encode(errors="replace").decode()
 
 
@@ -231,6 +235,7 @@ async def run_component(name: str, bus: Client, plugins: PluginManager, *, own_p
             for task in (work, run_ended):
                 task.cancel()
             await asyncio.gather(work, run_ended, return_exceptions=True)
+        # Polling with an empty boot id tells the DCM that the run has ended, and waits for the next one.
         await _wait_for_other_run(bus, name, "")
 
 

@@ -111,6 +111,7 @@ class ForkServer:
         It runs only after `on_forked(pid)` returns. Of the interpreter's startup variables, only `PYTHONPATH` applies.
         """
         report, report_write = os.pipe()
+        # The child waits for a byte on this pipe. If the caller fails or dies before writing it, the child exits.
         gate_read, gate_write = os.pipe()
         try:
             request = json.dumps([list(argv), dict(environment), str(directory or "")]).encode()
@@ -159,10 +160,12 @@ class _Server:
                     continue
                 requester = key.fileobj
                 assert isinstance(requester, socket.socket)
+                # The descriptors are the report pipe, the gate, standard output, standard error and optionally input.
                 request, fds, _, _ = socket.recv_fds(requester, _MAX_REQUEST_BYTES, 5)
                 if not request:
                     return None
                 argv, environment, directory = json.loads(request)
+                # A child reuses this server only if it asked for `outlive` (see `ForkServer`).
                 if self._fork(*fds, outlive=self._children_outlive or requester is self._from_children):
                     if directory:
                         os.chdir(directory)

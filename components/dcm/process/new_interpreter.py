@@ -24,6 +24,7 @@ def is_needed(name: str, plugins: PluginManager) -> bool:
     for plugin in plugins.loadable(group):
         if plugin.name == name.removeprefix("controller:"):
             top_package = plugin.value.partition(":")[0].partition(".")[0]
+            # A package with hooks may have been imported before the fork, under any of its module names.
             return not plugin.shipped and (plugin.package in with_hooks or top_package in sys.modules)
     # It was installed later, or the component is not named after its entry point.
     return bool(with_hooks)

@@ -18,6 +18,7 @@ def ensure_key(config: Any) -> None:
     if not config.generates_key:
         return
     file = config.security.key.file
+    # A dangling link may point to a key that is only unavailable now, so it is not replaced.
     if file.exists() or file.is_symlink():
         return
     clusters = Store(Layout(config.node.state_dir)).clusters()

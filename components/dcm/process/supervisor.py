@@ -98,6 +98,7 @@ class Supervisor:
         for sock in (wakeup, signalled):
             sock.setblocking(False)
         signal.set_wakeup_fd(signalled.fileno())
+        # The handlers do nothing: Python writes each signal's number to the socket, and `_on_signal` acts on it.
         for number in (*TERMINATION_SIGNALS, signal.SIGHUP):
             ignore_signal(number)
         self._selector.register(wakeup, selectors.EVENT_READ, self._on_signal)
@@ -131,6 +132,8 @@ class Supervisor:
         for name, when in list(self._kill_deadlines.items()):
             if when <= now and name in self._pids:
                 os.kill(self._pids[name], signal.SIGKILL)
+                # The entry must stay, since it tells `_reap` that the stop was requested. Postponing it keeps the loop
+                # from spinning until the process is gone.
                 self._kill_deadlines[name] = now + SHUTDOWN_TIMEOUT_SECONDS
 
     def _ping_watchdog(self) -> None:
@@ -146,6 +149,7 @@ class Supervisor:
             numbers.remove(signal.SIGHUP)
         if not numbers:
             return
+        # This is a second signal, or there is no DCM to leave the cluster, so the node ends at once.
         if "dcm" in self._kill_deadlines or self._dcm_link is None:
             self._ended = True
             return
@@ -301,6 +305,7 @@ class Supervisor:
         deadline = time.monotonic() + seconds
         if name in self._kill_deadlines:
             self._kill_deadlines[name] = max(self._kill_deadlines[name], deadline)
+        # The node is shutting down, and the DCM must outlast the component in order to leave the cluster after it.
         if "dcm" in self._kill_deadlines:
             self._kill_deadlines["dcm"] = max(self._kill_deadlines["dcm"], deadline + SHUTDOWN_TIMEOUT_SECONDS)
             systemd_notify.extend_timeout(seconds)
@@ -343,6 +348,7 @@ def preload_shared(plugins: PluginManager, controllers: Mapping[str, Any]) -> No
         import_module(name)
     child.load_core_components(plugins)
     preload(plugins, controllers)
+    # The result is not needed. The call imports `importlib.metadata`, so that the children share it.
     probes.installed_version()
     gc.freeze()
 

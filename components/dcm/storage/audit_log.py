@@ -78,7 +78,7 @@ class AuditLog:
         return [path for path in [*rotated, self._path] if path.exists()]
 
     def append(self, who: str, uid: int | None, what: str, outcome: str, **details: Any) -> None:
-        """Write and sync one entry. `outcome` is "done" or an error code. Raises OSError."""
+        """Write and sync one entry. `outcome` is a word such as "done", or an error code. Raises OSError."""
         with self._lock:
             try:
                 if self._previous_digest is None:
@@ -105,6 +105,7 @@ class AuditLog:
             entry = _parse_entry(line)
             if entry is None:
                 breaks.append(ChainBreak(path, number, "the line is truncated or invalid"))
+            # The first line cannot be checked, because its predecessor may have been rotated away.
             elif previous is not None and entry["previous"] != previous:
                 breaks.append(ChainBreak(path, number, "the line before it was changed, removed or moved"))
             previous = _digest(line)
@@ -127,9 +128,11 @@ class AuditLog:
         data = files[-1].read_bytes()
         last = data.splitlines()[-1] if data else b""
         intact = data.endswith(b"\n")
+        # An invalid last line is damage even if it ends in a newline, but an empty file is not.
         if _parse_entry(last) is None:
             intact = not data
         if intact:
+            # If the newest file is empty, the chain continues from the file before it.
             return _digest(last) if last else self._digest_of_rotated(files)
         line = data.count(b"\n")
         if not data.endswith(b"\n"):

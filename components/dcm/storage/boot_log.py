@@ -58,6 +58,7 @@ STEPS: tuple[Step, ...] = (
     Step(24, "controllers", "ready"),
 )
 
+# In each chain of step numbers, a step needs the one before it. Steps that no chain connects may run concurrently.
 _CHAINS = (
     (0, 1, 2, 3, 4),
     (1, 5, 6, 7),

@@ -15,7 +15,7 @@ LOCK_TIMEOUT_SECONDS = 2.0
 
 
 class StateLock:
-    """Context manager. `holder` is None if the lock was acquired, otherwise the pid that holds it."""
+    """Context manager. `holder` is None if the lock was acquired, otherwise the holder's pid (0 if unknown)."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

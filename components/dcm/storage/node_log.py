@@ -84,6 +84,7 @@ class LogFile(logging.Handler):
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
         entry = {
             "at": at,
+            # The process "node" is the supervisor or a whole inline node, so only the logger tells the component.
             "component": _component_name(record.name) if self._process == "node" else self._process,
             "level": record.levelname.lower(),
             "message": _sanitize(record.getMessage())[:MAX_TEXT_LENGTH],
@@ -130,6 +131,7 @@ def read_log(path: Path, matches: Callable[[Mapping[str, Any]], Any], last: int,
             continue
         entries.append((len(line), entry))
         size += len(line)
+        # With a cursor the oldest matches are wanted, so reading stops. Without one, they make room for newer ones.
         if after and (len(entries) == last or size > MAX_RESPONSE_BYTES):
             break
         while len(entries) > last or size > MAX_RESPONSE_BYTES:

@@ -171,7 +171,7 @@ class Store:
             return after
 
     def blocked(self) -> dict[str, BlockRecord]:
-        """Return the controllers that may not run on this node."""
+        """Return the blocked plugins. The stored field is named `controllers`, but holds components too."""
         content = read_document(self.layout.blocked_file, "blocked", BlockList)
         return content.controllers if content else {}
 
@@ -276,6 +276,7 @@ class Store:
     def commit_replica(self, replica: Replica) -> None:
         """Write all files of a cluster below the directory that `make_cluster` made, with their spares."""
         cached = (replica.cluster, replica.servers, replica.nodes, replica.networks)
+        # These files are written twice, because the second write turns the first version into the spare.
         self.save(replica.cluster.id, *cached)
         self.save(replica.cluster.id, replica.node, *cached)
 
@@ -319,6 +320,7 @@ class Store:
             known = state.clusters.get(cluster_id, KnownCluster(""))
             erasing = {**state.clusters, cluster_id: msgspec.structs.replace(known, state="erasing")}
             current = None if state.current == cluster_id else state.current
+            # If the target of a move is erased, the node falls back to its current cluster.
             target = current if state.target == cluster_id else state.target
             # The offline flag applied to this definition. A new definition should join.
             offline = state.offline and state.current != cluster_id
@@ -339,6 +341,7 @@ class Store:
     def erase_incomplete(self) -> list[str]:
         """Erase half-created and half-erased clusters, except those with a pending define. Return their ids."""
         current = self.clusters()
+        # The member may have committed a pending define, in which case this node will still complete it.
         pending_ids = {pending.cluster.id for pending in current.pending.values()}
         erased = [
             cluster_id
