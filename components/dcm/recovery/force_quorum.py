@@ -172,12 +172,14 @@ def force_quorum(survey: Survey) -> tuple[int, int, int]:
         doubtful=copy.uncommitted_range,
         missing=survey.missing_servers(),
     ):
+        outcome = "nothing was changed"
         try:
             install(directory.layout.cluster(survey.cluster.id).directory, None, new_copy)
+            outcome = "the replica was rewritten, but not the node's list of servers"
             directory.store.save(survey.cluster.id, ServerList((node.number,), node.number, store.revision))
         except OSError as error:
             raise CoveyError(
                 f"{copy.directory} cannot be rewritten: {error.strerror or error}",
-                "nothing was changed; free disk space and try again",
+                f"{outcome}; free disk space and try again",
             ) from error
     return after

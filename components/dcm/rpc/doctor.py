@@ -79,6 +79,7 @@ class DoctorHandlers:
         ]
         errors = [finding for finding in plugin_findings if finding.severity == "error"]
         findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
+        findings.sort(key=lambda finding: finding.severity != "error")
         result: list[dict[str, Any]] = msgspec.to_builtins(findings)
         return result
 
