@@ -59,10 +59,10 @@ class Ballot:
         self.phase = 1
         self.expires_at = now + rules.deadline
         self.called_at = now  # When `CallVote` was last sent.
-        self.withdrawn = False
+        self.withdrawn = False  # Set if the proposing node withdraws the proposal, restarts or leaves the view.
         target = queued.proposal.target
         self._voters = [member.key for member in voters if target is None or member.key != target.key]
-        self._casts: dict[MemberKey, Cast] = {}
+        self._casts: dict[MemberKey, Cast] = {}  # The votes of the current round.
         self._rounds: list[tuple[Cast, ...]] = []
         self._reason_chars_left = MAX_TALLY_REASON_CHARS
 
@@ -72,6 +72,7 @@ class Ballot:
             self._record(key, vote, reason, "voted" if vote else "abstained")
 
     def _record(self, key: MemberKey, vote: Vote | None, reason: str, origin: VoteOrigin) -> None:
+        """Store a member's vote unless it has one in this round. None stands for the default vote."""
         if key not in self._casts:
             reason = reason[: min(MAX_REASON_CHARS, self._reason_chars_left)]
             self._reason_chars_left -= len(reason)
@@ -83,7 +84,10 @@ class Ballot:
         return {node for node, boot_id, client in self._voters if (node, boot_id, client) not in self._casts}
 
     def evaluate(self, now: float, gone: Collection[MemberKey]) -> Outcome | Literal["next"] | None:
-        """Return the outcome, `next` if another round starts, or None while votes are missing."""
+        """Return the outcome, `next` if another round starts, or None while votes are missing.
+
+        The members in `gone` have failed or are about to leave, so they get the default vote without being waited for.
+        """
         if self.withdrawn:
             self._end_round()
             return "withdrawn"
@@ -112,6 +116,7 @@ class Ballot:
     ) -> Draft:
         """Return the decision for an outcome. `rest` is the remaining queue."""
         node, session, proposal = self.queued.node, self.queued.session, self.queued.proposal
+        # The proposer need not be a member: it may be joining, or proposing from outside.
         proposer = group.members.get(self.queued.key) or Member(*self.queued.key)
         applied = Settled(node, session, proposal.number)
         aborted = Settled(node, session, proposal.number, aborted=(proposal.number,))
@@ -131,6 +136,7 @@ class Ballot:
         else:
             kind: Kind = "state" if proposal.op == "state" else "decided"
             events = [Event(kind, group.sequence + 1, group.view, (proposer,), proposal.body, proposal.number)]
+        # Only a join or an expulsion starts a new view, and its events carry the new number.
         group_view = max((event.view for event in events), default=group.view)
         return Draft(
             Decision(group.name, self.protocol, group_view, tuple(events), (settled,), tally), rest, self.queued.cause

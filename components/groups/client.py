@@ -153,6 +153,7 @@ class GroupEvents:
         try:
             response = await self._bus.call("groups", "show", name=self.name)
         except NotFound:
+            # `show` refuses a group without members, but a poll still returns its position.
             response = await self._bus.call("groups", "poll", group=self.name, wait=0.0)
             self._since, self._fast_cursor = response["to"], response["fast"]
         else:
@@ -163,6 +164,7 @@ class GroupEvents:
     def _queue_events(self, response: dict[str, Any]) -> None:
         """Queue the events of a poll response, each with the membership that results from it."""
         gap = response["missed"]
+        # A response may report a gap but have no event to carry the count, so the count is kept for the next event.
         missed = self._missed = self._missed + gap
         events = [(raw, _parse_members(raw["who"])) for raw in response["events"]]
         if gap:  # Events were lost, so restart from the current state, which already includes the events below.
@@ -216,6 +218,8 @@ class Group(GroupEvents):
         # A new join is the last event, or is followed only by the initial state. Otherwise this connection was already
         # a member.
         newly_joined = response["sequence"] <= self._me.joined + 1
+        # A new member starts just before its own join. An existing one starts at the present, which for fast messages
+        # is what a cursor of None means.
         self._since = self._me.joined - 1 if newly_joined else response["sequence"]
         self._fast_cursor = response["fast"] if newly_joined else None
         self.view, self.state = response["view"], response["state"]
@@ -251,7 +255,7 @@ class Group(GroupEvents):
         event = await super().__anext__()
         if event.kind in DEPARTURE_KINDS and self._me in event.who:
             self._me = None
-            self._events.clear()
+            self._events.clear()  # The remaining events happened after this member's departure.
         return event
 
     # --- sending -------------------------------------------------------------------------------------------------
@@ -323,6 +327,7 @@ class Group(GroupEvents):
         return judge
 
     async def _vote_loop(self) -> None:
+        """Wait for each round of a vote and cast this member's vote, until it is no longer a member."""
         while True:
             try:
                 response = await self._bus.call(
@@ -332,11 +337,12 @@ class Group(GroupEvents):
                 if call is None:
                     continue
                 vote, reason = await self._run_vote_function(call)
+                # `protocol` is the id of the vote. Naming the round keeps a late vote out of the next one.
                 round_id = {"protocol": call["protocol"], "phase": call["phase"]}
                 await self._bus.call("groups", "vote", group=self.name, **round_id, vote=vote, why=reason)
             except NotMember:
                 return
-            except Refused as error:
+            except Refused as error:  # The round ended before the vote arrived.
                 log.info("%s", error)
             except CoveyError as error:
                 log.debug("retrying the vote poll of group %s: %s", self.name, error)
@@ -366,6 +372,8 @@ class Group(GroupEvents):
                 raise ValueError(f"invalid vote {vote!r}; expected one of {', '.join(VOTES)}")
             return vote, _escape_surrogates(str(reason))
         except (Exception, asyncio.CancelledError) as error:
+            # The vote function can raise CancelledError too, for example by awaiting a cancelled task. Only the
+            # cancellation of this task may end the vote loop.
             task = asyncio.current_task()
             if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
                 raise  # The member is leaving.

@@ -31,7 +31,7 @@ class QueuedProposal(NamedTuple):
 
 def vote_rules_for(group: Group, proposal: Proposal) -> VoteRules | None:
     """Return a proposal's own voting rules, the defaults if the group votes on this operation, or None."""
-    if proposal.op == "void" or not group.members:
+    if proposal.op == "void" or not group.members:  # It was withdrawn, or there is nobody to vote.
         return None
     return proposal.rules or (VoteRules() if proposal.op in group.voted else None)
 
@@ -46,6 +46,7 @@ def is_authorized(group: Group, queued: QueuedProposal) -> bool:
 
 def required_vote_rules(group: Group, queued: QueuedProposal) -> VoteRules | None:
     """Return the voting rules of a queued proposal, or None if it needs no vote."""
+    # A repeated join or an unauthorized proposal changes nothing, so it is settled without asking the members.
     no_effect = queued.key in group.members if queued.proposal.op == "join" else not is_authorized(group, queued)
     return None if no_effect else vote_rules_for(group, queued.proposal)
 
@@ -64,7 +65,7 @@ class _SettledBuilder:
     def __init__(self) -> None:
         self._last: dict[int, tuple[int, int]] = {}  # Per node, the session and number of its last settled proposal.
         self._aborted: dict[int, list[int]] = {}
-        self.cause = ""
+        self.cause = ""  # The trace id of the decision: that of the first proposal that has one.
 
     def add(self, queued: QueuedProposal, applied: bool = True) -> None:
         self._last[queued.node] = (queued.session, queued.proposal.number)
@@ -124,7 +125,8 @@ class _MembershipChanges:
                 return "aborted"
             if member is None:
                 self.joined.append(queued)
-            return "applied"
+            return "applied"  # The join of an existing member succeeds too, but causes no event.
+        # Only an expulsion has a target. A leave or failure concerns the proposer itself and needs no authorization.
         if member is None or (target is not None and not is_authorized(self._group, queued)):
             return "aborted"
         if target is not None:
@@ -146,7 +148,7 @@ class _MembershipChanges:
         add("left", tuple(self.left))
         for member, queued in self.expelled:
             add("expelled", (member,), queued.proposal.body)
-        joined = sequence + len(events) + 1
+        joined = sequence + len(events) + 1  # The sequence number that the join event is about to get.
         add("joined", tuple(Member(*queued.key, joined=joined, view=self._view) for queued in self.joined))
         if self.joined and not self.survivors and self.joined[0].proposal.body:
             first = self.joined[0]  # The first member of an empty group sets its initial state.
@@ -178,6 +180,7 @@ def draft_decision(
     settled = _SettledBuilder()
     changes = _MembershipChanges(group, failed, view, settings.max_members)
     rest: list[QueuedProposal] = []
+    # Once a proposal is deferred, so are its node's later ones: settling a number also settles all lower numbers.
     deferred_nodes: set[int] = set()
     for queued in queue:
         eligible = (
@@ -195,6 +198,7 @@ def draft_decision(
     group_view = group.view + 1 if events else group.view
     if not events:
         events, rest = _batch_messages(group, rest, settled, settings)
+    # A decision without events is still needed if it settles proposals, because their nodes wait for that.
     if not events and not settled.build():
         return None
     # The first member of an empty group chooses which operations need a vote.
@@ -224,6 +228,7 @@ def _batch_messages(
     full = False
     for queued in queue:
         op, body = queued.proposal.op, queued.proposal.body
+        # The first message is taken whatever its size, so that a large one cannot block the queue.
         full = full or len(events) >= settings.window or (len(body) > bytes_left and bool(events))
         # Later proposals must not overtake one that needs a vote.
         full = full or required_vote_rules(group, queued) is not None
@@ -232,6 +237,8 @@ def _batch_messages(
             rest.append(queued)
             continue
         allowed = is_authorized(group, queued)
+        # A withdrawn vote (`void`) causes a `rejected` event but counts as aborted. A `propose` gets here only if it is
+        # not authorized; otherwise it goes to a vote.
         settled.add(queued, applied=allowed and op in ("message", "state"))
         if allowed:
             kind: Kind = "rejected" if op == "void" else "message" if op == "message" else "state"

@@ -31,11 +31,12 @@ class _Round:
     def __init__(self, node: int, message: CallVote) -> None:
         self.node = node  # The coordinator's node.
         self.message = message
-        self.votes: dict[str, tuple[Vote | None, str]] = {}
+        self.votes: dict[str, tuple[Vote | None, str]] = {}  # The vote and its reason, by local client.
         self.call_count = 0  # How often the coordinator has sent this round's `CallVote`.
 
     @property
     def id(self) -> tuple[int, int, int]:
+        """The coordinator's term, the vote's id and the phase. A later round has a greater id."""
         return self.message.term, self.message.protocol, self.message.phase
 
 
@@ -58,17 +59,18 @@ class Voters:
     def handle_call(self, node: int, message: CallVote) -> None:
         """Handle a new or repeated call for votes."""
         name = message.group
+        # `protocol` identifies the vote by the group version that its decision will have.
         if self._replica.get(name).version >= message.protocol:
             return  # This is a late duplicate; the vote has ended.
         current = self._rounds.get(name)
         called = _Round(node, message)
         if current is not None and current.id > called.id:
-            return
+            return  # A later round has already been called.
         if current is None or current.id < called.id:
             self._rounds[name] = current = called
         current.call_count += 1
         self._abstain_for_unregistered(name, current)
-        self._send_votes(current, current.votes)
+        self._send_votes(current, current.votes)  # A repeated call may mean that the votes sent earlier were lost.
         for key in sorted((group, client) for group, client in self._waiting if group == name):
             self._offer_proposal(key)
 
@@ -81,6 +83,7 @@ class Voters:
             # The member has had time to register, even after a recent join or restart.
             if current.call_count > CALLS_BEFORE_ABSTENTION:
                 self._abstaining.add(key)
+            # The mark outlasts the round, so that later votes do not wait for this member again.
             if key in self._abstaining:
                 current.votes.setdefault(client, (None, ""))
 
@@ -128,6 +131,11 @@ class Voters:
 
     @staticmethod
     def _format_call(message: CallVote) -> dict[str, Any]:
+        """Return a call for votes as the `vote` field of the response to `await_vote`.
+
+        `protocol` is the id of the vote: the group version that its decision will have. The member returns it with
+        `phase` when it votes, so that a late vote is not counted in another round.
+        """
         return {
             "protocol": message.protocol,
             "phase": message.phase,

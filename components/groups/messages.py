@@ -376,7 +376,8 @@ class FetchResponse(Message, frozen=True, tag="Caught"):
 class CallVote(Message, frozen=True):
     """Coordinator to all nodes: collect the local members' votes within `remaining` seconds.
 
-    Retried where votes are missing. Superseded by decision `protocol`, a later phase or a new coordinator.
+    `protocol` identifies the vote: it is the group version that the vote's decision will have. The call is retried
+    where votes are missing, and is superseded by that decision, a later phase or a new coordinator.
     """
 
     term: int
@@ -394,7 +395,7 @@ class CallVote(Message, frozen=True):
 class Votes(Message, frozen=True):
     """Node to coordinator: its members' votes as `(client, vote, reason)`. None selects the default.
 
-    Resent when the call is repeated. A member's first vote counts.
+    `protocol` and `phase` are those of the `CallVote`. Resent when the call is repeated. A member's first vote counts.
     """
 
     term: int

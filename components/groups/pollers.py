@@ -19,6 +19,8 @@ MAX_EVENTS_PER_POLL = 500  # The client polls again at once for the rest.
 
 
 class _Waiter(NamedTuple):
+    """An open poll. `since`, `fast` and `frozen` are what the client has seen, with the present as the default."""
+
     request: int
     poll: Poll
     since: int
@@ -111,10 +113,13 @@ class Pollers:
         group = self._replica.get(waiter.poll.group)
         evicted, events = group.events_since(waiter.since)
         events, fast, missed_fast = self._streams.merge(group.name, waiter.fast, events[:MAX_EVENTS_PER_POLL])
+        # A registry restore counts as one missed event, which makes the client reload the group's state.
         missed = evicted + missed_fast + int(waiter.rolled_back)
-        changed = waiter.frozen != self._frozen
+        changed = waiter.frozen != self._frozen  # Quorum was lost or regained since the client last heard.
         if not events and not missed and not changed and not expired:
             return False
+        # `to` is where the next poll resumes. Fast messages are numbered separately, so they do not move it. It skips
+        # evicted events, so that they are reported only once.
         sequences = [event.sequence for event in events if not event.fast]
         to = sequences[-1] if sequences else waiter.since + evicted
         if changed:
@@ -128,7 +133,7 @@ class Pollers:
             "events": events,
             "frozen": self._frozen,
         }
-        if missed:
+        if missed:  # The client can no longer derive the group's state from the events.
             result["members"] = list(group.members.values())
             result["view"] = group.view
             result["state"] = group.state

@@ -62,7 +62,7 @@ class RequestHandler:
 
     def handle(self, now: float, call: Asked) -> None:
         """Handle a request. The reply to a write is sent once it is settled."""
-        request, cause = call.question, call.cause
+        request, cause = call.question, call.cause  # `call.request` is only the id that the reply must carry.
         try:
             if isinstance(request, Poll):
                 check_name(request.group)
@@ -77,6 +77,7 @@ class RequestHandler:
             self._effects.append(Reply(call.request, error, cause))
 
     def _handle_immediate(self, request: Show | ListGroups | Transcript | CastVote) -> Any:
+        """Return the result of a request that waits for neither an event nor a decision."""
         if isinstance(request, Show | Transcript):
             check_name(request.group)
         if isinstance(request, Show):
@@ -95,8 +96,10 @@ class RequestHandler:
             raise self.frozen_error("nothing was changed")
         group = self._replica.get(name)
         is_member = (self._node, self._proposer.boot_id, client) in group.members
+        # A node's proposals are decided in order, so an unsettled join or leave of this client counts as done.
         pending = self._proposer.pending_membership(name, client)
         if isinstance(request, JoinGroup):
+            # A repeated join is answered at once. After a pending leave, it must be proposed to take effect.
             if is_member and pending is None:
                 self._effects.append(Reply(request_id, self._proposer.build_response(group, "join", client), cause))
                 return
@@ -171,6 +174,7 @@ def validate_write(request: WriteRequest, exists: bool, group_count: int, settin
     """Raise UsageError, Denied, Refused or TooLarge for an invalid request. `group_count` includes empty groups."""
     name = request.group
     check_name(name)
+    # Only a component may join a system group. That protects the other writes too, once `outside` is refused.
     unprivileged = not request.component if isinstance(request, JoinGroup) else getattr(request, "outside", False)
     if name.startswith(SYSTEM_PREFIX) and unprivileged:
         raise errors.Denied(

@@ -65,8 +65,8 @@ class GroupsEngine:
         self._outbox = Outbox(context.bus, MAX_QUEUED_MESSAGES)
         self._decoder = PeerDecoder(GroupsMessage)
         self._log = SystemLog(context.bus)
-        self._primary = 0
-        self._view: tuple[int, int] = (0, 0)
+        self._primary = 0  # The node of the registry primary, or 0 while it is unknown.
+        self._view: tuple[int, int] = (0, 0)  # The id of the membership view, or (0, 0) while it is unknown.
         self.synced = asyncio.Event()
 
     async def run(self) -> None:
@@ -102,6 +102,7 @@ class GroupsEngine:
         elif isinstance(effect, Send) and isinstance(effect.message, AppendSystem | ReadSystem):
             self._background.start(self._call_log(effect.message, effect.cause), "access the decision log")
         elif isinstance(effect, Send) and effect.to.node in (0, self.node):
+            # A message to this node skips the bus. It is fed in later, after the current step's other effects.
             received = Received(Address(SERVICE, self.node), effect.message, effect.cause)
             asyncio.get_running_loop().call_soon(self._driver.feed, received)
         elif isinstance(effect, Send | Publish):
@@ -110,6 +111,7 @@ class GroupsEngine:
     def _handle_notification(self, notify: Notify) -> None:
         if notify.what == SYNCED:
             self.synced.set()
+            # The groups may list local members whose clients disconnected while this process was not running.
             self._background.start(self._fail_disconnected_members(), "look for dead members")
 
     async def _call_log(self, message: AppendSystem | ReadSystem, cause: str) -> None:
@@ -135,7 +137,7 @@ class GroupsEngine:
                 # A retained event (`welcome`) repeats an old state. `party` is the released name for the client.
                 if event.body["state"] == "gone" and not event.welcome:
                     self._driver.feed(ClientGone(event.body["party"]))
-                if event.missed:
+                if event.missed:  # A disconnection may be among the missed events.
                     await self._fail_disconnected_members()
 
     async def _poll_missed_events(self) -> None:
@@ -157,6 +159,7 @@ class GroupsEngine:
                 log.debug("cannot get the primary or the membership view: %s", error)
 
     async def _query_view(self) -> None:
+        """Ask liveness for its view, and feed it in as the event that may have been missed."""
         status = await self._bus.call("liveness", "status", timeout=RETRY_SECONDS)
         view = status.get("view")
         if view:
@@ -338,6 +341,10 @@ class GroupsService:
         self._engine.receive(body, request.node, request.cause)
 
     def _local_client(self, request: Request) -> str:
+        """Return the caller's client name, or raise Refused if it is on another node.
+
+        A member fails when its client disconnects, and this service watches only the clients of its own broker.
+        """
         if request.node != self._engine.node:
             raise Refused(
                 f"the groups service of node {self._engine.node} accepts only local members, not {request.source}",

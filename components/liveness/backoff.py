@@ -33,7 +33,8 @@ class RejoinBackoff:
     def record_still_running(self, number: int, boot_id: str, now: float, wall_time: float = 0.0) -> RejoinDelay | None:
         """Handle a message from a removed boot id and return the new delay, if any.
 
-        `wall_time` is 0 if it is unknown.
+        Only a boot id that was declared failed is delayed, and only at its first message. `wall_time` is 0 if it is
+        unknown.
         """
         if self._failed_boot_ids.get(number) != boot_id:
             return None
@@ -46,6 +47,7 @@ class RejoinBackoff:
 
     def restore(self, delay: RejoinDelay, now: float, wall_time: float) -> None:
         """Resume a delay set by an earlier leader. It restarts if the wall time is unknown or went backwards."""
+        # The earlier leader has counted this removal, so another message from that boot id must not count it again.
         if self._failed_boot_ids.get(delay.number) == delay.boot_id:
             del self._failed_boot_ids[delay.number]
         elapsed = max(0.0, wall_time - delay.at) if wall_time and delay.at else 0.0

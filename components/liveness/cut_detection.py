@@ -38,6 +38,7 @@ def detect_cut(
     for number, network in reporters:
         targets.setdefault(number, []).append((number, network))
     network_count = {number: sum(number in nodes for nodes in observers.values()) for number in targets}
+    # A node is a candidate only if it is suspected on every network that it is on.
     cut = {number for number in targets if number != leader and len(targets[number]) == network_count[number]}
 
     # Most suspects are not removed. This cheap test drops them in bulk, before the search drops one at a time.
@@ -49,6 +50,7 @@ def detect_cut(
         cut -= unsupported
 
     def lowest_margin(number: int) -> float:
+        """Return a node's margin on the network where its removal has the least support."""
         return min(
             _vote_margin(observers[network][number], reporters[number, network], cut, unsure, number in silent)
             for _, network in targets[number]
@@ -91,4 +93,5 @@ def _vote_margin(
 
 
 def _subjects_in_cut(observer: int, observers: Observers, cut: Set[int]) -> set[int]:
+    """Return the nodes in `cut` that `observer` observes on any network."""
     return {number for nodes in observers.values() for number in cut if observer in nodes.get(number, ())}

@@ -25,7 +25,11 @@ class Disputes:
         self.failed: set[int] = set()
 
     def update(self, now: float, observers: Observers, reporters: Reporters, cut: Set[int]) -> None:
-        """Update from the current alerts. The nodes in `cut` are removed anyway."""
+        """Update from the current alerts. The nodes in `cut` are removed anyway.
+
+        A member is disputed if enough of its observers suspect it on every one of its networks. When that ends, its
+        timers and the result of its re-probe are dropped, so a member that recovers starts afresh.
+        """
         disputed = set()
         for number in {number for number, _ in reporters} - cut:
             enough_reports = [
@@ -46,6 +50,7 @@ class Disputes:
         return started
 
     def _reprobe_start_times(self) -> dict[int, float]:
+        """Return when each disputed member is due for a re-probe, unless one is running or has found it failed."""
         return {
             number: since + self.settings.dispute_timeout
             for number, since in self.disputed_since.items()
@@ -60,7 +65,10 @@ class Disputes:
         cut: Set[int],
         detector: FailureDetector,
     ) -> set[int]:
-        """Conclude the expired re-probes and return their nodes."""
+        """Conclude the expired re-probes and return their nodes, whether they failed or not.
+
+        `detector` is the leader's own. Observers that are in `cut`, or that fail here too, do not count.
+        """
         finished = {n for n, until in self.reprobe_deadlines.items() if now >= until}
         failed = {n for n in finished if detector.is_suspected(n)}
         while unsupported := {n for n in failed if not self._majority_suspects(n, observers, reporters, cut | failed)}:
@@ -68,6 +76,7 @@ class Disputes:
         self.failed |= failed
         for number in finished:
             del self.reprobe_deadlines[number]
+        # A member that passed is re-probed again only after another full `dispute_timeout`.
         self.disputed_since.update(dict.fromkeys(finished - failed, now))
         return finished
 

@@ -55,6 +55,7 @@ class CatchUp:
         if peer_view >= self.chain.id:
             return None
         previous_peer_view, sent_at = self._last_sent.get(number, (None, 0.0))
+        # The last announcement may still be in flight. A node that has advanced since then gets the next one at once.
         if previous_peer_view == peer_view and now < sent_at + self.settings.retry_interval / 2:
             return None
         self._last_sent[number] = (peer_view, now)
@@ -70,7 +71,7 @@ def _limit_to_one_message(deltas: Sequence[ViewDelta]) -> tuple[ViewDelta, ...]:
     """Return the longest prefix of the deltas that fits into one announcement, and at least one delta."""
     size = 0
     for count, delta in enumerate(deltas):
-        size += len(delta.changed) + len(delta.removed) + 1
+        size += len(delta.changed) + len(delta.removed) + 1  # The 1 makes a delta without changed members count too.
         if count and size > MAX_MEMBERS_PER_ANNOUNCEMENT:
             return tuple(deltas[:count])
     return tuple(deltas)

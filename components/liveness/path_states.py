@@ -51,6 +51,7 @@ class LastContact:
 
     def report(self, detector: FailureDetector, networks: Networks, now: float) -> tuple[PathObservation, ...]:
         """Return this node's observations, sorted by network and node number."""
+        # A temporary peer is probed only during a re-probe, and is not one of this node's regular subjects.
         observed = {(peer.number, peer.network): peer for peer in detector if not peer.temporary}
         observations = []
         for number, network in sorted({*self._contact_at, *observed}, key=lambda target: (target[1], target[0])):
@@ -80,12 +81,13 @@ def merge_reports(reports: Mapping[int, Iterable[PathObservation]], networks: Ne
 
     def arrives(network: str, source: int, target: int) -> bool | None:
         """Return whether traffic from `source` reaches `target`, or None if neither end knows."""
-        if target in reports:
+        if target in reports:  # A report omits the peers that its node neither probes nor hears.
             at_target = observations.get((network, target, source))
             return at_target is not None and at_target.heard
         at_source = observations.get((network, source, target))
         return at_source.answers if at_source is not None else None
 
+    # Each pair gets a row in both directions, even if only one end has reported it.
     reversed_paths = {(network, target, source) for network, source, target in observations}
     rows = []
     for network, source, target in sorted(observations.keys() | reversed_paths):
@@ -113,6 +115,6 @@ def state_of(forward: bool | None, backward: bool | None) -> PathState:
     """Return a path's state from whether each direction works (None if unknown)."""
     if forward and backward:
         return "ok"
-    if forward or backward:
+    if forward or backward:  # One direction works. The path is one-way only if the other is known to fail.
         return "one-way" if None not in (forward, backward) else "unknown"
     return "unknown" if forward is None and backward is None else "down"

@@ -10,7 +10,7 @@ from .settings import Settings
 
 
 class Waiter(NamedTuple):
-    """One open request."""
+    """One open request. `request` is its id, and `kind` its class: one result completes all of the same class."""
 
     request: int
     kind: type

@@ -42,7 +42,7 @@ def format_view(chain: ViewChain) -> dict[str, Any] | None:
 def format_views(chain: ViewChain, last: int) -> list[dict[str, Any]]:
     """Return the last views with their changes, oldest first. The oldest view's changes may be unknown."""
     rows = []
-    for view in chain.views[-last:] if last > 0 else []:
+    for view in chain.views[-last:] if last > 0 else []:  # A slice from -0 would be the whole list.
         joined, left = chain.joined_and_left(view)
         rows.append(
             {
@@ -60,7 +60,7 @@ def format_views(chain: ViewChain, last: int) -> list[dict[str, Any]]:
 
 def format_peers(detector: FailureDetector, now: float) -> list[dict[str, Any]]:
     """Return the state of each observed node on its best network."""
-    states = ("alive", "probed", "suspect")
+    states = ("alive", "probed", "suspect")  # The best state comes first. Among equals, the shortest silence wins.
     best: dict[int, tuple[int, float]] = {}
     for peer in detector:
         rank = (states.index(peer.state), now - peer.last_contact_at)

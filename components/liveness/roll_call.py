@@ -29,13 +29,14 @@ class RollCall:
         self._restart_timers(now)
 
     def _restart_timers(self, now: float) -> None:
+        """Probe at once, and allow as long as the failure detector takes to suspect a silent peer."""
         self._expires_at = (
             now + self.settings.silent_intervals * self.settings.interval + self.settings.fast_probe_timeout
         )
         self._probe_at = now
 
     def record_response(self, number: int) -> None:
-        """Record a node's response."""
+        """Record a node's response. A late one still shows that the node is alive, so it is no longer `silent`."""
         self.awaited.discard(number)
         if number in self.silent:
             self.silent -= {number}

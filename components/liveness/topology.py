@@ -50,6 +50,7 @@ def networks_of(members: Iterable[int], adapters: Mapping[int, Sequence[str]]) -
     networks: Networks = {}
     for number, node_interfaces in interfaces.items():
         for address, prefix in node_interfaces:
+            # If a node has several interfaces on one network, the inner `setdefault` keeps the first.
             networks.setdefault(prefix if prefix in shared_prefixes else DEFAULT_NETWORK, {}).setdefault(
                 number, address
             )
@@ -77,6 +78,7 @@ def observers(nodes: tuple[int, ...]) -> dict[int, tuple[int, ...]]:
 
 @lru_cache(maxsize=131072)
 def _ring_position(ring: int, node: int) -> bytes:
+    """Return a node's sort key on one ring. It is a hash, so all nodes compute the same order without messages."""
     return hashlib.blake2b(b"%d/%d" % (ring, node), digest_size=8).digest()
 
 

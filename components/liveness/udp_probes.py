@@ -87,13 +87,13 @@ class ProbeTransport:
         self._on_refused = on_refused
         self._loop = asyncio.get_running_loop()
         self._secret = secrets.token_bytes(_KEY_BYTES)
-        self._own_keys: dict[int, bytes] = {}
-        self._peer_keys: dict[int, bytes] = {}
+        self._own_keys: dict[int, bytes] = {}  # These cover this node's probes and their acknowledgements.
+        self._peer_keys: dict[int, bytes] = {}  # These cover the peers' probes and this node's acknowledgements.
         self._key_sent_at: dict[int, float] = {}
         self._acked_at: dict[int, float] = {}
         # The highest accepted sequence number per node, message type and network.
         self._last_sequences: dict[int, dict[tuple[type[Probe], str], int]] = {}
-        self._sockets: dict[Endpoint, socket.socket | None] = {}
+        self._sockets: dict[Endpoint, socket.socket | None] = {}  # None marks an address that is not bound yet.
         self._bind_attempted_at: dict[Endpoint, float] = {}
         self._key_retry_interval = KEY_RETRY_SECONDS * max(interval, 1.0)
         self._batch_delay = BATCH_READ_DELAY * min(interval, 1.0)
@@ -109,7 +109,7 @@ class ProbeTransport:
         self._endpoints = {
             name: {n: (address, ports[n]) for n, address in nodes.items() if ports.get(n)}
             for name, nodes in networks.items()
-            if name
+            if name  # The unnamed network has no addresses.
         }
         self._nodes_by_endpoint = {
             endpoint: n for endpoints in self._endpoints.values() for n, endpoint in endpoints.items()
@@ -141,6 +141,7 @@ class ProbeTransport:
         """Send a node its key, unless it was sent recently."""
         now = self._loop.time()
         sent_at = self._key_sent_at.get(number, float("-inf"))
+        # An acknowledgement proves that the node has the key. A silent one may have restarted and lost it.
         responding = self._acked_at.get(number, float("-inf")) > now - 2 * self._key_retry_interval
         interval = KEY_REFRESH_SECONDS if responding else self._key_retry_interval
         if now >= sent_at + interval:
@@ -167,7 +168,7 @@ class ProbeTransport:
         if sock is None:
             self.counters["unsent"] += 1
             return
-        if not self.traffic.allows_outbound(endpoint[0]):
+        if not self.traffic.allows_outbound(endpoint[0]):  # `covey lab cut` simulates a partition.
             return
         header, body = _HEADER.pack(_MAGIC, self._number, number), msgspec.msgpack.encode(message)
         try:
@@ -239,6 +240,7 @@ class ProbeTransport:
     # --- sockets --------------------------------------------------------------------------------------------------
 
     def _open_socket(self, endpoint: Endpoint) -> None:
+        """Bind a local endpoint. If that fails, `send` tries again later, and only the first failure is a warning."""
         severity = logging.DEBUG if endpoint in self._bind_attempted_at else logging.WARNING
         self._bind_attempted_at[endpoint] = self._loop.time()
         version = ipaddress.ip_address(endpoint[0]).version
@@ -277,10 +279,11 @@ class ProbeTransport:
         """Handle the datagrams queued on a socket. Return False if there may be more."""
         for _ in range(MAX_DATAGRAMS_PER_READ):
             try:
+                # The kernel truncates a datagram to the buffer, so the extra byte reveals one that is too large.
                 data, ancillary, _, _ = sock.recvmsg(MAX_DATAGRAM_BYTES + 1, _TIMESTAMP_ANCILLARY_BYTES)
             except BlockingIOError:
                 return True
-            except OSError:
+            except OSError:  # This reports the ICMP error of a datagram that was sent earlier.
                 self._drain_errors(sock)
                 return True
             self._handle_datagram(data, ancillary)
@@ -289,7 +292,11 @@ class ProbeTransport:
         return False
 
     def _drain_errors(self, sock: socket.socket) -> None:
-        """Read the kernel's error queue and report the nodes whose port was unreachable."""
+        """Read the kernel's error queue, and call `on_refused` for each node to which a datagram was undeliverable.
+
+        Each entry has the destination of the failed datagram. The kind of error is not examined, so an unreachable host
+        is reported like a closed port.
+        """
         self._loop.remove_reader(sock)  # uvloop stops polling a socket after an error until it is registered again.
         self._add_reader(sock)
         for _ in range(MAX_DATAGRAMS_PER_READ):
@@ -322,6 +329,7 @@ class ProbeTransport:
         except (msgspec.MsgspecError, UnicodeDecodeError):
             self.counters["malformed"] += 1
             return
+        # The key decides the type, so that a datagram with a probe's MAC cannot count as an acknowledgement.
         if type(message) is not kind or message.network not in self._endpoints:
             self.counters["malformed"] += 1
             return
@@ -333,6 +341,7 @@ class ProbeTransport:
         if kind is HeartbeatAck:
             self._acked_at[sender] = self._loop.time()
         remote_endpoint = self._endpoints[message.network].get(sender)
+        # `covey lab cut` simulates a partition.
         if remote_endpoint is not None and not self.traffic.allows_inbound(remote_endpoint[0]):
             return
         self.counters["received"] += 1

@@ -14,7 +14,7 @@ import msgspec
 from .messages import NO_VIEW, Member, View, ViewDelta, ViewId
 
 DEPARTURES_PER_VIEW = 8
-"""Departed boot ids that are remembered for each retained view."""
+"""Multiplied by the number of retained views, this limits the departed boot ids that are remembered."""
 
 
 def hash_view(view: View) -> str:
@@ -25,7 +25,10 @@ def hash_view(view: View) -> str:
 
 
 def next_view(previous: View | None, epoch: int, members: Iterable[Member], at: float = 0.0) -> View:
-    """Create the view that follows `previous`, or the first view if that is None."""
+    """Create the view that follows `previous`, or the first view if that is None.
+
+    Its id is `(epoch, number)`, where the number continues across epochs. `at` is the wall time, or 0 if it is unknown.
+    """
     previous_id, number, previous_hash = (previous.id, previous.id[1], previous.hash) if previous else (NO_VIEW, 0, "")
     view = View((epoch, number + 1), previous_id, previous_hash, tuple(sorted(members)), at=round(at, 3), hash="")
     return msgspec.structs.replace(view, hash=hash_view(view))
@@ -39,7 +42,10 @@ def diff_members(old: Sequence[Member], new: Sequence[Member]) -> tuple[tuple[Me
 
 
 def encode_delta(view: View, previous: View | None, failed: tuple[int, ...] = ()) -> ViewDelta:
-    """Encode a view as a delta from `previous`, or as a full list if that is None."""
+    """Encode a view as a delta from `previous`, or as a full list if that is None.
+
+    `failed` lists the removed nodes that were declared failed. A later leader restores the rejoin back-off from it.
+    """
     header = (view.id, view.previous, view.previous_hash, view.at, view.hash)
     if previous is None:
         return ViewDelta(*header, view.members, whole=True, failed=failed)
@@ -50,7 +56,10 @@ def encode_delta(view: View, previous: View | None, failed: tuple[int, ...] = ()
 
 
 def apply_delta(delta: ViewDelta, previous: View | None) -> View | None:
-    """Apply a delta to `previous`. Return None if it does not follow that view."""
+    """Apply a delta to `previous`. Return None if it does not follow that view.
+
+    The view's hash is copied from the delta, not verified; `ViewChain.can_append` does that.
+    """
     if delta.whole:
         members = delta.changed
     elif previous is None or (delta.previous, delta.previous_hash) != (previous.id, previous.hash):
@@ -69,7 +78,7 @@ class ViewChain:
         self.views: list[View] = []
         self.departed: dict[str, ViewId] = {}  # Per boot id, the view that removed it.
         self._checked: View | None = None  # The last view that `check_invariants` examined.
-        self._boot_ids: dict[int, str] = {}
+        self._boot_ids: dict[int, str] = {}  # The members of the newest view, by node number.
 
     @property
     def last(self) -> View | None:
@@ -108,7 +117,7 @@ class ViewChain:
         if len(self.views) > self.max_views:
             del self.views[0]
         while len(self.departed) > DEPARTURES_PER_VIEW * self.max_views:
-            del self.departed[next(iter(self.departed))]
+            del self.departed[next(iter(self.departed))]  # The first key is the oldest departure.
 
     def restart(self, view: View) -> None:
         """Restart the chain before `view`, after an unrecoverable gap or a registry restore.
@@ -142,6 +151,7 @@ class ViewChain:
     def joined_and_left(self, view: View) -> tuple[tuple[Member, ...], tuple[Member, ...]]:
         """Return the members that joined and left in a view; none if its predecessor is no longer kept."""
         position = self.views.index(view)
+        # The oldest retained view has no predecessor to compare with. If it is the cluster's first, all have joined.
         if not position and view.previous != NO_VIEW:
             return (), ()
         return diff_members(self.views[position - 1].members if position else (), view.members)

@@ -71,7 +71,12 @@ def table_as_sections(table: NetworkTable) -> dict[str, dict[str, Any]]:
 
 
 class NetworkDraft:
-    """The `table` that results from a file, and its `problems`."""
+    """The `table` that results from a file, and its `problems`.
+
+    `sections.written` has every entry of the file as plain data, and `sections.entries` only the valid ones. Names and
+    references are checked against the former, so that one run reports all errors, and an invalid entry is not also
+    reported as missing.
+    """
 
     def __init__(
         self, current: Networks, sections: Sections, prune: bool, services: Collection[str], new_id: Callable[[], str]
@@ -89,9 +94,11 @@ class NetworkDraft:
             self.problems += self._check_reachability()
 
     def _is_retained(self, section: str, name: str) -> bool:
+        """Return whether an existing entry stays. Pruning affects only the sections that the file has."""
         return not self._prune or section not in self._sections.written or name in self._sections.written[section]
 
     def _mappings(self, section: str, key: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+        """Yield the name of each entry, valid or not, that has a mapping under `key`, and that mapping."""
         for name, entry in self._sections.written.get(section, {}).items():
             if isinstance(entry, dict) and isinstance(entry.get(key), dict):
                 yield name, entry[key]
@@ -117,9 +124,11 @@ class NetworkDraft:
         networks = {
             name: network
             for name, network in old.items()
+            # A dump omits `default` if it has no priorities, so applying that dump must not prune it.
             if self._is_retained("networks", name) or (name == DEFAULT_NETWORK and not network.priorities)
         }
         for name, entry in self._sections.entries["networks"].items():
+            # `default` exists without a definition, so it gets one only to hold priorities.
             if name in old or name != DEFAULT_NETWORK or entry.priorities:
                 id = old[name].id if name in old else DEFAULT_NETWORK if name == DEFAULT_NETWORK else self._new_id()
                 networks[name] = NetworkDefinition(name, id, dict(sorted(entry.priorities.items())))
@@ -135,7 +144,7 @@ class NetworkDraft:
             entry = self._sections.entries["subnets"].get(name)
             if entry is not None and (prefix := entry.prefix or name_as_prefix):
                 prefixes[name] = prefix
-            elif entry is not None and "/" not in name:
+            elif entry is not None and "/" not in name:  # `_check_name` reports a malformed prefix as a name.
                 message, hint = f"subnets.{name} is missing 'prefix'", "write prefix: 10.1.0.0/16"
                 self.problems.append(Problem(("subnets", name), "missing", message, hint, at_key=True))
         return prefixes
@@ -146,6 +155,8 @@ class NetworkDraft:
         prefixes = self._subnet_prefixes()
         by_name = {subnet.name: subnet for subnet in old}
         renamable = {subnet.prefix: subnet for subnet in old if subnet.name not in listed}
+        # `former` has the existing subnet that each entry replaces, if any. Hops are keyed by prefix, so `moved` maps
+        # old prefixes to new ones for the subnets that the file leaves alone.
         former = {name: by_name.get(name) or renamable.pop(prefix, None) for name, prefix in prefixes.items()}
         moved = {subnet.prefix: prefixes[name] for name, subnet in former.items() if subnet}
         replaced = {subnet.id for subnet in former.values() if subnet}
@@ -171,6 +182,7 @@ class NetworkDraft:
         return subnets
 
     def _check_references(self) -> Iterator[Problem]:
+        """Report subnets whose network does not exist, because the file misnames it or would prune it."""
         known = {DEFAULT_NETWORK, *self.table.networks, *self._sections.written.get("networks", ())}
         listed = self._sections.written.get("subnets", {})
         for name, entry in listed.items():
@@ -192,11 +204,14 @@ class NetworkDraft:
             yield Problem(("networks",), "in_use", f"cannot prune: {used}", hint, at_key=True)
 
     def _check_overlaps(self) -> Iterator[Problem]:
+        """Report overlapping subnets, and changed prefixes that would exclude a node's address."""
         listed = self._sections.entries["subnets"]
+        # For an invalid entry the table still has the old prefix, which the file may be meant to change.
         invalid = self._sections.written.get("subnets", {}).keys() - listed.keys()
         for outer, inner in nested_subnets(
             subnet for subnet in self.table.subnets.values() if subnet.name not in invalid
         ):
+            # The problem is attached to a subnet that is in the file, so that it has a line number.
             reported, other = (inner, outer) if inner.name in listed else (outer, inner)
             message = f"{reported.prefix} overlaps the subnet {other.name} ({other.prefix})"
             hint = "an address must be in one subnet" if other.name in listed else "list that subnet too, or --prune"
@@ -209,6 +224,7 @@ class NetworkDraft:
         """Refuse a new prefix that leaves one of the subnet's addresses in no defined subnet."""
         after = Networks(self.table, self._current.nodes)
         for node, address in self._current.addresses_in_subnet(subnet.id):
+            # An address outside all defined subnets gets an implicit one, which is not in the table.
             if after.subnet_of(address).id not in self.table.subnets:
                 message = f"the address {address} of node {node} would be outside its subnet {subnet.name}"
                 hint = "choose a wider prefix, or add a subnet for the address"
@@ -216,6 +232,7 @@ class NetworkDraft:
                 return
 
     def _check_reachability(self) -> Iterator[Problem]:
+        """Report each service that could no longer reach a node, at an entry of the file that contributes to it."""
         listed = self._sections.entries["networks"]
         for service, node, networks in unreachable_nodes(Networks(self.table, self._current.nodes)):
             paths: list[tuple[str, ...]] = [
@@ -234,10 +251,11 @@ class NetworkDraft:
 def _hop_problems(
     name: str, hops: Mapping[str, Any], prefixes: Mapping[str, str], listed: Collection[str]
 ) -> Iterator[Problem]:
+    """Report the hops of subnet `name` that lead to an unknown subnet, to itself, or to one subnet twice."""
     seen = {prefixes.get(name): "the subnet itself"}
     for other in hops:
         path, prefix = ("subnets", name, "hops", other), prefixes.get(other) or _as_prefix(other)
-        if not prefix and other not in listed:
+        if not prefix and other not in listed:  # A listed subnet without a prefix has its own error.
             hint = suggestion_hint(other, prefixes) or "write the name of a defined subnet, or a prefix"
             yield Problem(path, "unknown_subnet", f"there is no subnet {quoted(other)}", hint, at_key=True)
         elif prefix in seen:
@@ -247,6 +265,7 @@ def _hop_problems(
 
 
 def _as_prefix(text: str) -> str:
+    """Return `text` as a normalized prefix, or an empty string if it is not one."""
     try:
         return parse_prefix(text)
     except UsageError:

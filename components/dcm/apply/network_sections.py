@@ -43,6 +43,7 @@ class NetworkSections:
         from .network_file import NetworkDraft, read_networks, table_as_sections
 
         sections = await asyncio.to_thread(read_networks, file.text, file.name)
+        # The guard is read before the table, so that any change after the table was read fails the comparison.
         guard_value, guard_revision = await read_value(
             self._local_node.bus, GUARD_KEY, self._local_node.require_replica().cluster.id
         )
@@ -58,6 +59,7 @@ class NetworkSections:
             operations = update_table(current.table, draft.table, guard_revision, guard_value)["then"]
             plan.put = {operation["key"]: operation["value"] for operation in operations if operation["op"] == "put"}
             plan.delete = [operation["key"] for operation in operations if operation["op"] == "delete"]
+            # Without its subnet an address can fall into the default network, a side effect that the changes omit.
             plan.warnings = [
                 f"the addresses in the subnet {subnet.name} move from the network {subnet.network} "
                 f"to `{DEFAULT_NETWORK}`"
@@ -68,6 +70,7 @@ class NetworkSections:
                     for member in current.addresses_in_subnet(id)
                 )
             ]
+            # The trial makes the nodes test their new routes, which is pointless for a file that is refused anyway.
             if not any(finding.severity == "error" for finding in plan.findings):
                 servers = self._local_node.require_replica().servers.servers
                 planned = Networks(draft.table, current.nodes)

@@ -56,7 +56,7 @@ def compare_reports(reports: Mapping[int, Report], names: Mapping[int, str]) -> 
 
     def deviations(values: Mapping[int, Value]) -> Iterator[tuple[int, Value, Value, str]]:
         """Yield each deviating node, its value, the most common value, and the nodes that have that."""
-        for usual, _ in Counter(values.values()).most_common(1):
+        for usual, _ in Counter(values.values()).most_common(1):  # This runs once, or not at all without values.
             others = enumerate_some(names[number] for number, value in values.items() if value == usual)
             yield from ((number, value, usual, others) for number, value in values.items() if value != usual)
 
@@ -66,6 +66,7 @@ def compare_reports(reports: Mapping[int, Report], names: Mapping[int, str]) -> 
     for number, interval, usual, others in deviations(intervals):
         message = f"liveness.interval is {interval}, but {usual} on {others}"
         yield number, Difference("liveness", message, "use one value in all node files, and restart the node")
+    # All nodes were given one nonce, so equal secrets have equal proofs.
     proofs = {number: each.secrets for number, each in reports.items() if each.secrets}
     for number, own, theirs, others in deviations(proofs):
         consequence = "a rotation is not finished" if own & theirs else "they have no secret in common"
@@ -95,6 +96,7 @@ def compare_servers(entries: Mapping[str, int | None], servers: Mapping[int, str
         elif number not in servers:
             yield Difference("servers", f"cluster.servers lists {entry}, which is not a registry server", hint, entry)
     unlisted: Sequence[str] = [name for number, name in servers.items() if number not in entries.values()]
+    # Each unresolved entry may stand for one of these servers, so only a surplus proves that one is missing.
     if len(unlisted) > list(entries.values()).count(None):
         message = f"cluster.servers lacks the registry server{'s' * (len(unlisted) > 1)} {', '.join(unlisted)}"
         yield Difference("servers", f"{message}, so a reinstalled node may not find the cluster", hint)

@@ -68,6 +68,7 @@ class DriftHandlers:
         ]
 
     def _node_names(self) -> dict[int, str]:
+        """Return the nodes' names by number. A node that is in no cluster has no number, and is listed alone as 0."""
         replica = self._local_node.replica
         if replica is None:
             return {0: self._local_node.name}
@@ -85,6 +86,7 @@ class DriftHandlers:
         return sorted([*differences, *compare_reports(reports, names)], key=lambda pair: pair[0]), reports
 
     async def _request_report(self, number: int, nonce: bytes, resources: ResourceCheck) -> Report | Difference:
+        """Return a node's report, or a difference in the state `unknown` that says why there is none."""
         replica = self._local_node.replica
         if replica is None or number == replica.node.number:
             return await self._reporter.report(nonce, resources)

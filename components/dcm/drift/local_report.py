@@ -62,6 +62,7 @@ class LocalReporter:
         return Report(
             installed_version(),
             self._local_node.config.liveness.interval,
+            # A shipped plugin is covered by covey's own version, and a shadowed one is never loaded.
             {each.name: each.version for each in self._plugins.installed() if not (each.shipped or each.shadowed)},
             frozenset(hmac.digest(secret.encode(), b"covey drift 1" + nonce, "sha256") for secret in secrets),
             tuple(differences),
@@ -69,6 +70,7 @@ class LocalReporter:
         )
 
     async def _check_file(self) -> list[Difference]:
+        """Compare the node file and the plugins on disk with what runs, by planning a reload without applying it."""
         file = self._local_node.config.file
         if file is None:
             return []
@@ -82,9 +84,11 @@ class LocalReporter:
             return [*differences, Difference("invalid_file", message, f"run `covey config check {file}` there")]
         if plan["changed"]:
             message = f"{file} differs from what runs: {enumerate_some(each['setting'] for each in plan['changed'])}"
+            # A reload accepts an `enrolment_only` setting too, although it takes effect only at the next enrolment.
             is_reloadable = all(each["at_once"] or "enrolment_only" in each for each in plan["changed"])
             hint = "run `covey reload` there" if is_reloadable else "see `covey reload --plan` there"
             differences.append(Difference("file", message, hint))
+        # The plan lists a plugin once per group that it is in. The dict leaves one difference per name.
         for name, change in {each["name"]: each["change"] for each in plan["plugins"]}.items():
             message = f"the plugin {name} has been {change} since it was last loaded"
             differences.append(Difference("plugin", message, "run `covey reload` there", name))
@@ -103,12 +107,14 @@ class LocalReporter:
         yield Difference("invalid_file", message, "restore the key file before the node restarts", "key")
 
     async def _check_servers(self) -> list[Difference]:
+        """Compare `cluster.servers` with the registry servers, if that section describes the current cluster."""
         section, replica = self._enrolment.section, self._local_node.replica
         if section is None or replica is None or self._enrolment.snapshot(section).defined != replica.cluster.id:
             return []
         nodes = self._local_node.nodes
 
         async def node_at(server: Server) -> int | None:
+            """Return the number of the node at an entry: 0 if there is none, and None if the name does not resolve."""
             hosts: list[str] = []
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
@@ -146,10 +152,13 @@ class LocalReporter:
         return differences
 
     async def _check_resources(self, check: ResourceCheck, corrected: list[Correction]) -> list[Difference]:
+        """Return the declared resources that differ, and append to `corrected` those that were restored."""
         if self._local_node.replica is None or check == "skip":
             return []
         response = await self._call("resources", "declared", fresh=check == "rediscover")
         corrected += msgspec.convert(response["corrected"], list[Correction])
+        # Known differences come first, so the limit drops unknown ones first. The line that stands for the omitted ones
+        # is then `unknown` only if all of them are.
         items = sorted(response["items"], key=lambda item: item["state"] == "unknown")
         differences = [
             Difference(
@@ -171,6 +180,7 @@ class LocalReporter:
 
 
 async def _unknown_on_error(kind: str, subject: str, check: Awaitable[list[Difference]]) -> list[Difference]:
+    """Run a check, and turn its failure into an `unknown` difference, so that the other checks still count."""
     try:
         return await check
     except CoveyError as error:

@@ -78,12 +78,14 @@ class SettingsHistory:
                 if last := await self._record_unnoticed(cluster_id, PLUGIN_WAIT_SECONDS[0]):
                     content, effective = versions.with_changes(last.content, changes)
                     steps = [transaction["then"]]
+                    # A transaction that leaves the settings as they are adds no version.
                     if effective:
                         summary = versions.summarize(last.head, current_timestamp(), author, origin.command, effective)
                         steps = versions.append_version(last.head, summary, content, transaction["then"])
                     succeeded, revision = await self._submit(cluster_id, last.revision, steps, transaction["compare"])
                     if succeeded:
                         return revision
+                    # If nobody else wrote the head, it was one of the caller's comparisons that failed.
                     if (await read_value(self._bus, HEAD_KEY, cluster_id))[1] == revision:
                         return None
                 await asyncio.sleep(random.uniform(0, RETRY_DELAY_SECONDS))
@@ -95,10 +97,14 @@ class SettingsHistory:
             await asyncio.sleep(random.uniform(0, RETRY_DELAY_SECONDS))
 
     async def _record_unnoticed(self, cluster_id: str, plugin_wait: float) -> _Snapshot | None:
-        """Return the history once it ends with the current settings, or None if another writer interfered."""
+        """Return the history if it ends with the current settings. Otherwise return None, and the caller repeats this.
+
+        If the settings differ from the last version, this tries to add one with an unknown author. Whether it succeeds
+        or another writer is faster, the head has changed and must be read again.
+        """
         head, revision = await self._read_head(cluster_id)
         recorded = await self._read_content(head, head.versions[-1].version) if head.versions else {}
-        if recorded is None:
+        if recorded is None:  # Other writers have dropped that version since the head was read.
             return None
         current = versions.updated(recorded, await self._read_settings(plugin_wait))
         if not (changes := versions.differences(recorded, current)):
@@ -164,6 +170,7 @@ class SettingsHistory:
     async def summaries(self) -> list[Summary]:
         """Return the retained versions, oldest first."""
         head, _ = await self._read_head(self._cluster_id())
+        # The registry may also hold summaries of versions that are half written, or dropped but not yet deleted.
         retained = {each.version for each in head.versions}
         stored = [msgspec.convert(item["value"], Summary) for item in await read_all(self._bus, SUMMARIES_PREFIX)]
         return sorted((each for each in stored if each.version in retained), key=lambda each: each.version)
@@ -196,7 +203,7 @@ class SettingsHistory:
         if retained is None:
             return None
         stored = {item["key"]: item["value"] for item in await read_all(self._bus, f"{CONTENTS_PREFIX}{version}/")}
-        keys = retained.registry_keys()[1:]
+        keys = retained.registry_keys()[1:]  # The first key is that of the summary.
         return versions.decode_content(stored[key] for key in keys) if stored.keys() >= set(keys) else None
 
     def _cluster_id(self) -> str:
@@ -204,6 +211,10 @@ class SettingsHistory:
 
 
 def _may_be_unrecorded(batch: RegistryBatch) -> bool:
-    """Return whether a batch is a listing, or has a transaction that did not write the head."""
+    """Return whether a batch is a listing, or has a transaction that did not write the head.
+
+    `commit` writes the head in the same transaction as the change, so both have one revision. A listing shows only the
+    current keys, not the transactions that wrote them.
+    """
     recorded = {change.revision for change in batch.changes if change.key == HEAD_KEY}
     return batch.is_listing or any(change.revision not in recorded for change in batch.changes)

@@ -72,7 +72,7 @@ class Summary(msgspec.Struct, frozen=True):
 
 
 def differences(before: Settings, after: Settings) -> list[Change]:
-    """Return the changes from one state to another. A missing section is empty."""
+    """Return the changes from one state to another. A missing section is empty, and an unreadable one unchanged."""
     plan = Plan()
     for section in after | before:
         if (entries := after.get(section, {})) is not None:
@@ -94,7 +94,7 @@ def with_changes(settings: Settings, changes: Iterable[Change]) -> tuple[Setting
     effective = []
     for change in changes:
         entries, after = result.setdefault(change.section, {}), as_stored(change.after)
-        if entries is None:
+        if entries is None:  # The section's content is unknown, so the change is assumed to have an effect.
             effective.append(change)
         elif change.action == "delete":
             if change.name in entries:
@@ -134,10 +134,13 @@ def append_version(
         len(versions) > 2 and sum(version.size for version in versions) > MAX_HISTORY_BYTES
     ):
         dropped += versions.pop(0).registry_keys()
+    # An interrupted writer may have left keys with this version number. Those are overwritten, not deleted.
     garbage = [key for key in head.garbage if key not in new.registry_keys()]
     single = [*operations, *puts, *_deletes([*garbage, *dropped]), Head(tuple(versions)).put()]
     if len(single) <= MAX_OPERATIONS and _size(single) <= MAX_TRANSACTION_BYTES:
         return [single]
+    # Until the last transaction, the head lists the new keys as garbage, so the next writer cleans up if this one stops
+    # halfway. The last transaction must have room for `operations`, so it leaves the dropped keys as garbage.
     staging = Head(head.versions, tuple(new.registry_keys())).put()
     return [
         [*_deletes(garbage), staging],

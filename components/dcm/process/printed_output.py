@@ -62,8 +62,11 @@ class _LogStream(io.RawIOBase):
             self._emit(self._unfinished.popitem()[1])
 
     def _emit(self, data: bytes) -> None:
+        """Log each line of `data` that is not blank."""
         if not data:
             return
+        # The plugin that printed this may have reconfigured logging, which removes the node's handlers or disables this
+        # logger. The lines would then be missing from the node's log.
         log_handlers.restore()
         _emitting.active = True
         try:

@@ -2,7 +2,8 @@
 
 Any message may be lost or duplicated. `generation` increases with each restore or forced recovery, and a message from
 an older one is rejected. `run_id` is a random number drawn at each server start, which distinguishes responses sent
-before and after a crash. `tag` and `field(name=...)` give the names on the wire, which must not change.
+before and after a crash. `round` is the leader's heartbeat round, which a response echoes. `format` is the newest log
+format that the sender reads. `tag` and `field(name=...)` give the names on the wire, which must not change.
 """
 
 from __future__ import annotations
@@ -87,7 +88,6 @@ class AppendEntriesResponse(Message, frozen=True, tag="Appended"):
 
     On `success`, the sender's log durably matches the leader's up to `match_index`. Otherwise `match_index` and
     `match_digest` suggest where to resume, and `commit_index` is the fallback if the leader's log differs there.
-    `format` is the newest log format that the sender reads.
     """
 
     generation: int = field(name="gen")
@@ -153,6 +153,7 @@ class DirectEndpoints(Message, frozen=True, tag="Reach"):
     endpoints: tuple[str, ...]
 
 
+# `DirectEndpoints` is not listed, because the transport handles it and Raft never sees it.
 PeerMessage = (
     PreVote
     | RequestVote

@@ -34,15 +34,15 @@ class Trigger(Enum):
     """An event that can change a server's state."""
 
     ELECTION_TIMEOUT = auto()
-    CAMPAIGN = auto()
+    CAMPAIGN = auto()  # This server starts a real election: it raises its term and asks for votes.
     ELECTED = auto()
     BECOME_FOLLOWER = auto()
-    FIRST_COMMIT = auto()
+    FIRST_COMMIT = auto()  # The leader has committed the first entry of its term.
     GROUP_FORMED = auto()  # This server has joined the process group `sys.registry`.
     WRITES_OPENED = auto()
     DISK_FULL = auto()
     DAMAGED = auto()
-    REBUILT = auto()
+    REBUILT = auto()  # A snapshot has replaced the damaged replica.
 
 
 NON_LEADER_STATES = (State.FOLLOWER, State.PRE_CANDIDATE, State.CANDIDATE)
@@ -84,8 +84,8 @@ READ_ONLY_REASONS = {
 _SHARED_TRANSITIONS: dict[tuple[State, ...], dict[Trigger, State]] = {
     NON_LEADER_STATES: {
         Trigger.ELECTION_TIMEOUT: State.PRE_CANDIDATE,
-        Trigger.CAMPAIGN: State.CANDIDATE,
-        Trigger.DISK_FULL: State.FOLLOWER,
+        Trigger.CAMPAIGN: State.CANDIDATE,  # A leadership transfer skips the pre-vote, so a follower may campaign.
+        Trigger.DISK_FULL: State.FOLLOWER,  # A candidate must write its own vote, which a full disk prevents.
     },
     (*NON_LEADER_STATES, *LEADER_STATES): {Trigger.BECOME_FOLLOWER: State.FOLLOWER, Trigger.DAMAGED: State.DAMAGED},
 }
@@ -97,6 +97,7 @@ TRANSITIONS: dict[tuple[State, Trigger], State] = {
         for state in states
         for trigger, target in targets.items()
     },
+    # Only a rebuild ends DAMAGED: with a corrupt or missing log, the server must not act as a follower.
     (State.DAMAGED, Trigger.BECOME_FOLLOWER): State.DAMAGED,
     (State.DAMAGED, Trigger.DAMAGED): State.DAMAGED,
     (State.DAMAGED, Trigger.DISK_FULL): State.DAMAGED,
