@@ -79,6 +79,7 @@ def is_valid_header(header: Header) -> bool:
     if header.abouts or header.which:
         return _is_valid_mixed_batch(header)
     if kind is Kind.CONTROL:
+        # A control message carries numbers in `ids`. The longest is an acknowledgement, with five totals.
         return count == 1 and len(ids) <= 5 and (not ids or (min(ids) >= 0 and max(ids) <= MAX_COUNTER))
     if kind is Kind.EVENT:
         counters = header.sequence, header.lost, header.run, header.earlier, header.at
@@ -130,6 +131,7 @@ def join_items(items: list[bytes]) -> bytes:
     if len(items) == 1:
         return items[0]
     count = len(items)
+    # The items are encoded already, so only a msgpack array header is added: fixarray, or else array 16.
     return (bytes([0x90 | count]) if count < 16 else b"\xdc" + count.to_bytes(2, "big")) + b"".join(items)
 
 
@@ -197,6 +199,7 @@ def _encode_or_explain(value: Any) -> bytes:
 
 def uncompressed_size(data: bytes | memoryview, compressed: bool) -> int:
     """Return the declared uncompressed size of a body."""
+    # `lz4.block.compress` puts the original size into the first four bytes.
     return int.from_bytes(data[:4], "little") if compressed else len(data)
 
 

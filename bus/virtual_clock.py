@@ -128,6 +128,7 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
 def run_in_real_time(main: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but the loop's clock stands still while a debugger has stopped a thread."""
     loop = VirtualClockLoop()
+    # A count that never returns to 0 makes every wait a real one.
     loop.awaited_threads = 1
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         return runner.run(main)

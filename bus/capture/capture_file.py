@@ -130,6 +130,7 @@ class Segments:
         )
         body = record.body or b""
         data = b"".join((len(header_frame).to_bytes(_LENGTH_BYTES), header_frame, body))
+        # The original length includes a body that was not captured, so that a reader still learns its size.
         size = len(data) + max(record.size - len(body), 0)
         direction: pcapng.Direction = "in" if record.direction == "in" else "out"
         self._write(
@@ -170,6 +171,7 @@ def read(file: BinaryIO) -> Iterator[RecordedMessage | pcapng.Cut]:
                     yield _decode_packet(block, node)
             case pcapng.Cut():
                 yield block
+    # Only now is it certain that no section has a node's interface, as a merged file would.
     if foreign_reason and not has_nodes:
         raise InvalidFile(foreign_reason, "Wireshark may open it")
 
@@ -186,6 +188,7 @@ def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage:
         header = codec.decode_header(data[_LENGTH_BYTES:body_start])
     except Malformed as error:
         raise InvalidFile(f"the recording has an invalid packet: {error.message}") from None
+    # If the packet ends after the header but was originally longer, its body was not captured.
     body = data[body_start:] if len(data) > body_start or packet.size == body_start else None
     message = CapturedMessage(packet.at, node, packet.direction, header, header.source, body, packet.size - body_start)
     return RecordedMessage(message, packet.lost, header.welcome)

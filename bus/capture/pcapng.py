@@ -81,6 +81,7 @@ def section(application: str, comment: str = "") -> bytes:
 def interface(name: str, description: str = "", filter: str = "") -> bytes:
     """Return an interface block with the default time resolution of microseconds."""
     body = struct.pack("<HHI", LINK_TYPE, 0, 0)
+    # The option's first byte gives the type of the filter, and 0 means a string.
     filter_option = b"\0" + filter.encode() if filter else b""
     options = _encode_options(
         (_INTERFACE_NAME, name.encode()),

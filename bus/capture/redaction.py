@@ -61,7 +61,9 @@ class Redaction:
             return data, compressed  # It cannot be decompressed, so it reveals nothing.
         redacted = plain
         if self._secret:
+            # The replacement is padded to the token's length, so that the msgpack length prefix remains correct.
             redacted = self._secret.sub(lambda match: REDACTED.encode().ljust(len(match[0]), b"."), redacted)
+        # Map keys appear literally in msgpack, so a byte search spares most bodies from being decoded.
         if _CHANGE_MARKER in redacted or (_RESULT_MARKER in redacted and topic.startswith(_ACTION_TOPICS)):
             redacted = self._redact_item(redacted, topic.startswith(_ACTION_TOPICS))
         return (data, compressed) if redacted == plain else (redacted, False)

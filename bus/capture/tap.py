@@ -115,6 +115,7 @@ class Matcher:
             return None
         if self.filter is None:
             return True
+        # None is a valid result, so `...` marks one that is not cached.
         header_matches = self._match_cache.get(key, ...)
         if header_matches is ...:
             if len(self._match_cache) >= MAX_CACHED_MATCHES:
@@ -130,6 +131,7 @@ class Matcher:
 
     def unpack(self, matching: CapturedMessage) -> list[Record]:
         """Return the items of a match. A malformed batch counts as one."""
+        # `match` counted the items that the header declares. This corrects the total if there are fewer.
         self.matched += len(matching.records) - matching.count
         return matching.records
 
@@ -140,6 +142,7 @@ class Matcher:
             self.matched += message.count
             return message
         pairs, kind = self.options.pairs, message.header.kind
+        # The filter and the sample select requests. A response is shown only if its request was.
         if pairs and kind is not Kind.REQUEST:
             return self._match_responses(message) if kind in _RESPONSE_KINDS else None
         header_matches = self.match_header(message.key)
@@ -165,6 +168,7 @@ class Matcher:
         return message.with_records(records) if records else None
 
     def _match_responses(self, message: CapturedMessage) -> CapturedMessage | None:
+        """Return the message reduced to the responses to requests that this tap has matched, or None."""
         caller, awaited = message.header.destination, self._awaited
         if not any((caller, number) in awaited for number in message.header.ids):
             return None
@@ -211,7 +215,8 @@ class Tap:
         self._readable = asyncio.Event()
 
     def offer(self, message: CapturedMessage) -> None:
-        """Buffer the matching items of a message, or count them as dropped."""
+        """Buffer the matching items of a live message, or count them as dropped."""
+        # A tap on the flight recorder shows only the past, which it scans when its reader fetches.
         if self._replay is not None:
             return
         matching = self._matcher.match(message)
@@ -220,6 +225,9 @@ class Tap:
         if self._buffered_records + matching.count > self._max_records or not self._within_rate_limit(matching):
             self._drop(matching.count)
             return
+        # Removing bodies means splitting the batch, which is normally left until the fetch. It is done now if that may
+        # make the message fit, or if the matcher has returned a subset: that is split already, and its items would
+        # keep the whole batch in memory while counting only their own bytes.
         if not self._matcher.options.payload and (
             matching is not message or self._buffered_bytes + matching.memory_bytes > self._max_bytes
         ):
@@ -254,6 +262,7 @@ class Tap:
         if lost:
             records[0] = msgspec.structs.replace(records[0], lost=lost)
         self._unpacked.extend(records)
+        # A malformed batch yields one record, but was counted with the items that its header declares.
         self._buffered_records += len(records) - message.count
 
     def _prepare_record(self, record: Record) -> Record:
@@ -264,6 +273,7 @@ class Tap:
 
     async def take(self, limit: int, wait: float, now: float) -> list[Record]:
         """Return up to `limit` records. A live tap waits up to `wait` seconds for the first."""
+        # The lease runs from the latest end of the wait, so that it cannot expire during this fetch.
         self.last_fetch_at = now + wait
         if not self._buffered_records and self._replay is None:
             self._readable.clear()

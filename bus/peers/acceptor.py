@@ -70,9 +70,9 @@ class InboundSession:
 
 
 class Acceptor:
-    """All inbound sessions, at most `most`, keyed by their id as 8 bytes.
+    """All inbound sessions, at most `max_sessions`. Callers name each by its id as 8 bytes.
 
-    `tokens` gives each session a number that its messages must carry, which prevents replays in open mode. Invariants:
+    `make_token` gives each session a number that its messages must carry, against replays in open mode. Invariants:
     1. each session is on at most one connection; 2. an attached session has a connection.
     """
 
@@ -134,6 +134,7 @@ class Acceptor:
             return self._handle_open(now, connection, type, number, sequence, ack, extra, public_key)
         if inbound is not None and inbound.session.number == number and type == END:
             return self._handle_end(inbound, extra)
+        # A known session has moved to another connection. An END is never answered, since the answer is an END too.
         if number in self.sessions or type == END:
             self.counters["sessions_late"] += 1
             return []
@@ -174,6 +175,7 @@ class Acceptor:
                 self._ack_deadlines[number] = session.ack_deadline
         if now < self._next_check_at:
             return effects
+        # A check this late means that this process was not running, so the silence is not the peers' fault.
         was_stalled = now - self._next_check_at > PEER_TIMEOUT_SECONDS / 5
         for inbound in list(self.sessions.values()):
             session = inbound.session
@@ -253,6 +255,7 @@ class Acceptor:
             inbound.session.counters.resumed += 1
         self._next_check_at = min(self._next_check_at, now + HEARTBEAT_SECONDS + CHECK_SLACK_SECONDS)
         session = inbound.session
+        # An OPEN starts from nothing, so it fits only a session in which nothing was received or acknowledged.
         is_consistent = session.attach(now, ack) and (type == RESUME or session.is_unused)
         self._bind(now, inbound, connection, attempt)
         if not is_consistent:

@@ -201,6 +201,7 @@ class Dialer:
                 deadline = min(deadline, self._address_deadline(self.session))
             if self._probe_index >= 0:
                 return min(deadline, self._probe_deadline)
+            # Index 0 is the most preferred address, so a link that uses it has nothing to probe.
             return min(deadline, self._next_probe_at) if self._current_index else deadline
         if self.session and self._was_accepted:
             return min(self._state_deadline, self.session.deadline)
@@ -320,6 +321,7 @@ class Dialer:
         self._failed_addresses += 1
         if self._failed_addresses < len(self.addresses):
             return [Disconnect(), *self._connect(now)]
+        # An accepted session is worth resuming, unless every address refuses: then the peer's process is gone.
         if self._was_accepted and self._refused_addresses < len(self.addresses):
             return [Disconnect(), *self._back_off(now)]
         return [Disconnect(), self._fail_session(now, "; ".join(self._reasons[-len(self.addresses) :]))]
@@ -357,6 +359,7 @@ class Dialer:
                 Disconnect(),
                 self._fail_session(now, END_REASONS.get(extra, "it closed the connection")),
             ]
+        # An ACCEPT repeats the number of the attempt that it answers, which rules out one for an earlier attempt.
         if type == ACCEPT and self.state is State.OPENING and sequence == self._attempt:
             session.token = extra
             return self._handle_accept(now, session, ack)
@@ -375,6 +378,7 @@ class Dialer:
             return []
         session = self.session
         if session and self._was_accepted:
+            # A call this late means that this process was not running, so the silence is not the peer's fault.
             if now - deadline > PEER_TIMEOUT_SECONDS / 5:
                 session.extend_after_stall(now)
                 self._address_timeout_base = now
@@ -409,6 +413,7 @@ class Dialer:
         self.state = state
 
     def _create_session(self, now: float) -> Session:
+        # The id is made odd so that it is never 0, which in an OPEN means that there was no previous session.
         self.session = Session(self._random.getrandbits(64) | 1, self.key, now, self.counters)
         self._was_accepted = False
         self._attempt = 0
@@ -467,6 +472,7 @@ class Dialer:
         self._established_at = now
         self._next_probe_at = now + PROBE_INTERVAL_SECONDS
         self._reasons.clear()
+        # Resuming does not count as use, or reconnections would keep an idle link open.
         self.last_used_at = max(self.last_used_at, now if is_new else 0.0)
         if not is_new:
             self.counters.resumed += 1

@@ -143,6 +143,7 @@ class DirectLinks:
     def reach(self, number: int, endpoints: Sequence[str]) -> None:
         """Record the endpoints that a node itself has announced. Only ports on its own addresses are used."""
         peer = self._peers.get(number)
+        # The node with the lower number connects, so only the endpoints of higher ones are needed.
         if peer is None or number <= self.local_node.number:
             return
         valid = []
@@ -277,6 +278,7 @@ class DirectLinks:
 
     def _on_inbound_down(self, key: bytes, reason: str) -> None:
         number = self._inbound_nodes.pop(key, 0)
+        # The end of a session that a newer one has replaced does not take the link down.
         if number and self._inbound_sessions.get(number) == key:
             del self._inbound_sessions[number]
             self._on_change(number, False, reason)

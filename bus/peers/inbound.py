@@ -89,6 +89,7 @@ class InboundLinks:
         self._on_closed = on_closed
         self._policy = policy
         self._limits = limits
+        # CURVE already prevents replays, so sessions need random tokens only in open mode.
         self._acceptor = Acceptor(counters, limits.sessions, *(() if policy else (partial(secrets.randbits, 64),)))
         self._connections: dict[bytes, Incoming] = {}  # Oldest first.
         self._opening: dict[bytes, Incoming] = {}  # Connections without a session yet.
@@ -230,6 +231,7 @@ class InboundLinks:
         if not self._traffic.allows_inbound(host):
             return
         frames = framing.unpack(frames, self._limits.body_bytes)
+        # A lone session frame is counted here. A message is counted by its receiver, which knows its service.
         if len(frames) == 1:
             self._traffic.received(host, "", len(frames[0]))
         self._perform(self._acceptor.handle_frames(now, name, frames, connection.key))

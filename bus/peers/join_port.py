@@ -21,7 +21,7 @@ LIMITS = PortLimits(
 
 
 class JoinPort:
-    """Accepts any key within `LIMITS`. `on_ask(session, header, body)` receives the requests that pass the filter."""
+    """Accepts any key within `LIMITS`. `on_request(session, header, body)` receives what passes the filter."""
 
     def __init__(
         self,
@@ -61,6 +61,7 @@ class JoinPort:
             self._counters["answers_unsent"] += reply.count
             return
         header = route[1]
+        # The broker's own errors can list this node's services, which an untrusted caller must not learn.
         if header.kind is Kind.ERROR and header.source.startswith("bus@"):
             generic_error = codec.encode_error(CoveyError("the node is not available", "try again later"))
             body = codec.join_items([generic_error] * header.count)

@@ -113,6 +113,7 @@ class Link:
         try:
             self._connection = self._open_connection(address)
         except CoveyError as error:
+            # The dialer's effects are still being performed, so it learns of the failure afterwards.
             self._loop.call_soon(self._on_failure, None, str(error), False)
 
     def _open_probe(self, address: str) -> None:
@@ -142,6 +143,7 @@ class Link:
             self.dialer.counters.malformed += 1
             count_malformed(self._links.counters, "session")
             return
+        # A lone session frame is counted here. A message is counted by its receiver, which knows its service.
         if len(frames) == 1:
             self._links.traffic.received(connection.host, "", len(frames[0]))
         self.perform(self.dialer.handle_frame(self._loop.time(), type, number, sequence, ack, extra, frames[1:]))

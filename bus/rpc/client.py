@@ -137,6 +137,7 @@ class Client:
         self._is_component = component
         self._wants_read_only = read_only
         self._sequences: dict[str, tuple[int, int]] = {}
+        # The broker answers hellos in order, so each has an entry here, which is None if nobody waits for it.
         self._pending_hellos: deque[asyncio.Future[None] | None] = deque()
         self._read_messages = self._read_bytes = 0  # Counted from the first welcome on this connection.
         self._acked_messages = self._acked_bytes = 0
@@ -256,6 +257,7 @@ class Client:
         if executions and (remaining := remaining_seconds()) < timeout:
             if remaining <= 0:
                 raise Timeout(f"'{topic}' was not called: the caller of this handler has given up")
+            # `budget` is the time that the service is given, and `timeout` the time for which this client waits.
             budget, timeout = remaining, min(timeout, remaining + NESTED_TIMEOUT_MARGIN_SECONDS)
         try:
             item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
@@ -561,6 +563,7 @@ class Client:
     def _send_ack(self) -> None:
         self._acked_messages, self._acked_bytes = self._read_messages, self._read_bytes
         self._reported_losses = self._subscriptions.loss_totals
+        # The totals refer to the window of the broker that welcomed this client, and would mean nothing to another.
         if self._is_registered and not self._closed:
             lost = self._reported_losses if any(self._reported_losses) else ()
             self._outbox.add_control(READ, b"", (self._acked_messages, self._acked_bytes, *lost))
@@ -633,6 +636,8 @@ class Client:
             self._subscriptions.handle_resolved(msgspec.msgpack.decode(body, type=Resolve))
         elif header.topic == SUBSCRIBED:
             self._subscriptions.confirm(_subscribe_decoder.decode(body))
+        # The broker sends this for every message from a client that it does not know. Only the first one starts a
+        # registration, and the others are ignored while a hello is unanswered.
         elif header.topic == HELLO_WANTED and (
             self._is_registered or not (self._pending_hellos or self._is_reregistering)
         ):
@@ -655,6 +660,10 @@ class Client:
         self._is_reregistering = True
 
     def _complete_hello(self, error: CoveyError | None) -> None:
+        """Pass the broker's response to the waiter of the oldest hello, or handle a rejection if there is none.
+
+        If a name is taken on reconnection, the client registers without its services: see `Registrar`.
+        """
         waiter = self._pending_hellos.popleft() if self._pending_hellos else None
         if waiter is None or waiter.done():
             if self._is_reregistering and isinstance(error, NameTaken) and self._registrar.suspend_all(error):

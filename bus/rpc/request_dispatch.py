@@ -212,6 +212,7 @@ class RequestDispatcher:
             if type(result) in _PLAIN_TYPES:
                 self._respond(header, position, result)
             elif isinstance(result, asyncio.Future):
+                # This handler has already begun its work. From now on, `dispatch` checks the limit before calling it.
                 verb.is_async = True
                 self._respond_when_done(header, position, result)
             elif not isinstance(result, Awaitable):

@@ -177,6 +177,7 @@ def _make_decoders(arguments_type: Any) -> tuple[msgspec.msgpack.Decoder[Any], m
 @cache
 def _analyze_method(name: str, method: FunctionType) -> Signature:
     """Return the signature of a method, cached because it is the same for all instances of its class."""
+    # Binding it to a dummy object removes `self` from the signature.
     return _analyze_signature(name, MethodType(method, object()))
 
 
@@ -222,6 +223,7 @@ class Verb:
                     )
             except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, CoveyError):
                 pass
+        # Decoding item by item is slower, but keeps unknown keywords, and lets an invalid request fail alone.
         return [self._decode_item(item) for item in split_items(body, count)]
 
     def run(self, request: Request | None, arguments: Any) -> Any:
@@ -242,6 +244,7 @@ class Verb:
                 return decoded
             arguments = msgspec.structs.asdict(decoded)
             if self.signature.takes_any_keyword:
+                # The struct has dropped the keywords that it does not declare, which `**kwargs` must receive.
                 arguments = msgspec.msgpack.decode(item) | arguments
                 if bound := _bound_keywords(self.function).intersection(arguments):
                     raise msgspec.ValidationError(f"`{min(bound)}` is set by the service")

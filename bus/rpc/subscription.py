@@ -132,6 +132,7 @@ class Subscription:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self.started_at + PEERS_CONFIRM_SECONDS):
                     await self._peers_confirmed.wait()
+        # Another node may have rejected the subscription after the local broker confirmed it.
         if self._error and self.peers is not None:
             raise self._error
 
@@ -258,6 +259,7 @@ class Subscription:
         else:
             key = next(iter(self._overflow))
             header, body = self._overflow.pop(key)
+            # Of a batch in the overflow only the last event is delivered, so the others count as lost.
             last_only, lost = True, self._dropped.pop(key, 0) + header.count - 1
             self._owner.count_losses(dropped=header.count - 1)
         self._queued_bytes -= len(body)
@@ -294,6 +296,8 @@ class Subscription:
         if position is None:
             missed = lost
         elif header.run != position.run:  # The publisher has started a new run, which counts from 1.
+            # `earlier` gives the exact gap, unless it is below the position: then the broker has forgotten events of
+            # earlier runs, and only a lower bound is known.
             missed = (
                 header.earlier + first_sequence - position.sequence - 1
                 if header.earlier >= position.sequence
@@ -308,6 +312,7 @@ class Subscription:
         self._set_position(key, header.run, header.earlier + first_sequence + len(bodies) - 1)
         if missed:
             self._owner.count_losses(missed=missed)
+        # In the usual case every optional field has its default, so the events are built lazily without a loop.
         if not (header.causes or missed or is_retained):
             self._events = map(
                 Event, repeat(topic), bodies, repeat(source), range(first_sequence, first_sequence + len(bodies))

@@ -337,6 +337,7 @@ class Broker:
             self.links.repeat_hello()
             return
         body, now = frames[1], time.monotonic()
+        # An error for a waiting local caller is captured after routing, once it is known to reach that caller.
         caller = self.router.exchange.waiting_client(header) if header.kind is ERROR else None
         if caller is None:
             self._capture("in", header, frames[0], header.source, body, now)
@@ -379,6 +380,8 @@ class Broker:
         role = Role.COMPONENT if hello.component and uid == os.getuid() else self._role_of(uid)
         if hello.read_only:
             role = Role.LOOK
+        # A shortage never refuses a component, a registered client, or one in this process (pid 0), which needs no
+        # descriptor.
         is_new = role is not Role.COMPONENT and pid != 0 and key not in self.router.clients
         if is_new and (shortage := self._open_files.shortage(len(self.router.clients), self._local.reclaimable)):
             self._outputs += self.router.reject_hello(key, shortage)

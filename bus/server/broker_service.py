@@ -291,8 +291,9 @@ def _build_status(broker: Broker) -> dict[str, Any]:
             }
             for client in clients
         ],
-        # The SUB sockets connected to `events.sock`.
+        # The shared services that have workers on this node.
         "pools": router.exchange.pools.state(),
+        # The SUB sockets connected to `events.sock`.
         "plain_subscribers": broker.plain_subscribers,
         # The outbound connections to other nodes.
         "links": broker.links.state(),

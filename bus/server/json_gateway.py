@@ -104,6 +104,7 @@ class JsonClient:
         """Handle a message from the router."""
         header = codec.decode_header(frame)
         self._welcomed |= header.kind is Kind.CONTROL and header.topic == WELCOME
+        # The router's flow-control window for this client begins with the welcome.
         if self._welcomed:
             self._acknowledge(len(frame) + len(body))
         if header.ids:
@@ -148,6 +149,7 @@ class JsonClient:
             or self._read[1] - self._reported[1] >= ACK_AFTER_BYTES
         ):
             self._reported = self._read
+            # This runs while the broker is sending, so the acknowledgement is queued instead of entering the router.
             self._route_later(codec.encode_header(Header(Kind.CONTROL, self._read, topic=READ)), b"")
 
     def _warn_once(self, error: CoveyError) -> None:
@@ -157,6 +159,7 @@ class JsonClient:
 
 
 def _envelope(frames: list[Any]) -> list[bytes]:
+    """Return the leading frames that a reply must repeat, or an empty list if this is not a REQ socket's message."""
     if len(frames) > 1 and not frames[0]:
         return frames[:1]
     return frames[:2] if len(frames) > 2 and not frames[1] and len(frames[0]) <= MAX_NAME_LENGTH else []
@@ -187,6 +190,7 @@ def _parse_request(number: int, frames: list[Any]) -> tuple[Header, bytes]:
 
 def _decode_name(frame: Any) -> str:
     try:
+        # A character takes at most four bytes, so a longer frame need not be decoded.
         if len(frame) <= 4 * MAX_NAME_LENGTH and 0 < len(name := str(frame, "utf-8")) <= MAX_NAME_LENGTH:
             return name
     except UnicodeDecodeError:

@@ -56,6 +56,7 @@ class _Client:
         self.connection = connection
         self.channel = secrets.token_bytes(16)
         self.feed: Incoming | None = None
+        # The number of messages sent on both sockets, by which the client restores their order.
         self.position = 0
         self._listener = listener
 
@@ -238,6 +239,11 @@ class LocalSockets:
         client.publish(frames)
 
     def _on_feed_message(self, connection: Incoming, frames: list[Any]) -> None:
+        """Attach a feed connection to the client whose channel it subscribes to, and close it on any other message.
+
+        An XPUB reports a subscription as the byte 1 followed by the topic. The channel is random and sent only to its
+        client, so knowing it proves whose feed this is.
+        """
         client = self._channels.get(frames[0][1:]) if frames[0][:1] == b"\x01" else None
         if client is None or client.feed or connection in self._feeds:
             self._feed.disconnect(connection)

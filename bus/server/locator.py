@@ -61,6 +61,7 @@ class _Search:
     expires_at: float
     probes: dict[int, int]  # The node of each request id, until it responds.
     queue: list[Unrouted]
+    # Requests that arrived after the probes were sent. If this search fails, they get one of their own.
     latecomers: list[Unrouted] = field(default_factory=list)
     failed: list[int] = field(default_factory=list)
 
@@ -148,6 +149,7 @@ class Locator:
             codes = {codec.decode_error_body(item).code for _, item in codec.split_message(header, body)}
         except Malformed:
             return None
+        # The copy is sent again as a whole, so every call in it must have been rejected.
         if codes != {NoService.code} or header.ids != tuple(filter(None, request.header.ids)):
             return None
         self._cache.pop(request.service, None)
@@ -195,6 +197,7 @@ class Locator:
             search.failed.append(node)
         if status and any(service in client.services for client in status.clients):
             del self._searches[service]
+            # A balanced service is not cached, because the pools choose a node for each of its requests.
             if not any(pool.service == service and pool.balanced for pool in status.pools):
                 self._cache[service] = node, self._now + CACHE_SECONDS
             for request in (*search.queue, *search.latecomers):
@@ -251,6 +254,7 @@ class Locator:
         for request in self._still_wanted(queued):
             outputs += self._send(request, node, self._now)
             pending = request.origin.pending.get(next(filter(None, request.header.ids), 0))
+            # A cached location may be stale, so a copy is kept with which to route the request again.
             if pending and request.service in self._cache and self._copied_bytes + request.size <= MAX_QUEUED_BYTES:
                 self.copies[pending] = request
                 self._copied_bytes += request.size

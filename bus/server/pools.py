@@ -262,6 +262,7 @@ class Pools:
             if rejection is None:
                 node.busy_until = 0.0
                 continue
+            # A node that rejects a request without being busy no longer has workers of this service.
             if rejection.details.get("busy"):
                 node.busy_until = now + BUSY_SECONDS
             else:
@@ -331,6 +332,7 @@ class Pools:
             limit = 1 if queue is pool.balanced_queue and self._is_surveying(now) else None
             targets: list[Worker | RemoteNode] = [worker for worker in pool.workers if _is_free(worker, limit)]
             nodes = [node for node in pool.nodes.values() if _is_free(node, limit)] if pool.balanced_queue else []
+            # With no free local worker, only a balanced request can proceed, even if a local one is older.
             if not targets:
                 queue = pool.balanced_queue
             if queue is pool.balanced_queue:
@@ -355,6 +357,7 @@ class Pools:
         if not job.is_wanted(now):
             return []
         worker.last_turn = next(self._turns)
+        # A receipt is an id for a one-way request, which makes the worker respond and so frees its slot.
         # Receipts for workers are even and those for nodes odd, so that two brokers never choose the same one.
         receipt = FIRST_RECEIPT_ID + 2 * worker.last_turn if worker.options.concurrency and not job.header.ids else 0
         outputs = self._carrier.send_job(job, job.header_at(now), now, worker.client, receipt)

@@ -155,6 +155,7 @@ class Exchange:
 
     def configure(self, node: NodeInfo, peers: dict[int, Peer]) -> None:
         """Apply a new node identity and peer table."""
+        # A node number means another node in another cluster, so a change of cluster resets all capacities.
         for number in self.peers.keys() - (peers.keys() if node.cluster_id == self.node.cluster_id else set()):
             self.pools.set_capacities(number, {})
         self.node, self.peers = node, peers
@@ -279,9 +280,12 @@ class Exchange:
             count_malformed(self.counters, "replayed")
             return []
         try:
+            # Cached routes serve only local callers, because a peer's request must never go on to another node.
             target = self._routes.get(destination) if source in self._local_sources else None
             if assigned is not None:
                 target = assigned
+            # A cached route is keyed by destination alone. It does not show that the topic is too long, or that a bulk
+            # transfer may have a link of its own.
             elif (
                 target is None
                 or len(header.topic) > MAX_NAME_LENGTH

@@ -54,6 +54,8 @@ class RetainedEvent(NamedTuple):
 
     def missed_since(self, since: float) -> int:
         """Return how many earlier events a subscriber has missed if it was subscribed from `since`."""
+        # Only the start times of the first and the current run are known. The events before this one are certain to
+        # have been missed if their run began after `since`. `run` is its start time in microseconds.
         preceding = self.last_sequence - 1
         return (
             preceding + self.header.earlier
@@ -89,6 +91,7 @@ class RetainedEvents:
         first_run_at = previous.first_run_at if previous is not None else header.run / 1e6
         event = self.events[key] = RetainedEvent(header, body, size, min(header.at / 1e6 or now, now), first_run_at)
         self.bytes += size
+        # Events of other nodes and of components are no reason to save.
         if not (key[0] or self.changed or self._is_reserved_topic(key[2])):
             self.changed = True
         self._sources.setdefault((key[0], key[2]), set()).add(key[1])
@@ -139,6 +142,7 @@ class RetainedEvents:
         for name in topics:
             keys = [(node, source, name) for source in self._sources.get((node, name), ())]
             newest = max(keys, key=self._published_at, default=None)
+            # A component's event describes its own state, so it is not current once that component is gone.
             current = None if self._is_reserved_topic(name) else newest
             for key in keys:
                 event = self.events[key]

@@ -212,6 +212,7 @@ class Router:
     def configure(self, node: NodeInfo, peers: dict[int, Peer]) -> list[Output]:
         """Apply a new node identity and peer table, and notify the clients."""
         previous_links = {key: self._link_for(*key) for key in self.fanout.remote_subscriptions()}
+        # `has_other_nodes` means that the set of nodes has changed, which subscribers to all nodes must be told.
         has_other_nodes, self.peers = peers.keys() != self.peers.keys(), peers
         self.exchange.configure(node, peers)
         outputs = self._move_subscriptions(previous_links)
@@ -309,6 +310,7 @@ class Router:
             # Name its cluster, so that the service can reject the request.
             if self._is_foreign(peer) and not header.cluster:
                 header = msgspec.structs.replace(header, cluster=peer.node.cluster_id)
+            # A peer is trusted for its callers' roles, but may speak only for callers on its own node.
             if source.endswith(peer.suffix) and source.count("@") == 1 and len(source) <= MAX_NAME_LENGTH:
                 role, uid = header.role, header.uid
                 return self.exchange.request(peer, source, role, uid, header, body, now, public_key)
@@ -386,6 +388,7 @@ class Router:
         endpoint: Endpoint | None = endpoints.get(output.connection.port, {}).get(output.connection.key)
         if output.kind is Kind.EVENT and endpoint:
             number = int(header.source.rpartition("@")[2])
+            # It was counted as delivered when it was routed.
             self.counters["events_delivered"] -= header.count
             self.fanout.record_drop(endpoint, 0 if number == self.node.number else number, header)
         elif output.kind is Kind.REPLY and endpoint:
@@ -511,6 +514,7 @@ class Router:
         return broker_message(client, Header(CONTROL, topic=RESOLVE), codec.encode(resolution))
 
     def _handle_ack(self, client: LocalClient, header: Header) -> list[Output]:
+        # The ids carry the totals of messages and bytes read, followed by three loss totals if there were losses.
         if len(header.ids) not in (2, 5) or client.window is None or not client.window.acknowledge(*header.ids[:2]):
             self.counters["read_refused"] += 1
             return []
@@ -597,6 +601,7 @@ class Router:
             is_answered = isinstance(endpoint, LocalClient) and header.topic == SUBSCRIBE
             return self._reject_subscription(endpoint, header, error) if is_answered else []
         node = 0 if spec.node == self.node.number or isinstance(endpoint, InboundPeer) else spec.node
+        # Only a peer's broker may name a reader, which is the one of its clients that needs the retained events.
         if spec.reader and (isinstance(endpoint, LocalClient) or len(spec.reader) > MAX_NAME_LENGTH):
             spec = msgspec.structs.replace(spec, reader="")
         normalized = Subscribe(spec.topic, node)

@@ -429,6 +429,7 @@ class _WriteHistory:
         versions = self.keys.get(key, [])
         known = bisect_right(versions, revision, key=lambda pair: pair[0])
         since = versions[known - 1][0] if known else 0
+        # Every revision has one writer. If one since then has no known writer, such a transaction may have made it.
         attributed = bisect_right(self.revisions, revision) - bisect_right(self.revisions, since)
         return attributed < revision - since
 
@@ -454,6 +455,7 @@ class _WriteHistory:
     def check_comparison(self, transaction: Transaction) -> None:
         """A transaction must have succeeded if and only if its comparisons held in the state before it."""
         is_writer = self.writers.get(transaction.revision) is transaction
+        # A writer compared against the revision before its own, and any other against the one that it returned.
         if not self.explains_result(transaction, transaction.revision - is_writer):
             raise NotLinearizable(
                 f"the result contradicts the comparisons at revision {transaction.revision - is_writer}: {transaction}"
@@ -513,6 +515,7 @@ def _check_real_time(ordered: list[tuple[float, float | None, int, int, Any]]) -
         key=lambda entry: entry[0],
     )
     times = [end for end, _, _ in ends]
+    # For each prefix of `ends`, this has the index of the operation with the highest revision.
     highest: list[int] = []
     for index, (_, revision, _) in enumerate(ends):
         highest.append(index if not highest or revision > ends[highest[-1]][1] else highest[-1])

@@ -140,6 +140,7 @@ class Node:
         self.offset = offset
         self.machines: dict[str, Machine] = {}
         self.disks: dict[str, Disk] = {service: Disk() for service in factories}
+        # This rises with each start and stop of a machine, so that events for an earlier instance can be discarded.
         self.births: dict[str, int] = dict.fromkeys(factories, 0)
         self.life = 0
         self.retained: dict[tuple[str, str], Message] = {}
@@ -290,6 +291,7 @@ class World:
             return
         self._record_fault(f"resume {number}")
         node.paused, held, node.held = False, node.held, []
+        # A real process may see its timers or its input first when it continues, so both orders are simulated.
         timers_first = self.random.random() < 0.5
         for service in node.machines if timers_first else ():
             self._timers.pop((number, service), None)
@@ -457,6 +459,7 @@ class World:
         if deadline is None or node.paused:
             return
         at = max(self.now, deadline - node.offset)
+        # An earlier timer is enough, because it is armed again if it fires before the deadline.
         if key in self._timers and self._timers[key] <= at:
             return
         self._timers[key] = at
@@ -581,6 +584,7 @@ class World:
             if self.random.random() < link.reorder:
                 at += self.random.uniform(0.0, link.late)
             else:
+                # Unless it is reordered, a message must not overtake the previous one on its link.
                 at = self._busy_until[link_key] = max(at, self._busy_until.get(link_key, 0.0))
             self._schedule(at - self.now, lambda: self._arrive(link_key, effect.to.service, received))
 

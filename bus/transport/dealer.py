@@ -68,6 +68,7 @@ class Dealer:
         self._on_ready = on_ready
         self._on_message = on_message
         self._on_failure = on_failure
+        # The duplicate waits here until the monitor has no more events, because it may be stale: see `Descriptor`.
         self._unconfirmed: Descriptor | None = None
         self._meter = SendMeter()
         self.socket = LoopSocket(
@@ -101,6 +102,7 @@ class Dealer:
         if self._input_limit:
             frames = self._meter.count(frames)
             if self._meter.queued > MAX_QUEUED_BYTES:
+                # The failure is deferred, so that `on_failure` does not run inside the owner's own call of `send`.
                 asyncio.get_running_loop().call_soon(self._fail, Failure.STUCK)
                 return
         try:
@@ -136,10 +138,12 @@ class Dealer:
             self.ready = True
             self._on_ready()
         elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+            # The value is the peer's ZAP status: 400 for a refused key, and 500 for a temporary refusal.
             self._fail(Failure.UNTRUSTED if value == 400 else Failure.NOT_READY)
         elif event == zmq.EVENT_CONNECT_RETRIED:
             self._fail(Failure.CONNECT)
         else:
+            # The connection has ended. Its last messages are delivered first, because failing closes the socket.
             self.socket.drain(at_least=sys.maxsize)
             self._fail(Failure.CLOSED if self.ready else Failure.HANDSHAKE)
 

@@ -76,6 +76,7 @@ class Descriptor:
             arrived = self._unix_bytes_read(self._socket) if self.uid >= 0 else self._tcp_counters()[1]
         except OSError:
             return 0
+        # `delivered` overestimates the framing. Without this cap, the surplus would grow and hide a later backlog.
         self.delivered = min(self.delivered, arrived)
         return arrived - self.delivered
 
@@ -134,6 +135,7 @@ def _close_inherited() -> None:
     """Keep a forked child from holding its parent's connections open after the parent has died."""
     for descriptor in list(_attached):
         with suppress(OSError):
+            # libzmq may have closed its descriptor, and the number may now belong to another file.
             if os.path.sameopenfile(descriptor.fd, descriptor.fileno()):
                 os.close(descriptor.fd)
         descriptor.close()

@@ -63,6 +63,7 @@ class Window:
         """Count a message that is about to be sent, or return False if it does not fit."""
         messages = self._sent_messages - self._acked_messages
         unacked_bytes = self._sent_bytes - self._acked_bytes
+        # Below both thresholds the client owes no acknowledgement, so it may have read everything already.
         may_be_empty = messages < ACK_AFTER_MESSAGES and unacked_bytes < ACK_AFTER_BYTES
         if not may_be_empty and (messages >= _MAX_MESSAGES[kind] or unacked_bytes + size > _MAX_BYTES[kind]):
             return False

@@ -51,7 +51,9 @@ class InputLimit:
         self._loop = asyncio.get_running_loop()
         self._delivered: dict[Descriptor, int] = {}  # For every connection, as of its last check.
         self._backlogs: dict[Descriptor, int] = {}
+        # The backlogs of connections that delivered nothing even after a drain, and so are inside one message.
         self._unfinished: dict[Descriptor, int] = {}
+        # The connections that the next delayed check measures.
         self._active: set[Descriptor] = set()
         self._baseline = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -81,6 +83,10 @@ class InputLimit:
             self._baseline = 0
 
     def _check_soon(self, descriptor: Descriptor) -> None:
+        """Schedule a check of a connection.
+
+        Its reader is removed until then, because nothing here reads the data, so it would fire again at once.
+        """
         self._loop.remove_reader(descriptor.fileno())
         self._active.add(descriptor)
         if self._timer is None:
@@ -106,6 +112,7 @@ class InputLimit:
         stalled = {descriptor for descriptor in descriptors if descriptor.delivered == self._delivered[descriptor]}
         measured = {descriptor: descriptor.backlog() for descriptor in descriptors}
         for descriptor, backlog in measured.items():
+            # libzmq may read the data before the loop notices it, so a changing backlog is checked again anyway.
             if abs(backlog - self._backlogs.get(descriptor, 0)) > NEGLIGIBLE_BYTES:
                 self._check_soon(descriptor)
             self._delivered[descriptor] = descriptor.delivered
@@ -125,6 +132,7 @@ class InputLimit:
         self._check_totals()
 
     def _check_totals(self) -> None:
+        """Close untrusted connections if together they hold too many bytes, or cause too much memory overhead."""
         backlogs, unfinished = (
             {descriptor: size for descriptor, size in sizes.items() if descriptor not in self.trusted}
             for sizes in (self._backlogs, self._unfinished)
@@ -135,6 +143,8 @@ class InputLimit:
         elif total < NEGLIGIBLE_BYTES:
             self._baseline = 0
         else:
+            # Tiny frames cost far more memory than their wire size. That shows only as growth of the process, measured
+            # from its lowest point since the unfinished messages began.
             overhead = _resident_bytes() - total
             self._baseline = min(self._baseline or overhead, overhead)
             if overhead - self._baseline > MAX_OVERHEAD_BYTES:

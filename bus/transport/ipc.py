@@ -188,6 +188,11 @@ class IpcConnection:
         dealer.send([SYNC_HEADER, self._sent_bytes.to_bytes(8, "big")])
 
     def _on_dealer_message(self, frames: list[Any]) -> None:
+        """Record a confirmation, or file a message under its position in the broker's sequence.
+
+        The broker adds the position as a third frame only once the feed has subscribed. Until then every message comes
+        over this socket, so counting them gives the same positions.
+        """
         if frames[0] == SYNC_HEADER:
             self._confirmed_bytes = int.from_bytes(frames[1], "big")
         elif len(frames) == 3:
@@ -204,6 +209,7 @@ class IpcConnection:
         self._inbox[int.from_bytes(topic.bytes[-8:], "big")] = header.bytes, frame_data(body)
 
     def _deliver(self) -> None:
+        # `full` is reading confirmations in the middle of a send, where no message handler may run.
         if self._deferring:
             self._loop.call_soon(self._deliver)
             return

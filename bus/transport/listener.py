@@ -296,12 +296,16 @@ class Listener:
     def _finish_closing(self) -> None:
         """Report the end of each disconnected connection that has no message left."""
         empty = not self.socket.readable
+        # A busy socket may never be empty. libzmq reads its connections in turn, so one that has delivered nothing for
+        # well over a round has no message left.
         full_round = 2 * len(self._by_sender) + 100
         for connection, last_active in list(self._closing.items()):
             if empty or self._received_count - last_active > full_round:
                 self._closing.pop(connection, None)
                 if connection.sender:
                     self._by_sender.pop(connection.sender, None)
+                # A backlog beyond the handshake is part of a message, except on an XPUB, where subscriptions count as
+                # backlog too.
                 descriptor = None if self._is_publisher else connection.descriptor
                 self.disconnect(
                     connection, "truncated" if descriptor and descriptor.backlog() > HANDSHAKE_BYTES else ""
@@ -352,6 +356,7 @@ class Listener:
         host, uid, pid = _parse_address(frame.get("Peer-Address"))
         connection = self._by_fd.get(frame.get(zmq.SRCFD))
         descriptor = connection.descriptor if connection else None
+        # If the peers differ, the sender has disconnected and another connection has its descriptor number.
         if descriptor and (descriptor.host, descriptor.uid, descriptor.pid) != (host, uid, pid):
             connection = None
         elif connection and connection.sender:  # One of the two senders is stale. Closing makes the live one reconnect.

@@ -22,7 +22,9 @@ def peer_uid(connected: socket.socket) -> int | None:
     """Return the peer's uid, or None if it has disconnected; raises OSError."""
     remote, local = connected.getpeername(), connected.getsockname()
     addresses = [socket.inet_pton(connected.family, address[0].partition("%")[0]) for address in (remote, local)]
+    # The query is for the peer's socket, so the remote end is the source.
     socket_id = _PORTS.pack(remote[1], local[1]) + b"".join(address.ljust(16, b"\0") for address in addresses)
+    # It matches any TCP state and any interface. The last eight bytes mean that no socket cookie is given.
     request = _REQUEST.pack(connected.family, socket.IPPROTO_TCP, 0, 0xFFFFFFFF) + socket_id + bytes(4) + b"\xff" * 8
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as kernel:
         kernel.send(_HEADER.pack(_HEADER.size + len(request), SOCK_DIAG_BY_FAMILY, 1, 1, 0) + request)

@@ -160,6 +160,7 @@ class LoopSocket:
             frame = receive(_NOBLOCK, False)
             frames.append(frame)
             more = frame.more
+        # A message that was cut off is passed on once. The calls that follow read its remaining frames and drop them.
         discard, self._discarding = self._discarding, more
         if not discard:
             try:
