@@ -218,7 +218,7 @@ class InboundLinks:
     # --- sessions ---------------------------------------------------------------------------------------------
 
     def _on_message(self, connection: Incoming, frames: list[bytes]) -> None:
-        """Pass a message to the session protocol, unless the rate limit, a revoked key or a block forbids it."""
+        """Pass a message to the session protocol, unless a rate limit, a revoked key or a lab's partition stops it."""
         now, host, name = self._loop.time(), connection.host, _connection_name(connection)
         if name not in self._connections:
             return  # The connection closed before it was admitted.

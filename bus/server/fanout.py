@@ -121,8 +121,9 @@ class Fanout:
     def unconfirm(self, subscriptions: Iterable[tuple[int, str]], last_event_at: float = -math.inf) -> None:
         """Mark remote subscriptions as unconfirmed after their link has failed.
 
-        The link may have been broken long before that was noticed. So the gap starts shortly before the last event that
-        it delivered, at the monotonic time `last_event_at`, or else at the subscription's confirmation.
+        The link may have been broken long before that was noticed, so anything published after the last event that it
+        delivered may be lost. That event arrived at the monotonic time `last_event_at`, and may have been in transit
+        for as long as a link may be silent. The gap starts then, but not before the subscription was confirmed.
         """
         for key in subscriptions:
             confirmed_at = self.confirmed.pop(key, None)

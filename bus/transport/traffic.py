@@ -48,15 +48,15 @@ class Traffic:
         return route.source if route else ""
 
     def cut(self, out: Collection[str], into: Collection[str]) -> None:
-        """Drop traffic to the hosts in `out` and from those in `into`."""
+        """Simulate a partition for a lab: drop traffic to the hosts in `out` and from those in `into`."""
         self._blocked = (frozenset(out), frozenset(into))
 
     def allows_outbound(self, host: str) -> bool:
-        """Whether traffic to a host passes."""
+        """Whether traffic to a host passes the simulated partition, if there is one."""
         return host not in self._blocked[0]
 
     def allows_inbound(self, host: str) -> bool:
-        """Whether traffic from a host passes."""
+        """Whether traffic from a host passes the simulated partition, if there is one."""
         return host not in self._blocked[1]
 
     def sent(self, host: str, service: str, size: int) -> None:

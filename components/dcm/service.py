@@ -197,8 +197,8 @@ async def _recover(local_node: LocalNode, spawner: Spawner) -> None:
         await local_node.audit("dcm", "local_erased", "done", cluster=cluster_id, reason="cleanup after a crash")
     await local_node.report_repairs()
     await local_node.configure_broker(force=True)
-    # Processes that outlived a crashed DCM belong to its boot, and the next join starts them again. An inline spawner
-    # has no such processes.
+    # Processes that outlived a crashed DCM still use its boot id, and the next join starts them under a new one. They
+    # are sorted by name only to make the order repeatable. An inline spawner has no such processes.
     for name in sorted(getattr(spawner, "running", ()), reverse=True):
         await spawner.stop(name, STOP_TIMEOUT_SECONDS)
 
