@@ -90,7 +90,7 @@ class LivenessService:
         self._decoder = PeerDecoder(LivenessMessage)
         self._log = SystemLog(context.bus)
         self._probes = ProbeTransport(
-            local.node, self._on_probe, self._send_probe_key, self._on_port_closed, self._settings.interval
+            local.node, self._on_probe, self._send_probe_key, self._on_probe_undeliverable, self._settings.interval
         )
         self._linked_nodes: set[int] = set()  # The nodes to which the local broker has a link.
         self._vouched: frozenset[int] = frozenset()  # The nodes last reported to the broker as healthy.
@@ -225,7 +225,7 @@ class LivenessService:
         ):
             self._probes.send(effect.to.node, effect.message)
             if isinstance(effect.message, Heartbeat) and effect.message.sequence != self._last_sequence:
-                self._last_sequence = effect.message.sequence  # This is the first probe of a new round.
+                self._last_sequence = effect.message.sequence  # Probes that are sent together share this number.
                 self._vouch_for_healthy_nodes()
                 # While a peer is silent, a delayed read of its answer could get it suspected.
                 self._probes.set_read_mode(immediate=not self._machine.detector.all_alive)
@@ -270,7 +270,7 @@ class LivenessService:
     # --- probes ---------------------------------------------------------------------------------------------------
 
     def _vouch_for_healthy_nodes(self) -> None:
-        """Tell the broker which nodes need no heartbeats of its own. Called with each round of probes.
+        """Tell the broker which nodes need no heartbeats of its own. Called whenever probes are sent.
 
         These are the nodes that acknowledge our probes, and the members that other nodes observe.
         """
@@ -295,10 +295,10 @@ class LivenessService:
     def _send_probe_key(self, number: int, key: bytes) -> None:
         self._outbox.put(Send(Address("liveness", number), ProbeKey(key)))
 
-    def _on_port_closed(self, number: int) -> None:
-        """Start fast probing of a node whose probe port is closed, unless its broker is still connected.
+    def _on_probe_undeliverable(self, number: int) -> None:
+        """Start fast probing of a node to which a probe could not be delivered, unless its broker is still connected.
 
-        In that case only its liveness process has exited, and it may restart before its observers time out.
+        In that case the host is up: only one network has failed, or its liveness process has exited and may restart.
         """
         if number not in self._linked_nodes:
             self._driver.feed(PeerDown(number))

@@ -70,7 +70,7 @@ class ProbeTransport:
     """The probe sockets and keys of one node.
 
     Calls `on_message(node, message, seconds_queued)` for each valid datagram, `on_key(node, key)` to send a key over
-    the bus, and `on_refused(node)` when a node's port is closed.
+    the bus, and `on_undeliverable(node)` when the kernel reports that its port is closed or its host unreachable.
     """
 
     def __init__(
@@ -78,13 +78,13 @@ class ProbeTransport:
         number: int,
         on_message: Callable[[int, Probe, float], None],
         on_key: Callable[[int, bytes], None],
-        on_refused: Callable[[int], None],
+        on_undeliverable: Callable[[int], None],
         interval: float = 1.0,
     ) -> None:
         self._number = number
         self._on_message = on_message
         self._on_key = on_key
-        self._on_refused = on_refused
+        self._on_undeliverable = on_undeliverable
         self._loop = asyncio.get_running_loop()
         self._secret = secrets.token_bytes(_KEY_BYTES)
         self._own_keys: dict[int, bytes] = {}  # These cover this node's probes and their acknowledgements.
@@ -181,7 +181,7 @@ class ProbeTransport:
             self._drain_errors(sock)
 
     def set_read_mode(self, *, immediate: bool) -> None:
-        """Read datagrams as they arrive, or in timed batches to save CPU time. Call this with each round of probes."""
+        """Read datagrams as they arrive, or in timed batches to save CPU time. Call this whenever probes are sent."""
         if immediate:
             self._stop_batch_reads()
         else:
@@ -292,7 +292,7 @@ class ProbeTransport:
         return False
 
     def _drain_errors(self, sock: socket.socket) -> None:
-        """Read the kernel's error queue, and call `on_refused` for each node to which a datagram was undeliverable.
+        """Read the kernel's error queue, and call `on_undeliverable` for the node of each failed datagram.
 
         Each entry has the destination of the failed datagram. The kind of error is not examined, so an unreachable host
         is reported like a closed port.
@@ -307,7 +307,7 @@ class ProbeTransport:
             number = self._nodes_by_endpoint.get((str(endpoint[0]), int(endpoint[1]))) if endpoint else None
             if number is not None:
                 self.counters["refused"] += 1
-                self._loop.call_soon(self._on_refused, number)
+                self._loop.call_soon(self._on_undeliverable, number)
 
     def _handle_datagram(self, data: bytes, ancillary: Sequence[tuple[int, int, bytes]] = ()) -> None:
         """Deliver a datagram if it is well-formed, authentic and not a replay. Otherwise count why it was dropped."""
