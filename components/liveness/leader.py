@@ -76,8 +76,8 @@ class Joiner:
 class Leader:
     """The leader's state for one epoch.
 
-    Invariants: 1. at most one proposal exists, and it follows the last view; 2. alerts come from and refer to members
-    only; 3. a departed boot id never rejoins.
+    Invariants: 1. at most one proposal exists, and it follows the last view unless it is being read back; 2. alerts
+    come from and refer to members only; 3. a departed boot id never rejoins.
     """
 
     def __init__(self, epoch: int, number: int, chain: ViewChain, settings: Settings, catch_up: CatchUp) -> None:
@@ -436,6 +436,7 @@ class Leader:
 
     def check_invariants(self) -> None:
         """Raise AssertionError when an invariant of this class does not hold."""
+        # During a read-back, the log already has a view of that number, which the chain may receive from a peer.
         if self.proposal is not None and not self.read_back_number:
             assert self.chain.can_append(self.proposal), "1. the proposal does not follow the last view"
         members = {m.number for m in self.chain.members}

@@ -101,12 +101,12 @@ def apply(node: HostedNode, text: str, **options: Any) -> dict[str, Any]:
 
 
 def refusal(node: HostedNode, text: str, **options: Any) -> str:
-    """Return the only finding as `LINE CODE: MESSAGE`, and check that nothing was stored."""
+    """Return the only error as `LINE CODE: MESSAGE`, and check that nothing was stored."""
     before = node.call("registry", "ls", prefix="/cluster/controllers/")["items"]
     with pytest.raises(InvalidFile) as caught:
         apply(node, text, **options)
     assert node.call("registry", "ls", prefix="/cluster/controllers/")["items"] == before
-    (finding,) = caught.value.details["findings"]
+    (finding,) = (each for each in caught.value.details["findings"] if each["severity"] == "error")
     assert finding["code"] in FINDINGS
     return f"{finding['line']} {finding['code']}: {finding['message']}"
 
