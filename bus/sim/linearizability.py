@@ -221,8 +221,10 @@ class _Search:
         candidate, next_revision = self.completed[operation], self.write_revisions[writes_done]
         if operation in self.write_rank:
             return _apply_completed(state, candidate) if self.write_rank[operation] == writes_done else None
+        # A delete or a failed cas returns the store's revision, so it follows every put and successful cas up to that.
+        # A get returns the key's own revision, which is compared with the state.
         if candidate.kind != "get" and candidate.revision >= next_revision:
-            return None  # It saw a write that has not been linearized yet.
+            return None
         return _apply_completed(state, candidate)
 
     def _is_read_only(self, operation: int) -> bool:

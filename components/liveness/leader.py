@@ -232,8 +232,8 @@ class Leader:
         """Propose the pending changes as the next view, unless more are likely to follow shortly."""
         assert self.last_change_at is not None
         if self.changes_pending_since is None:
-            # This is the first change of a batch. Wait one batch window for more, except for a join or leave while no
-            # other node is coming online or nothing has changed recently.
+            # This is the first change of a batch. Wait one batch window for more, unless it has no failures and either
+            # nothing has changed recently or it leaves no member pending. A joiner is itself pending.
             all_online = all(m.state == "online" for m in self._next_members(now))
             quiet = now >= self.last_change_at + self.settings.max_batch_delay
             immediate = not self.nodes_to_remove and (all_online or quiet)

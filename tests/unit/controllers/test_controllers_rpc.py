@@ -265,6 +265,7 @@ def test_each_method_requires_its_role() -> None:
     methods = Service("controller.gpu", ControllerService("gpu", lambda: 3)).verbs
     assert {name: method.role for name, method in methods.items() if name not in ("ping", "describe")} == {
         "revision": Role.COMPONENT,
+        "log_level": Role.COMPONENT,
         "status": Role.LOOK,
         "classes": Role.LOOK,
         "read": Role.LOOK,

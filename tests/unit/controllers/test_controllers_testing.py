@@ -175,7 +175,7 @@ EXAMPLES = sorted((ROOT / "examples").glob("controller-*"))
 
 def test_example_tests_pass() -> None:
     """This runs the examples that need no node; tests/cluster/test_examples.py installs and tests all."""
-    plain = [example for example in EXAMPLES if example.name != "controller-certs"]
+    plain = [example for example in EXAMPLES if example.name not in ("controller-certs", "controller-redis")]
     sources = os.pathsep.join(str(example / "src") for example in plain)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--import-mode=importlib"]
     result = subprocess.run(

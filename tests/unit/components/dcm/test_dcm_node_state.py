@@ -70,6 +70,7 @@ def test_the_local_configuration_has_the_form_that_components_expect(tmp_path: P
         "controllers": {},
         "components": {},
         "lab": False,
+        "log_levels": {},
         "security": {"mode": "open", "key": ""},
         "folder": "",
     }
