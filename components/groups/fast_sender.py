@@ -100,13 +100,15 @@ class FastSender:
     # --- outcomes ------------------------------------------------------------------------------------------------
 
     def handle_sequenced(self, group: str, view: int, first: int, messages: Iterable[FastMessage]) -> None:
-        """Reply to the local senders of these messages, which are numbered from `first`."""
+        """Reply to the local senders of these messages, whose sequence numbers in the group begin at `first`."""
         queue = self._queues.get(group)
         if queue is None or not queue.items:
             return
         for sequence, message in enumerate(messages, first):
             if message.sender.node != self._node or message.session != queue.session:
                 continue
+            # A node's messages are sequenced in order, so earlier ones that are still queued were in a gap that this
+            # node skipped. Their own sequence numbers are unknown, and they get this one.
             while queue.items and queue.items[0].number <= message.number:
                 item = queue.items.pop(0)
                 result: dict[str, Any] = {"group": group, "view": view, "sequence": sequence}

@@ -25,7 +25,10 @@ class RecoveredLog(NamedTuple):
 
 
 def recover_log(entries: Iterable[tuple[str, int, int, bytes]]) -> RecoveredLog:
-    """Validate `(slot, index, epoch, body)` entries. Each group's entries are returned oldest first, without gaps."""
+    """Drop the void `(slot, index, epoch, body)` entries, and return the others by group, oldest first.
+
+    A group's versions are consecutive without a check, because a coordinator appends one decision per group at a time.
+    """
     ordered = sorted(entries, key=lambda entry: entry[1])
     takeovers: list[int] = []
     latest: Takeover | None = None
