@@ -251,7 +251,7 @@ class GroupsMachine:
         self._note_announcement(now, message.number)
 
     def _apply_fast(self, message: Fast, skip_gap: bool = False) -> bool:
-        """Store fast messages of the current coordinator. Return False if earlier ones are missing."""
+        """Store the current coordinator's fast messages. Return False if earlier ones are missing and not skipped."""
         stored = self.streams.store(message, skip_gap)
         if stored is None:
             return False
