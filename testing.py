@@ -31,6 +31,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
+from .bus import virtual_clock
 from .bus.transport.keys import make_keys
 from .components.connection import Connection, connect
 from .components.dcm.process.fork_server import ForkedProcess, ForkServer
@@ -573,6 +574,18 @@ if find_spec("pytest"):
     def pytest_configure(config: pytest.Config) -> None:
         """A package counts as installed while it is tested, so that nodes find its plugins."""
         config.add_cleanup(install_for_test(config.rootpath))
+
+    def pytest_enter_pdb() -> None:
+        """Suspend deadlines, since the other threads keep running while pdb holds one."""
+        virtual_clock.suspended.set()
+
+    def pytest_leave_pdb() -> None:
+        """Resume deadlines."""
+        virtual_clock.suspended.clear()
+
+    def pytest_runtest_teardown() -> None:
+        """Resume deadlines after `quit` in pdb, for which pytest does not call `pytest_leave_pdb`."""
+        virtual_clock.suspended.clear()
 
 
 def contract(

@@ -1,17 +1,16 @@
 """An event loop with a virtual clock, for tests.
 
 Time stands still while any callback is ready, then jumps to the next timer. It runs at real speed while the loop waits
-for a thread, so timeouts keep their meaning, unless a debugger has stopped that thread. Tests that wait for other
-processes must set `fastest`.
+for a thread, so timeouts keep their meaning, unless the clock is `suspended`. Tests that wait for other processes
+must set `fastest`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import selectors
-import sys
+import threading
 import time
-import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -24,19 +23,10 @@ POLL_INTERVAL_ITERATIONS = 8
 """While callbacks are ready, sockets are polled once in this many iterations."""
 
 MAX_REAL_WAIT_SECONDS = 0.1
-"""The interval at which a wait for a thread checks whether a debugger has stopped it."""
+"""The most that one wait for a thread adds to the clock, so that a stop of the whole process does not count."""
 
-_PROMPT_FUNCTIONS = {("pdb", "interaction"), ("pydevd", "do_wait_suspend")}
-"""The modules and functions in which pdb, and the debuggers of VS Code and PyCharm, keep a thread waiting."""
-
-
-def _is_stopped_in_debugger() -> bool:
-    """Return whether a thread of this process is stopped in a debugger."""
-    return any(
-        (frame.f_globals.get("__name__"), frame.f_code.co_name) in _PROMPT_FUNCTIONS
-        for innermost in sys._current_frames().values()
-        for frame, _ in traceback.walk_stack(innermost)
-    )
+suspended = threading.Event()
+"""While this is set, waiting for a thread does not advance any clock. Set it while a debugger holds a thread."""
 
 
 class _Selector(selectors.DefaultSelector):
@@ -64,11 +54,7 @@ class _Selector(selectors.DefaultSelector):
         elif timeout is None or self.loop.awaited_threads:
             started_at = time.monotonic()
             ready = super().select(None if timeout is None else min(timeout, MAX_REAL_WAIT_SECONDS))
-            timeout = time.monotonic() - started_at
-            if not ready and _is_stopped_in_debugger():
-                return ready
-            if "pydevd" in sys.modules:  # It stops this thread too, and may have resumed it since.
-                timeout = min(timeout, MAX_REAL_WAIT_SECONDS)
+            timeout = 0.0 if suspended.is_set() else min(time.monotonic() - started_at, MAX_REAL_WAIT_SECONDS)
         self.loop.now += timeout
         return ready
 
@@ -126,7 +112,7 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
 
 
 def run_in_real_time(main: Coroutine[Any, Any, T]) -> T:
-    """Like `asyncio.run`, but the loop's clock stands still while a debugger has stopped a thread."""
+    """Like `asyncio.run`, but the loop's clock stands still while it is `suspended`."""
     loop = VirtualClockLoop()
     # A count that never returns to 0 makes every wait a real one.
     loop.awaited_threads = 1

@@ -93,8 +93,7 @@ def test(directory: str, arguments: tuple[str, ...]) -> int:
     does not need to be installed; running `pytest` in DIR is equivalent. With -o json, pytest's output goes to standard
     error.
 
-    Arguments after -- are passed to pytest, which runs in DIR. Deadlines stand still while a debugger has stopped the
-    code.
+    Arguments after -- are passed to pytest, which runs in DIR. Deadlines stand still while pdb has stopped the code.
     """
     if directory.startswith("-") or directory.partition("::")[0].endswith(".py"):  # DIR was omitted.
         directory, arguments = ".", (directory, *arguments)

@@ -184,6 +184,14 @@ def test_a_breakpoint_does_not_time_tests_out(package: Path) -> None:
         assert tests.process.wait(PATIENCE) == 0
 
 
+def test_quitting_pdb_ends_the_tests(package: Path) -> None:
+    with in_terminal(package, "plugin", "test", "--", "-k", "on_a_node", "--color=no") as tests:
+        tests.expect("(Pdb) ")
+        tests.type("quit")
+        tests.expect("1 failed")
+        assert tests.process.wait(PATIENCE) == 1
+
+
 def test_pdb_is_refused_without_a_terminal(package: Path) -> None:
     refused = run_covey(["plugin", "dev", str(package), "--pdb"], os.environ)
     assert (refused.code, "needs a terminal" in refused.err) == (2, True)
