@@ -5,6 +5,7 @@ Controller names come from entry points. Plugins in the `covey` group are loaded
 
 from __future__ import annotations
 
+from logging import WARNING
 from typing import Any
 
 import click
@@ -42,7 +43,7 @@ def load_or_fail(file: str) -> Any:
     settings = load_node(file, **installed)
     warnings = check_node(file, **installed)
     if warnings:
-        print_note(render_findings(warnings))
+        print_note(render_findings(warnings), WARNING)
     return settings
 
 

@@ -13,9 +13,11 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from logging import ERROR, INFO, WARNING
 from typing import TYPE_CHECKING, Any
 
 from ...errors import CoveyError
+from ...plugins import journal
 from .options import Settings
 
 if TYPE_CHECKING:
@@ -104,7 +106,7 @@ def print_result(envelope: Envelope, data: Any, blocks: Iterable[Block], setting
     else:
         print_blocks(blocks)
         for warning in envelope.warnings:
-            print_note(f"warning: {warning}")
+            print_warning(warning)
 
 
 MAX_FITTED_ROWS = 5000
@@ -156,15 +158,21 @@ def print_error(error: CoveyError, *, as_json: bool) -> None:
         body = {"code": error.code, "message": error.message, "hint": error.hint}
         write(to_json({"schema": "covey/error/1", "error": body}))
         return
-    print_note(f"error[{error.code}]: {error.message}" + (f"\n  hint: {error.hint}" if error.hint else ""))
+    print_note(f"error[{error.code}]: {error.message}" + (f"\n  hint: {error.hint}" if error.hint else ""), ERROR)
 
 
-def print_note(text: str) -> None:
-    """Print to standard error, where progress, warnings and errors go."""
+def print_warning(text: str) -> None:
+    """Print a warning to standard error."""
+    print_note(f"warning: {text}", WARNING)
+
+
+def print_note(text: str, level: int = INFO) -> None:
+    """Print to standard error, where progress, warnings and errors go. `level` sets the priority in the journal."""
     sys.stdout.flush()
-    print(
-        _escape_controls(text) + "\n", end="", file=sys.stderr, flush=True
-    )  # One write keeps threads from interleaving.
+    text = _escape_controls(text)
+    if level != INFO and journal.is_connected():
+        text = journal.with_priority(text, level)
+    print(text + "\n", end="", file=sys.stderr, flush=True)  # One write keeps threads from interleaving.
 
 
 def write(text: str) -> None:

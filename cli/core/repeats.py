@@ -21,9 +21,9 @@ Occurrences = list[tuple[str, Any]]
 def warn_of_repeats(context: click.Context, arguments: Sequence[str]) -> None:
     """Print a warning for each option that overrides an earlier, different value."""
     for text in _describe_overrides(context, list(arguments)):
-        from .output import print_note
+        from .output import print_warning
 
-        print_note(f"warning: {text}")
+        print_warning(text)
 
 
 def _describe_overrides(context: click.Context, arguments: list[str]) -> Iterator[str]:

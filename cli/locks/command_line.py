@@ -8,7 +8,7 @@ from itertools import takewhile
 import click
 
 from ..core.command_types import Command
-from ..core.output import print_note
+from ..core.output import print_warning
 
 TRAILING_OPTIONS = frozenset({"--ttl", "--grace", "--no-wait", "--state"})
 """Options that released command lines may have after the command, and that few other programs use."""
@@ -23,7 +23,7 @@ class LockCommandLine(Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         separated = self._with_separator(args)
         if separated == args and self._find_command(args) is not None and not ctx.resilient_parsing:
-            print_note("warning: covey took words after the command for itself; use `NAME [OPTIONS] -- COMMAND…`")
+            print_warning("covey took words after the command for itself; use `NAME [OPTIONS] -- COMMAND…`")
         return super().parse_args(ctx, separated)
 
     def _with_separator(self, arguments: list[str]) -> list[str]:

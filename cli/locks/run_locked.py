@@ -15,7 +15,7 @@ from ...components.connection import Connection
 from ...components.registry.locks.client import Lock
 from ...components.registry.locks.lease_machine import default_margin
 from ...errors import LockLost, UsageError
-from ..core.output import escape, print_note
+from ..core.output import escape, print_note, print_warning
 from . import guard
 
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
@@ -71,7 +71,7 @@ class LockedCommand:
             async with asyncio.timeout_at(release_at):
                 await self._hold_ended.wait()
         if not self._lock.held:
-            print_note(f"warning: lock {self._lock.name!r} was lost after the command ended, before --hold was over")
+            print_warning(f"lock {self._lock.name!r} was lost after the command ended, before --hold was over")
 
     def _on_signal(self, number: int, acquiring: asyncio.Task[None]) -> None:
         if number in TERMINATING_SIGNALS:

@@ -8,7 +8,7 @@ import click
 
 from ..core.command_types import CommandGroup
 from ..core.options import Converter
-from ..core.output import Block, Table, print_note
+from ..core.output import Block, Table, print_warning
 from ..core.session import run_query
 from .changes import run_change
 
@@ -76,7 +76,7 @@ def modify(
     counts = dict(hops)
     for other, count in hops:
         if counts[other] != count:
-            print_note(f"warning: --hops {other}={counts[other]} overrides the earlier --hops {other}={count}")
+            print_warning(f"--hops {other}={counts[other]} overrides the earlier --hops {other}={count}")
     changes: dict[str, Any] = {"name": name, "prefix": prefix, "network": network, "hops": counts or None}
     if not any(changes.values()):
         raise click.UsageError("pass --name, --prefix, --network or --hops", click.get_current_context())

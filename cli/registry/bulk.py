@@ -13,7 +13,7 @@ from ...errors import CoveyError, TooLarge
 from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName
 from ..core.options import settings
-from ..core.output import Block, Table, print_note, timestamp, write_exactly
+from ..core.output import Block, Table, print_note, print_warning, timestamp, write_exactly
 from ..core.session import Session, run_query
 
 PAGE_KEYS = 500
@@ -88,7 +88,7 @@ def export(file: str | None, prefix: str) -> int:
         contents = format_export(prefix, data["exported"], data["keys"])
         if len(contents.encode()) > LIMITS.bytes:
             message = f"this export exceeds the import limit of {LIMITS.bytes >> 20} MiB"
-            print_note(f"warning: {message}; export in parts with --prefix, or use `covey registry backup`")
+            print_warning(f"{message}; export in parts with --prefix, or use `covey registry backup`")
         if file is None:
             write_exactly(contents)
             return

@@ -23,7 +23,7 @@ from ...config.loading.findings import printable, render_findings
 from ...config.loading.loader import Check, Problem, read_bytes
 from ...config.loading.yaml_tree import Limits
 from ...errors import CoveyError, InvalidFile
-from ..core.output import print_note
+from ..core.output import print_warning
 from ..core.yaml_output import dump_yaml
 
 LIMITS = Limits(bytes=64 * 1024 * 1024, depth=80, nodes=4_000_000)
@@ -104,7 +104,7 @@ def read_export(file: str) -> dict[str, Any]:
     export = _parse(name, data, Export, _check_export)
     if export.covey == 1:
         if data.startswith(_FORMAT_1_HEADERS) and export.end is None:
-            print_note(f"warning: {name} is an export of format 1, which cannot prove that it is complete")
+            print_warning(f"{name} is an export of format 1, which cannot prove that it is complete")
     elif export.end is None:
         raise InvalidFile(f"{name} is truncated: it has no `end:` line", _DAMAGED_HINT)
     elif export.end.keys != len(export.keys):

@@ -16,7 +16,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from ...errors import CoveyError, Denied, NotFound
 from ..core.options import Settings
-from ..core.output import print_note
+from ..core.output import print_warning
 from .access import Access, Address
 from .api import TRUSTED, LiveApi, RecordingApi
 from .connections import Connections
@@ -63,7 +63,7 @@ async def serve(
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
         if not access.loopback and tls is None:
-            print_note("warning: the token and all data cross the network unencrypted; use --tls-cert")
+            print_warning("the token and all data cross the network unencrypted; use --tls-cert")
         ready(Address(access.address.host, runner.addresses[0][1]))
         await stop.wait()
     finally:

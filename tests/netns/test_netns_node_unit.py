@@ -54,3 +54,18 @@ def test_doctor_reports_an_old_unit_until_it_is_migrated(systemd_shell: SystemdS
     systemd_shell.run("systemctl reload covey; echo 'controlers: {}' >> n1.yaml")
     assert "failed" in systemd_shell.run("systemctl reload covey 2>/dev/null || echo failed")
     assert systemd_shell.show("covey", "ActiveState") == "active"
+
+
+def test_journal_has_the_priority_of_each_line(systemd_shell: SystemdShell) -> None:
+    def journal(priority: str) -> str:
+        return systemd_shell.run(f"journalctl --sync; journalctl --output=cat --priority={priority}..{priority}")
+
+    systemd_shell.start_journal()
+    systemd_shell.start_node("process", "StandardOutput=journal\nStandardError=journal")
+    systemd_shell.run("kill -KILL $(pgrep -x covey:liveness)")  # The host has process ids of its own.
+    block_until(lambda: "liveness crashed" in journal("err"), "the error about the crash")
+    assert "the node is online" in journal("info")
+    assert " INFO " not in journal("err") and " ERROR " not in journal("info")
+
+    systemd_shell.run("echo 'controlers: {}' >> n1.yaml; systemctl restart covey || true")
+    assert "controlers" in journal("err")

@@ -32,7 +32,7 @@ from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import usable_addresses
 from ....config.known_secrets import scrub
 from ....errors import CoveyError
-from ....plugins import log_handlers
+from ....plugins import journal, log_handlers
 from ....plugins.discovery import CORE, rescan
 from ....plugins.manager import PluginManager
 from ...connection import Connection
@@ -42,7 +42,7 @@ from ..lifecycle.component_runs import POLL_GRACE_SECONDS, POLL_SECONDS
 from ..model.join_token import TOKEN_PATTERN
 from ..node.config_file import roles_by_uid
 from ..settings import JOIN_TOPICS, STOP_TIMEOUT_SECONDS
-from ..storage.node_log import LogFile, ScrubbingFormatter
+from ..storage.node_log import JournalFormatter, LogFile, ScrubbingFormatter
 from . import printed_output
 from .signal_state import ignore_signal
 
@@ -137,7 +137,7 @@ def set_up_logging(name: str, file: Path) -> None:
     """Log to standard error, with the process's name, and into the file that all processes of the node share."""
     line_format = f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s"
     console = logging.StreamHandler()
-    console.setFormatter(ScrubbingFormatter(line_format))
+    console.setFormatter((JournalFormatter if journal.is_connected() else ScrubbingFormatter)(line_format))
     log_handlers.install(console, LogFile(file, name))
 
 

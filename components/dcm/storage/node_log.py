@@ -22,6 +22,7 @@ import msgspec
 
 from ....bus.rpc.service import current_cause
 from ....config.known_secrets import scrub
+from ....plugins import journal
 from .store import make_directory
 
 MAX_FILE_BYTES = 2 * 1024 * 1024
@@ -50,6 +51,14 @@ class ScrubbingFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Format a record with its traceback."""
         return scrub(super().format(record))
+
+
+class JournalFormatter(ScrubbingFormatter):
+    """Also gives each line the priority of its record, for systemd's journal."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Format a record with its traceback."""
+        return journal.with_priority(super().format(record), record.levelno)
 
 
 class LogFile(logging.Handler):

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from support.failover.site import unavailable
-from support.nodes.systemd_hosts import systemd_hosts
+from support.nodes.systemd_hosts import PACKAGED_UNITS, systemd_hosts
 from support.waiting import block_until
 
 NODE_FILE = """\
@@ -49,6 +49,12 @@ class SystemdShell:
             path.parent.mkdir(exist_ok=True)
             path.write_text(text)
         self.run("systemctl daemon-reload")
+
+    def start_journal(self) -> None:
+        """Start journald, with a volatile journal."""
+        names = ("systemd-journald.service", "systemd-journald.socket")
+        self.add_units({name: (PACKAGED_UNITS / name).read_text() for name in names})
+        self.run("systemctl start systemd-journald")
 
     def start_node(self, isolation: str = "inline", service_settings: str = "") -> None:
         """Install and start `covey.service`, and form a cluster of one node."""
