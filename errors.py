@@ -321,6 +321,14 @@ class DiskFull(ReadOnly):
     code = "registry.disk_full"
 
 
+class QuotaExceeded(RegistryError):
+    """The write would take the registry beyond its quota, so nothing was written. Delete keys, or raise the quota with
+    `covey registry quota SIZE`. Deletes, writes that add no data, leases and locks still work."""
+
+    code = "registry.quota_exceeded"
+    exit_code = 6
+
+
 class DiskFailed(RegistryError):
     """The registry stopped because a disk write or sync failed. The message gives the file, offset and errno."""
 

@@ -41,7 +41,7 @@ answers:
   cluster.status: &cluster {name~: text, id~: text, quorate: bool, node_state: text, reason: text, nodes: [*node],
     (enrolling): bool, view: {id~: [int], members: [int]},
     registry: {writable: bool, phase: &phase offline|stale|reads|writes, incarnation~: [int], revision~: int,
-      primary~: int, (closed_because)~: text, (tolerates): int,
+      primary~: int, (closed_because)~: text, (tolerates): int, (size_bytes)~: int, (quota_bytes)~: int,
       (etcd): &etcd {endpoints: [text], endpoint: text, prefix: text, problem~: {message: text, hint: text,
         kind: unreachable|credentials|no_space|rolled_back|missing|obsolete|unconfigured}},
       servers: &servers [{number: int, state: primary|follower|learner|damaged|offline, voter: bool,
@@ -75,7 +75,8 @@ answers:
     (state_hash): text, damaged: &damage [{path: text, position: int, reason: text}], repaired: *damage,
     (direct): [{number: int, up: bool, silence~: number, by_brokers: int, messages_out: int, bytes_out: int,
       messages_in: int, bytes_in: int, resent: int, lost: int, malformed: int, downs: int, reason: text}],
-    (direct_refused): {<reason>: int}, (engine): embedded|etcd, (etcd): *etcd}
+    (direct_refused): {<reason>: int}, (engine): embedded|etcd, (etcd): *etcd, (size_bytes)~: int, (quota_bytes)~: int}
+  registry.quota: {size_bytes~: int, quota_bytes~: int}
   registry.accept-rollback: {generation: int, revision: int}
   registry.get: {key: text, value: any, revision: int, mod_revision: int, consistency: linear|stale, (lease): text}
   registry.ls: [{key: text, value: any, mod_revision: int, (lease): text}]

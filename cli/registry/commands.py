@@ -18,6 +18,7 @@ from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import TRANSIENT_ERRORS
 from ..locks.lock import locks
 from . import bulk, recovery, servers
+from .quota import format_size, quota
 from .servers import servers_table
 
 LONG_POLL_SECONDS = 20.0
@@ -30,7 +31,7 @@ command = CommandGroup(
     "a revision, from which a watch can resume without gaps. When a cluster starts, reads become available "
     "before writes.",
 )
-for subcommand in (*bulk.COMMANDS, *recovery.COMMANDS, *servers.COMMANDS, locks):
+for subcommand in (*bulk.COMMANDS, *recovery.COMMANDS, *servers.COMMANDS, locks, quota):
     command.add_command(subcommand)
 
 
@@ -52,6 +53,7 @@ def status() -> int:
     engine          embedded, or etcd
     phase           offline, stale, reads or writes, in startup order
     closed because  why the registry is not fully available
+    size            estimated memory of the data; see `covey registry quota`
     incarnation     log position: generation, epoch (Raft term) and index
     primary         the Raft leader
     tolerates       how many more voters can fail (JSON: when all are healthy)
@@ -75,6 +77,7 @@ def render_registry_status(data: dict[str, Any]) -> list[Block]:
         ("writable", data.get("writable")),
         ("closed because", data.get("closed_because") or None),
         ("revision", data.get("revision")),
+        ("size", format_size(data)),
         ("incarnation", ".".join(str(part) for part in data.get("incarnation") or ())),
         ("primary", data.get("primary") or None),
         ("tolerates", _format_tolerance(data) if "tolerates" in data and not etcd.get("problem") else None),

@@ -15,6 +15,7 @@ from .settings import MAX_KEY_BYTES, MAX_PREFIXES, MAX_TTL_SECONDS, MAX_VALUE_BY
 
 USER_PREFIX = "/app/"
 SERVERS_KEY = "/cluster/servers"
+QUOTA_KEY = "/registry/quota"
 _pack = msgspec.msgpack.Encoder().encode
 _unpack = msgspec.msgpack.Decoder().decode
 

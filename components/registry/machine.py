@@ -37,7 +37,7 @@ from .raft.peer_messages import PeerMessage
 from .raft.replay import Recovered, decode_snapshot, encode_snapshot
 from .raft.snapshots import SnapshotSchedule
 from .raft.states import AWAITING_COMMIT, ESTABLISHED, PHASE_BY_STATE, STALE_HINT, State, Trigger
-from .requests import leases, queries, status, validation
+from .requests import leases, queries, quota, status, validation
 from .requests.announcer import Announcer
 from .requests.leadership_transfer import PendingTransfers
 from .requests.lease_timers import LeaseTimers
@@ -410,9 +410,10 @@ class RegistryMachine:
         body, size = validation.transaction_entry(request)
         self._require_writable(request.id, request.system)
         if self._admit_write(body, waiter):
+            growth = quota.admit(self.store, body, self._pending.growth)
             if 0 < self._pending.batch_bytes > self.settings.max_batch_bytes - size:
                 self._propose(*self._pending.close_batch())
-            self._pending.add_to_batch(body, size, waiter)
+            self._pending.add_to_batch(body, size, waiter, growth)
 
     def _handle_transaction_batch(self, request: messages.TransactionBatch, waiter: Waiter) -> None:
         batch = BatchResults([None] * len(request.transactions), len(request.transactions))
@@ -554,9 +555,10 @@ class RegistryMachine:
         if self.store.format < LEASE_FORMAT or lease > lease_id_at(self.store.index):
             self._read_linearizably(waiter, lambda: self._reply(waiter, leases.not_found_error(lease)))
         elif self._admit_write(body, waiter):
+            growth = quota.admit(self.store, body, self._pending.growth) if isinstance(body, entries.Transaction) else 0
             if self._pending.batch_bytes:
                 self._propose(*self._pending.close_batch())
-            self._propose(body, [PendingWrite(body, [waiter], body.id)])
+            self._propose(body, [PendingWrite(body, [waiter], body.id, growth)])
 
     # --- membership and leadership transfer ---
 

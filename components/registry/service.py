@@ -15,7 +15,7 @@ import msgspec
 from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.service import Request, Requests, Seconds, verb
-from ...errors import BadArguments, CoveyError, Denied, ReservedKey
+from ...errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
 from . import messages
 from .admin.backup_download import BackupDownload
 from .keys import USER_PREFIX, check_key, check_user_keys, pack_value
@@ -143,11 +143,19 @@ class RegistryService:
             messages.GrantLease(request_id and f"{request_id}/lease", put.ttl, caller, True), request
         )
         lease = granted["lease"]
-        written = await self.txn(request, compare=compare, then=(Operation("put", put.key, put.value, lease),))
+
+        async def revoke_unused_lease() -> None:
+            with contextlib.suppress(CoveyError):  # If this fails, the lease expires by itself.
+                await self._engine.execute(messages.RevokeLease("", lease, caller), request)
+
+        try:
+            written = await self.txn(request, compare=compare, then=(Operation("put", put.key, put.value, lease),))
+        except QuotaExceeded:
+            await revoke_unused_lease()
+            raise
         if written["succeeded"]:
             return written | {"lease": lease}
-        with contextlib.suppress(CoveyError):  # If this fails, the lease expires by itself.
-            await self._engine.execute(messages.RevokeLease("", lease, caller), request)
+        await revoke_unused_lease()
         return written
 
     @verb(Role.OPERATOR, together=Delete)

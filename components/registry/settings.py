@@ -1,6 +1,6 @@
 """The registry's limits and tuning constants.
 
-Operators cannot change them. The store's settings affect how entries are applied, so they must match on all servers.
+Operators can change only the quota. The store's settings affect how entries are applied, so all servers must agree.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import msgspec
 
 KIB = 1024
 MIB = 1024 * KIB
+GIB = 1024 * MIB
 
 MAX_KEY_BYTES = 512
 MAX_PREFIXES = 16  # Every change is matched against every watcher's prefixes.
@@ -19,6 +20,10 @@ MAX_TRANSACTION_BYTES = 4 * MIB  # A larger entry could stall the log.
 MIN_TTL_SECONDS = 1.0
 MAX_TTL_SECONDS = 365 * 86_400.0
 MAX_KEYS_PER_LEASE = 4_096  # They are deleted in one revision.
+
+DEFAULT_QUOTA_BYTES = 1 * GIB
+MIN_QUOTA_BYTES = 1 * MIB
+MAX_QUOTA_BYTES = 3 * GIB  # A snapshot is one record, which holds less than 4 GiB.
 
 BASE_FORMAT = 1  # The format of log entries, snapshots and backups until a cluster grants its first lease.
 LEASE_FORMAT = 2

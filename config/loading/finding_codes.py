@@ -152,6 +152,8 @@ FINDINGS: dict[str, str] = {
     "doctor.pending": "A node is joining or leaving. If this persists, its boot log shows what it is waiting for.",
     "doctor.no_quorum": "Too few registry servers are reachable to form a quorum. Restart or reconnect them.",
     "doctor.read_only": "The registry is read-only. Writes resume automatically once the reported cause is resolved.",
+    "doctor.quota": "The registry has used 80% of its quota or more. At the quota, writes that add data fail. Delete "
+    "keys, or raise it with `covey registry quota SIZE` if the servers have the memory.",
     "doctor.server": "A registry server is offline or its replica is corrupt. Another failure may cause quorum loss.",
     "doctor.etcd_unreachable": "No etcd endpoint responds, or etcd has lost its quorum. The registry serves only stale "
     "reads until it returns.",

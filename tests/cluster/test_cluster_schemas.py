@@ -91,6 +91,7 @@ cluster views
 cluster modify --name night
 cluster balance $new/pools.yaml --plan
 registry status
+registry quota 2GiB
 registry put /app/a '{"b": [1, null]}' --json
 registry get /app/a
 registry ls /

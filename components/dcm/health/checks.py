@@ -27,6 +27,9 @@ CLOCK_SKEW_LIMITS_SECONDS = (2.0, 300.0)
 FREE_SPACE_LIMITS_BYTES = (64 * 2**20, 512 * 2**20)
 """Free bytes for the state directory below which to report an error and a warning."""
 
+QUOTA_USE_LIMITS = (0.8, 0.99)
+"""The used fraction of the registry's quota from which to report a warning and an error."""
+
 NEW_ADDRESSES_HINT = (
     "if they have new addresses too, list their names or new addresses in `cluster.servers` in the node file"
 )
@@ -375,6 +378,16 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
         yield Finding("doctor.no_spare", "warning", None, "the loss of one registry server would stop all writes", hint)
 
 
+def _check_quota(survey: Survey) -> Iterator[Finding]:
+    registry = survey.status.get("registry", {})
+    size, quota = registry.get("size_bytes"), registry.get("quota_bytes")
+    if size and quota and size >= quota * QUOTA_USE_LIMITS[0]:
+        severity: Severity = "error" if size >= quota * QUOTA_USE_LIMITS[1] else "warning"
+        message = f"the registry uses {size * 100 // quota}% of its quota of {quota / 2**20:,.0f} MiB"
+        hint = "writes that add data fail at the quota: delete keys, or raise it with `covey registry quota SIZE`"
+        yield Finding("doctor.quota", severity, None, message, hint)
+
+
 def _recovery_hint(registry: dict[str, Any]) -> str:
     """Return the remedy if too many replicas are corrupt for a majority to rebuild them, or ""."""
     voters = [server for server in registry["servers"] if server.get("voter", True)]
@@ -552,6 +565,7 @@ DOCTOR_CHECKS: tuple[Callable[[Survey], Iterator[Finding]], ...] = (
     _check_single_cluster,
     _check_node_states,
     _check_registry,
+    _check_quota,
     _check_reachability,
     _check_networks,
     _check_interface_mtus,

@@ -64,9 +64,8 @@ def cluster_status(
     server_rows = [{"number": number, "voter": number in servers.servers, **offline} for number in servers.all]
     registry_status = {**UNREACHABLE_REGISTRY, "servers": server_rows}
     if registry is not None:
-        registry_status.update(
-            {key: registry[key] for key in (*registry_status, "closed_because", "tolerates", "etcd") if key in registry}
-        )
+        optional = ("closed_because", "tolerates", "etcd", "size_bytes", "quota_bytes")
+        registry_status.update({key: registry[key] for key in (*registry_status, *optional) if key in registry})
     return {
         "name": replica.cluster.name if replica else None,
         "id": replica.cluster.id if replica else None,

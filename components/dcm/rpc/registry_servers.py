@@ -1,4 +1,4 @@
-"""RPC methods that define, undefine, start and stop registry servers. They audit and forward to the registry.
+"""RPC methods that change the registry's servers and its quota. They audit and forward to the registry.
 
 Starting a server needs a quorum that may depend on that server, so its node starts it before the change commits.
 """
@@ -14,7 +14,10 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
-from ....errors import CoveyError, NoQuorum, ReadOnly, Timeout
+from ....errors import BadArguments, CoveyError, NoQuorum, ReadOnly, Refused, Timeout
+from ...registry.keys import QUOTA_KEY
+from ...registry.settings import DEFAULT_QUOTA_BYTES, GIB, MAX_QUOTA_BYTES, MIB, MIN_QUOTA_BYTES
+from ...sections.features import require_feature
 from ..definitions import Replica
 from ..settings import SERVER_CHANGE_TIMEOUT_SECONDS
 from .context import RpcContext
@@ -66,6 +69,23 @@ class ServerHandlers:
     async def registry_offline(self, request: Request, *, number: int, forced: bool = False) -> dict[str, Any]:
         """Stop the registry server of a node; refused when the quorum would be lost, unless `forced`."""
         return await self._change_servers(request, "registry_offline", "server_offline", number, forced)
+
+    @verb(Role.ADMIN)
+    async def registry_quota(self, request: Request, *, quota_bytes: int) -> None:
+        """Set the size beyond which the registry refuses writes that add data."""
+        if not MIN_QUOTA_BYTES <= quota_bytes <= MAX_QUOTA_BYTES:
+            hint = f"use {MIN_QUOTA_BYTES // MIB}MiB to {MAX_QUOTA_BYTES // GIB}GiB"
+            raise BadArguments(f"a quota of {quota_bytes:,} bytes is out of range", hint)
+        bus = self._local_node.bus
+        async with self._rpc.audited(request, "registry_quota", quota_bytes=quota_bytes):
+            self._local_node.require_replica()
+            if (await bus.call("registry", "status")).get("engine") == "etcd":
+                raise Refused("this registry is limited by etcd's quota", "set etcd's --quota-backend-bytes instead")
+            # An older primary enforces no quota. Raising it must still be possible during an upgrade, because a
+            # registry may already be larger than the default.
+            if quota_bytes < DEFAULT_QUOTA_BYTES:
+                await require_feature(bus, "quota", "a quota below the default")
+            await bus.call("registry", "put", key=QUOTA_KEY, value=quota_bytes)
 
     async def _change_servers(
         self,

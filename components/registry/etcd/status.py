@@ -6,6 +6,7 @@ from typing import Any
 
 from ..messages import Leading
 from ..raft import membership
+from ..requests.quota import estimate_size
 from ..state.entries import Configuration
 from .faults import Fault
 from .mirror import Mirror
@@ -40,6 +41,8 @@ def build_report(
         "incarnation": position,
         "epoch": 0 if mirror is None else mirror.epoch,
         "revision": None if mirror is None else mirror.revision,
+        "size_bytes": None if mirror is None else estimate_size(mirror),
+        "quota_bytes": None,  # etcd enforces its own.
         "primary": leading.primary or None,
         "servers": rows,
         "tolerates": len(servers.voters) - 1,

@@ -42,6 +42,7 @@ class PendingWrite(msgspec.Struct, frozen=True):
     body: Any
     waiters: list[Waiter]
     id: str = ""
+    growth: int = 0  # The bytes of the quota that are reserved for it.
 
 
 class Proposal(msgspec.Struct, frozen=True):
@@ -58,24 +59,27 @@ class PendingWrites:
     def __init__(self) -> None:
         self.count = 0  # The number of writes, proposed or batched.
         self.bytes = 0
+        self.growth = 0
         self.batch_bytes = 0  # The approximate size of the open batch.
         self._batch: list[PendingWrite] = []
         self._by_index: dict[int, Proposal] = {}
         self._by_id: dict[str, PendingWrite] = {}
 
-    def add_to_batch(self, body: entries.Transaction, size: int, waiter: Waiter) -> None:
+    def add_to_batch(self, body: entries.Transaction, size: int, waiter: Waiter, growth: int) -> None:
         """Add a transaction of about `size` bytes to the batch."""
-        write = PendingWrite(body, [waiter], body.id)
+        write = PendingWrite(body, [waiter], body.id, growth)
         self._batch.append(write)
         if body.id:
             self._by_id[body.id] = write
         self.count += 1
+        self.growth += growth
         self.batch_bytes += size
 
     def close_batch(self) -> tuple[entries.Body, list[PendingWrite]]:
         """Close the batch and return its entry body and requests."""
         writes, self._batch, self.batch_bytes = self._batch, [], 0
         self.count -= len(writes)
+        self.growth -= sum([write.growth for write in writes])
         return entries.BatchedTransactions(tuple([write.body for write in writes])) if len(writes) > 1 else writes[
             0
         ].body, writes
@@ -86,6 +90,7 @@ class PendingWrites:
         self.bytes += proposal.size
         self.count += len(proposal.writes)
         for write in proposal.writes:
+            self.growth += write.growth
             if write.id:
                 self._by_id[write.id] = write
 
@@ -100,6 +105,7 @@ class PendingWrites:
             self.bytes -= proposal.size
             self.count -= len(proposal.writes)
             for write in proposal.writes:
+                self.growth -= write.growth
                 self._by_id.pop(write.id, None)
         return proposal
 
@@ -109,7 +115,7 @@ class PendingWrites:
         self._by_index.clear()
         self._by_id.clear()
         self._batch = []
-        self.bytes = self.count = self.batch_bytes = 0
+        self.bytes = self.growth = self.count = self.batch_bytes = 0
         return [(waiter, write.id) for write in writes for waiter in write.waiters]
 
     def check_invariants(self, writes_opened_index: int, applied_ids: set[str]) -> None:
@@ -130,6 +136,7 @@ class PendingWrites:
         assert self.bytes == sum(proposal.size for proposal in self._by_index.values()), (
             "INV-32: wrong pending write totals"
         )
+        assert self.growth == sum(write.growth for write in writes), "INV-32: wrong pending write totals"
         assert self.count == len(writes), "INV-32: wrong pending write totals"
 
     def request_ids(self) -> list[str]:

@@ -13,6 +13,7 @@ from ..raft.states import ESTABLISHED, READ_ONLY_REASONS, State
 from ..settings import BASE_FORMAT
 from ..state.store import Store
 from ..storage.contents import Damage
+from .quota import estimate_size, read_quota
 
 
 def read_only_reason(raft: Raft, damaged: Sequence[Damage]) -> str:
@@ -74,6 +75,8 @@ def build_report(
         "revision": store.revision if is_intact else None,
         "history_start": store.history_start,
         "keys": len(store),
+        "size_bytes": estimate_size(store) if is_intact else None,
+        "quota_bytes": read_quota(store) if is_intact else None,
         "format": store.format,
         "state_hash": f"{store.state_hash:032x}",
         "primary": leading.primary or None,

@@ -498,6 +498,7 @@ class RequestRouter:
                 "writable": leading.writable,
             }
             remote_fields.append("closed_because")
+            local_report["quota_bytes"] = remote_report.get("quota_bytes")  # An older primary enforces none.
         return local_report | {name: remote_report[name] for name in remote_fields}
 
     async def _fetch_status(self, call: ForwardedCall, server: int, max_seconds: float) -> dict[str, Any] | None:

@@ -123,6 +123,7 @@ class Store:
         self.revision = 0
         self.format = BASE_FORMAT
         self.leases = LeaseTable()
+        self.data_bytes = 0  # The total length of all keys and packed values.
         self._hash = 0  # The sum of the hashes of all items.
         self._checked_index = -1
         self.evicted_index = 0  # The index of the newest outcome that is no longer retained.
@@ -277,10 +278,12 @@ class Store:
             old = items.get(key)
             if value is not None:
                 items[key] = Item(value, revision, revision if old is None else old.create_revision)
+                self.data_bytes += len(value) + (len(key) if old is None else -len(old.value))
                 if old is None:
                     self._keys.add(key)
             elif old is not None:
                 del items[key]
+                self.data_bytes -= len(key) + len(old.value)
                 self._keys.remove(key)
             else:
                 continue
@@ -403,6 +406,7 @@ class Store:
         store.epoch, store.index, store.time, store.revision = image.epoch, image.index, image.time, image.revision
         store._items = dict(image.items)
         store._keys = SortedKeys(store._items)
+        store.data_bytes = store._count_data_bytes()
         store._system = {(kind, slot): slot_entries for kind, slot, slot_entries in image.system}
         store._outcomes, store.evicted_index = OrderedDict(image.requests), image.evicted_index
         store.format, store.leases = image.format, LeaseTable(image.leases)
@@ -412,6 +416,9 @@ class Store:
         if store.state_hash.to_bytes(16) != image.state_hash:
             raise ValueError(f"the snapshot at index {image.index} does not match its state hash")
         return store
+
+    def _count_data_bytes(self) -> int:
+        return sum(len(key) + len(item.value) for key, item in self._items.items())
 
     def compute_hash(self) -> int:
         """Compute the state hash from scratch."""
@@ -440,6 +447,7 @@ class Store:
         self._checked_index = self.index
         assert self.state_hash == self.compute_hash(), "INV-5: the state hash is not that of the state"
         assert list(self._keys) == sorted(self._items), "INV-5: the order of keys is not that of the items"
+        assert self.data_bytes == self._count_data_bytes(), "INV-5: the size is not that of the items"
         assert self.leases.attached.keys() <= self._items.keys(), "INV-5: a lease holds a key that does not exist"
         self._history.check_invariants(self.revision)
         assert len(self._outcomes) <= self.settings.max_request_ids, "INV-32: too many request ids"

@@ -1,0 +1,59 @@
+"""`covey registry quota`: show or change the limit on the registry's size."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from ...config.fields.quantity_text import parse_bytes
+from ...errors import UsageError
+from ..core.command_types import standalone_command
+from ..core.output import Block
+from ..core.quantities import format_quantity
+from ..core.session import Session, run_query
+
+
+@standalone_command("quota", examples=["covey registry quota", "covey registry quota 2GiB"])
+@click.argument("size", required=False)
+def quota(size: str | None) -> int:
+    """Show the registry's size and quota, or set the quota to SIZE.
+
+    The size estimates the memory that keys, values and leases take on each server. At the quota, writes that add data
+    fail; deletes, leases, locks and covey's own writes continue. SIZE is 1MiB to 3GiB, and the default is 1GiB. A
+    registry on etcd is limited by etcd's quota instead.
+    """
+    quota_bytes = None if size is None else _parse_size(size)
+
+    async def request(session: Session) -> Any:
+        if quota_bytes is not None:
+            await session.call("dcm", "registry_quota", quota_bytes=quota_bytes)
+        status = await session.call("registry", "status")
+        data = {name: status.get(name) for name in ("size_bytes", "quota_bytes")}
+        if quota_bytes is not None and data["quota_bytes"] is None:
+            session.warnings.append("the quota is stored, and applies once the primary registry server is upgraded")
+        if data["size_bytes"] and data["quota_bytes"] and data["size_bytes"] >= data["quota_bytes"]:
+            session.warnings.append("the registry is full: writes that add data fail")
+        return data
+
+    def render(data: dict[str, Any]) -> list[Block]:
+        return [format_size(data) or "the size is unknown; see `covey registry status`"]
+
+    return run_query(request, render)
+
+
+def _parse_size(text: str) -> int:
+    size = parse_bytes(text)
+    if size is None or size >= 2**63:
+        raise UsageError(f"{text[:40]!r} is not a valid size", "write a number and a unit, such as 512MiB or 2GiB")
+    return int(size)
+
+
+def format_size(status: dict[str, Any]) -> str | None:
+    """Describe the size and the quota in a registry status, or return None if the size is unknown."""
+    size, limit = status.get("size_bytes"), status.get("quota_bytes")
+    if size is None:
+        return None
+    if not limit:
+        return str(format_quantity(size, "By"))
+    return f"{format_quantity(size, 'By')} of a quota of {format_quantity(limit, 'By')} ({size * 100 // limit}%)"

@@ -1,0 +1,88 @@
+"""The limit on the registry's size. Pure: no I/O.
+
+The primary checks a write before it proposes it. Applying an entry never depends on the quota, so servers of different
+releases cannot diverge, and a replica of any size opens.
+"""
+
+from __future__ import annotations
+
+from ....bus.messages import Role
+from ....errors import QuotaExceeded
+from ..keys import QUOTA_KEY, USER_PREFIX, unpack_value
+from ..locks.queue import LOCKS_PREFIX, MAX_LOCK_VALUE_BYTES
+from ..settings import DEFAULT_QUOTA_BYTES, MIB
+from ..state.entries import LeasedTransaction, Transaction
+from ..state.store import Store
+from .validation import PackedOperations
+
+# The memory that a server needs in addition to the keys and values themselves, as measured on 64-bit CPython.
+KEY_OVERHEAD_BYTES = 320
+LEASE_OVERHEAD_BYTES = 768
+ATTACHMENT_OVERHEAD_BYTES = 128
+
+
+def estimate_size(store: Store) -> int:
+    """Return the bytes that count against the quota."""
+    leases = store.leases
+    return (
+        store.data_bytes
+        + KEY_OVERHEAD_BYTES * len(store)
+        + LEASE_OVERHEAD_BYTES * len(leases)
+        + ATTACHMENT_OVERHEAD_BYTES * len(leases.attached)
+    )
+
+
+def read_quota(store: Store) -> int:
+    """Return the quota in bytes."""
+    item = store.get(QUOTA_KEY)
+    stored = None if item is None else unpack_value(item.value)
+    return stored if isinstance(stored, int) else DEFAULT_QUOTA_BYTES
+
+
+def admit(store: Store, body: Transaction, pending_growth: int) -> int:
+    """Return the bytes that a transaction may add to the users' data, or raise QuotaExceeded.
+
+    `pending_growth` is the sum of the results for the transactions that are not applied yet.
+    """
+    growth = _measure_growth(store, body.then)
+    if body.otherwise:
+        growth = max(growth, _measure_growth(store, body.otherwise))
+    if growth <= 0:
+        return 0
+    size, quota = estimate_size(store) + pending_growth, read_quota(store)
+    if size + growth > quota and not _requests_lock(store, body):
+        raise QuotaExceeded(
+            f"the registry is full, and nothing was written: it holds {size / MIB:,.1f} MiB of its quota of "
+            f"{quota / MIB:,.1f} MiB, and this write adds {growth:,} bytes",
+            "delete keys, or raise the quota with `covey registry quota SIZE`",
+            size_bytes=size,
+            quota_bytes=quota,
+        )
+    return growth
+
+
+def _measure_growth(store: Store, operations: PackedOperations) -> int:
+    """Return the change in size of the users' keys. covey's own keys are never refused."""
+    growth = 0
+    for key, value in operations:
+        if key.startswith(USER_PREFIX):
+            if value is not None:
+                growth += KEY_OVERHEAD_BYTES + len(key) + len(value)
+            if (item := store.get(key)) is not None:
+                growth -= KEY_OVERHEAD_BYTES + len(key) + len(item.value)
+    return growth
+
+
+def _requests_lock(store: Store, body: Transaction) -> bool:
+    """Whether a transaction only joins the queue of a lock.
+
+    A user's lease qualifies only for its first key, so that the limit on leases also bounds what locks can add.
+    """
+    if not isinstance(body, LeasedTransaction) or len(body.then) != 1 or body.otherwise:
+        return False
+    ((key, value),), ((_, lease_id),) = body.then, body.then_leases
+    if not (key.startswith(LOCKS_PREFIX) and key.endswith(f"/{lease_id}")) or len(value or b"") > MAX_LOCK_VALUE_BYTES:
+        return False
+    leases = store.leases
+    # Without its lease the write fails anyway, with an error that says so.
+    return lease_id not in leases or leases[lease_id].role >= Role.COMPONENT or not leases.key_count(lease_id)
