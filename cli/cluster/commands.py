@@ -39,10 +39,12 @@ def node_rows(nodes: list[dict[str, Any]]) -> list[tuple[Any, ...]]:
 
 @command.subcommand("status", examples=["covey cluster status", "covey --state covey-lab/n2 cluster status -o json"])
 def status() -> int:
-    """Show the cluster's nodes, membership view and registry status.
+    """Show the cluster's nodes, registry, failover services, active alerts and failed plugins.
 
-    Exits with code 3 if this node has no quorum; the output may then be stale.
+    Exits with code 3 if this node has no quorum; the output may then be stale. What cannot be read is shown as unknown,
+    with the reason.
     """
+    from .overview import fetch_overview, render_overview
 
     async def request(session: Session) -> Any:
         data = await session.call("dcm", "cluster_status")
@@ -57,9 +59,12 @@ def status() -> int:
         elif data["registry"]["phase"] in ("offline", "stale"):
             reason = data["registry"].get("closed_because") or "its servers are not responding"
             session.warnings.append(f"the registry is unavailable ({reason}): node states may be stale")
-        return data
+        return data | await fetch_overview(session, data)
 
-    return run_query(request, render_status, code=lambda data: 0 if data["quorate"] else 3)
+    def render(data: dict[str, Any]) -> list[Block]:
+        return [*render_status(data), *render_overview(data)]
+
+    return run_query(request, render, code=lambda data: 0 if data["quorate"] else 3)
 
 
 def _enrolment_wait(data: dict[str, Any]) -> str:

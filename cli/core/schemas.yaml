@@ -45,7 +45,10 @@ answers:
       (etcd): &etcd {endpoints: [text], endpoint: text, prefix: text, problem~: {message: text, hint: text,
         kind: unreachable|credentials|no_space|rolled_back|missing|obsolete|unconfigured}},
       servers: &servers [{number: int, state: primary|follower|learner|damaged|offline, voter: bool,
-        incarnation~: [int], lag~: int, (outdated): bool}]}}
+        incarnation~: [int], lag~: int, (outdated): bool}]},
+    (services)~: [{name: text, state: text, node~: text, reason: text}],
+    (alerts)~: [{condition: text, severity: text, node: text, key: {<name>: any}, since: time, stale: bool}],
+    (failed_plugins): [{node: text, name: text, reason: text}], (unchecked): {<part>: text}}
   cluster.wait-for: *cluster
   cluster.views: [{id: [int], members: [int], joined: [int], left: [int], at~: time, boot_ids: [text], hash: text}]
   cluster.define: {name: text, id: text, node: *definition, (created): bool}
