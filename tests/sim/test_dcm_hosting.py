@@ -17,6 +17,7 @@ OFFERS = {
     "ping": {"ping.early": (WRITES,), "ping.late": ("pong",)},  # these two need each other, without a cycle
     "pong": {"pong": ("ping.early",)},
     "plain": {},
+    "eager": {"eager.early": (WRITES,), "eager.late": ("top",)},  # this one starts before the component that it needs
 }
 
 
@@ -85,6 +86,8 @@ class World:
             self.processes.add(effect.name)
         if isinstance(effect, Stop) and effect.name == "base" and "base" in self.machine.functions:
             assert not self.processes & {"middle", "top"}, "dependants stop first"
+        if isinstance(effect, Stop) and effect.name == "top" and "top" in self.machine.functions:
+            assert "eager" not in self.processes, "a dependant that started earlier also stops first"
 
 
 @pytest.mark.parametrize("seed", range(30))

@@ -402,6 +402,13 @@ class HostMachine:
     def _dependants(self, hosted: HostedPlugin) -> list[HostedPlugin]:
         return [other for other in self.plugins.values() if other.active and other.declared.needs & hosted.ready]
 
+    def _depends_on(self, hosted: HostedPlugin, provider: HostedPlugin) -> bool:
+        """Return whether a component needs a function of `provider`, directly or through other components."""
+        reached = [provider]
+        for component in reached:
+            reached += [other for other in self._dependants(component) if not any(other is each for each in reached)]
+        return any(hosted is each for each in reached)
+
     def _stop_dependants(self, hosted: HostedPlugin) -> None:
         for other in self._dependants(hosted):
             if not other.must_stop:
@@ -411,12 +418,11 @@ class HostMachine:
     def _maybe_stop(self, hosted: HostedPlugin) -> list[Effect]:
         """Stop a component, unless it must wait for a dependant. `advance` tries again after each change.
 
-        A dependant that started later always stops first. One that started earlier is awaited only if it is already
-        stopping and this component does not need it in turn, so that two components never wait for each other.
+        Dependants stop first. Of components that need each other, directly or not, the one that started last stops
+        first, so that they never wait for each other.
         """
         for other in self._dependants(hosted):
-            mutual = hosted.declared.needs & other.ready
-            if other.start_order > hosted.start_order or (other.phase == "stopping" and not mutual):
+            if other.start_order > hosted.start_order or not self._depends_on(hosted, other):
                 return []
         # Only a healthy process with current code, which will run again, is worth keeping for the next cluster.
         hosted.process_kept = self._moving and hosted.phase == "running" and hosted.enabled and not hosted.outdated
