@@ -30,6 +30,12 @@ from .table import ProcessEntry, list_processes
 CACHE_SECONDS = 0.5
 """How long the process list is cached. CPU usage over shorter intervals is noise."""
 
+DAEMON_NAME_PREFIX = "covey:"
+"""Starts the name of each process that a node's supervisor creates."""
+
+FAILOVER_MODULES = frozenset({"covey.components.failover.guard", "covey.components.failover.keeper"})
+"""The programs that keep running without the daemon, to stop services in time."""
+
 _ESCAPED_BYTE = re.compile(r"\\x[89a-f][0-9a-f]")
 
 
@@ -120,7 +126,7 @@ class Process(Controller):
         number = _parse_signal(Signal)
         self._scanned_at = -CACHE_SECONDS
         targets = [process for process, _ in self._find_matches(resource.key["Name"])]
-        daemon_pids = [process.pid for process in targets if _belongs_to_daemon(process.pid)]
+        daemon_pids = [process.pid for process in targets if _belongs_to_daemon(process)]
         if daemon_pids:
             text = f"process {daemon_pids[0]} belongs to this node's daemon; nothing was sent"
             raise Failed(text, "to stop the node, send its daemon SIGTERM or stop its unit")
@@ -180,9 +186,14 @@ def _parse_signal(name: str) -> signal.Signals:
         raise BadAttribute(f"there is no signal {name!r}; nothing was sent", "for example TERM, HUP, 9") from None
 
 
-def _belongs_to_daemon(pid: int) -> bool:
-    """Whether a process is in the process group that the daemon and all its parts are in."""
+def _belongs_to_daemon(process: psutil.Process) -> bool:
+    """Return whether a process is this one's supervisor or in its group, a part of a daemon, or a part of failover."""
     try:
-        return os.getpgid(pid) == os.getpgid(0)
-    except ProcessLookupError:
+        return (
+            os.getpgid(process.pid) == os.getpgid(0)
+            or (process.pid == os.getppid() and psutil.Process().name().startswith(DAEMON_NAME_PREFIX))
+            or process.name().startswith(DAEMON_NAME_PREFIX)
+            or not FAILOVER_MODULES.isdisjoint(process.cmdline())
+        )
+    except (ProcessLookupError, psutil.Error):  # It has ended, or is hidden because it belongs to another user.
         return False

@@ -36,8 +36,8 @@ def start() -> Iterator[Start]:
     """Return a function that starts an idle process with `MARKER` in its command line."""
     with ExitStack() as stack:
 
-        def start_process(own_group: bool = True) -> psutil.Process:
-            command = [sys.executable, "-S", "-c", "import sys; sys.stdin.read()", "sleeper", MARKER]
+        def start_process(*arguments: str, own_group: bool = True) -> psutil.Process:
+            command = [sys.executable, "-S", "-c", "import sys; sys.stdin.read()", "sleeper", *arguments, MARKER]
             result = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=own_group)
             stack.enter_context(result)
             stack.callback(result.kill)
@@ -104,6 +104,21 @@ def test_signal_reaches_all_matches_but_never_the_daemon(start: Start) -> None:
     with pytest.raises(Failed, match=f"process {ours.pid} belongs to this node's daemon"):
         controller.signal(resource, Signal="KILL")
     assert ours.is_running() and other.is_running()
+
+
+def test_the_guard_and_the_parts_of_a_daemon_are_not_signalled(start: Start) -> None:
+    controller, resource = create_controller(Process, {"watch": WATCH}), Resource("Process", {"Name": "marked"}, "x")
+    guard = start("covey.components.failover.guard")
+    with pytest.raises(Failed, match=f"process {guard.pid} belongs"):
+        controller.signal(resource, Signal="KILL")
+    guard.kill()
+    guard.wait()
+    rename = "import sys; open('/proc/self/comm', 'w').write('covey:broker'); print(flush=True); sys.stdin.read()"
+    command = [sys.executable, "-S", "-c", rename, "sleeper", MARKER]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as broker:
+        broker.stdout.readline()
+        with pytest.raises(Failed, match=f"process {broker.pid} belongs"):
+            controller.signal(resource, Signal="KILL")
 
 
 @pytest.fixture
