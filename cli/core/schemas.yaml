@@ -202,11 +202,13 @@ answers:
   condition.ls: [{<<: &condition {name: text, class: text, event: text, (select): text, (rearm): text, (for): number,
     (samples): [int], (severity): text, (responses): [text], (summary): text, (built_in): bool, evaluable: bool,
     problems: [{kind: definition|expression|old_release|no_class|orphaned|offline|unreadable|unknown, nodes: [int],
-      reason: text, hint: text}]},
+      reason: text, hint: text}], (pending): int,
+    (failing): [{response: text, node: int, alerts: int, since: time, reason: text}]},
     fired: [&alert {node: int, key: *values, since: time, (class): text, (stale): bool, (orphaned): bool}],
     gone: [*alert]}]
   condition.show: {<<: *condition, records: [{<<: *which, condition: text, judged: text,
     state: &alert_state fired|rearmed|gone|not_evaluable|cleared, (stale): bool, (orphaned): bool,
+    (failures): {<response>: {number: int, node: int, since: time, reason: text}},
     last: [{number: int, what: *alert_state, at: time, (values): *values, (reason): text, (due): [text],
       (outcomes): {<response>: text}, (tries): int}]}]}
   condition.clear: {name: text, cleared: [{node: int, class: text, key: *values}]}
@@ -218,7 +220,7 @@ answers:
     (hours): text, (deadline): number, (summary): text}]
   response.show: {<<: *response, conditions: [text],
     last: [{at: time, condition: text, what: *alert_state, node: int, key: *values, outcome: text}]}
-  response.test: {name: text, ended: text}
+  response.test: {name: text, ended: text, (failed): bool}
 
   plugin.ls: [&plugin {name: text, group: text, package: text, version: text, classes: [text], reason: text,
     state: found|running|blocked|failed|shadowed|incompatible, (idle): bool}]

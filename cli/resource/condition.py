@@ -99,7 +99,8 @@ def undefine(name: str, yes: bool) -> int:
 def ls(built_in: bool) -> int:
     """List conditions and the number of resources for which each is firing.
 
-    The status shows alerts whose resources are gone or orphaned, and why a condition is not evaluable.
+    The status shows failing responses, alerts whose resources are gone or orphaned, and why a condition is not
+    evaluable.
     """
 
     def render(data: list[dict[str, Any]]) -> list[Block]:
@@ -133,7 +134,12 @@ def _format_status(row: dict[str, Any]) -> str:
     alerts = [*row["fired"], *row.get("gone", ())]
     counts = {"gone": len(row.get("gone", ())), "orphaned": sum("orphaned" in alert for alert in alerts)}
     parts = [f"{count} {kind}" for kind, count in counts.items() if count]
+    parts += map(_format_failure, row.get("failing", ()))
     return "; ".join([*parts, *map(_format_problem, row.get("problems", ()))]) or "ok"
+
+
+def _format_failure(entry: dict[str, Any]) -> str:
+    return f"response {entry['response']} is failing on node {entry['node']}: {entry['reason']}"
 
 
 def _format_problem(problem: dict[str, Any]) -> str:
@@ -217,16 +223,17 @@ def _render_condition(data: dict[str, Any]) -> list[Block]:
             transition["at"],
             transition["what"] + (_qualifier(record) if transition is record["last"][-1] else ""),
             transition.get("values") or transition.get("reason"),
-            _format_outcomes(transition),
+            _format_outcomes(record, transition),
         )
         for record in data["records"]
         for transition in reversed(record["last"])
     ]
     columns = ("node", "resource", "at", "what", "values", "responses")
     problems = [f"{_format_problem(problem)}\n  {problem['hint']}" for problem in data.get("problems", ())]
+    problems += map(_format_failure, data.get("failing", ()))
     table = Table(columns, rows, "the condition has never fired", cut=True)
     return [
-        definition_fields(data, "records", "evaluable", "problems"),
+        definition_fields(data, "records", "evaluable", "problems", "pending", "failing"),
         *(["", *problems] if problems else []),
         "",
         table,
@@ -242,7 +249,7 @@ def _qualifier(record: dict[str, Any]) -> str:
 
 def definition_fields(data: dict[str, Any], *without: str) -> Fields:
     """Render a definition, omitting the fields in `without`."""
-    durations = {"for", "deadline"}
+    durations = {"for", "deadline", "repeat", "retry_for"}
     pairs = [
         (name, format_duration(value) if name in durations else value)
         for name, value in data.items()
@@ -251,6 +258,11 @@ def definition_fields(data: dict[str, Any], *without: str) -> Fields:
     return Fields(pairs)
 
 
-def _format_outcomes(transition: dict[str, Any]) -> str:
-    outcomes = {**dict.fromkeys(transition.get("due", ()), "due"), **transition.get("outcomes", {})}
+def _format_outcomes(record: dict[str, Any], transition: dict[str, Any]) -> str:
+    retrying = {
+        name: f"retrying: {failure['reason']}"
+        for name, failure in record.get("failures", {}).items()
+        if failure["number"] == transition["number"]
+    }
+    outcomes = {name: retrying.get(name, "due") for name in transition.get("due", ())} | transition.get("outcomes", {})
     return "; ".join(f"{name}: {format_cell(outcome)}" for name, outcome in outcomes.items())

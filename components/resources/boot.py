@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from ...bus.messages import CLIENT_TOPIC, GOODBYE
@@ -25,6 +25,7 @@ from .effects import EffectRunner
 from .machine import ResourcesMachine
 from .messages import (
     BuiltinClassesLoaded,
+    ConditionsChanged,
     ControllerAppeared,
     ControllerEntry,
     ControllerGone,
@@ -77,6 +78,8 @@ class Boot:
         self._feed = runner.feed
         self._cluster = cluster
         self._background = background
+        self.definition_listeners: list[Callable[[ConditionsChanged], None]] = [runner.feed]
+        """Called with the definitions of conditions and responses, initially and after each change."""
         self._version_exchange = VersionExchange(context.bus, context.local.node, runner.feed)
         self._class_publisher = ClassPublisher(context.bus, context.local.node, machine)
         self._registry_loaded = asyncio.Event()
@@ -128,7 +131,9 @@ class Boot:
             for name in sorted(stopped.keys() - names):
                 self._feed(ControllerGone(name, stopped[name]))
             self._start_waiting_for(names)
-            self._background.start(watch_conditions(context.bus, self._feed), "following the conditions")
+            self._background.start(
+                watch_conditions(context.bus, self._announce_definitions), "following the conditions"
+            )
             async for event in client_events:
                 if event.welcome:
                     continue  # This retained event predates the start of the controllers.
@@ -141,6 +146,10 @@ class Boot:
                         )
                 else:
                     self._start_waiting_for(names)
+
+    def _announce_definitions(self, definitions: ConditionsChanged) -> None:
+        for listener in self.definition_listeners:
+            listener(definitions)
 
     async def _delete_undefined_nodes_resources(self) -> None:
         try:

@@ -217,7 +217,7 @@ class ResourcesMachine:
             case ConditionsChanged():
                 self.alerts.set_conditions(now, event)
             case ResponsesFinished():
-                self.alerts.handle_response_outcomes(event)
+                self.alerts.handle_response_outcomes(now, event)
             case ClassesDeclared(names):
                 self._declared_classes = dict.fromkeys(sorted(names))
             case DiscoverClass(cls, since):

@@ -14,7 +14,7 @@ import msgspec
 from ...bus.machine import Message
 from ...controllers.schema.catalog import Versions
 from ...controllers.schema.classes import Field
-from .model.condition_definitions import Condition
+from .model.condition_definitions import Condition, Response
 
 SERVICE = "resources"
 GROUP = "sys.resources"
@@ -260,17 +260,20 @@ class MembersChanged(msgspec.Struct, frozen=True):
 
 
 class ConditionsChanged(msgspec.Struct, frozen=True):
-    """The current condition definitions and their revisions, by name."""
+    """The conditions with their revisions and the responses, by name, and the revision of the last clearing."""
 
     conditions: dict[str, tuple[Condition, int]]
+    responses: dict[str, Response] = {}
+    cleared_revision: int = 0
 
 
 class ResponsesFinished(msgspec.Struct, frozen=True):
-    """Response outcomes for transition `number` of the record at `path`."""
+    """The attempt `id` to run a response has ended on `node`."""
 
-    path: str
-    number: int
-    outcomes: dict[str, str]
+    id: str
+    node: int
+    outcome: str
+    failed: bool = False
 
 
 class ClassesDeclared(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import secrets
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -30,6 +31,7 @@ from ...plugins import debugger
 from ..sections.plan import SERVICE as SECTION_SERVICE
 from ..sections.service import OwnerService
 from .boot import Boot
+from .conditions.local_alerts import LocalAlerts
 from .conditions.responses import Responder, log_transition
 from .conditions.transitions import AlertTracker
 from .declared.declaration import SECTION, Declaration
@@ -339,6 +341,8 @@ async def main(context: ComponentContext) -> None:
     boot = Boot(context, machine, runner, cluster, background)
     node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
     responder = Responder(context.bus, background, node, runner.feed)
+    local_alerts = LocalAlerts(context.bus, background, node, Path(local.folder), _format_time)
+    boot.definition_listeners.append(local_alerts.set_definitions)
     runner.on("respond", responder.respond)
     runner.on("log_transition", log_transition)
     runner.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))
@@ -355,6 +359,7 @@ async def main(context: ComponentContext) -> None:
         ):
             service.cluster_id = context.local.cluster_id
             tasks.create_task(runner.driver.failed())
+            tasks.create_task(local_alerts.run())
             tasks.create_task(boot.run())
             tasks.create_task(declared.run())
     finally:

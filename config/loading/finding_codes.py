@@ -210,6 +210,7 @@ FINDINGS: dict[str, str] = {
     "because systemd starts it at boot, or the node's watchdog does not protect it.",
     "doctor.plugin": "A plugin is not running on a node. Run `covey plugin why NAME` on that node for details.",
     "doctor.condition": "A condition cannot be evaluated, so it would not fire. `covey condition show NAME` says why.",
+    "doctor.delivery": "A response to an alert fails, so the alert may have reached nobody. See `covey response show`.",
     "doctor.gone": "A resource disappeared while its alert was active. See `covey condition clear --help`.",
     "doctor.unreadable": "Resources have been unreadable for some time, so their values are unknown. See "
     "`covey condition show resource-unreadable`.",

@@ -1,20 +1,20 @@
 """Keep this node's alerts in the registry, recording each transition before its responses run.
 
 Each alert has at most one unrecorded transition. A restart loses the sample history, but not the alert state or pending
-responses. An interrupted response may therefore run again with the same number, up to a limit on attempts.
+responses, so an interrupted response runs again with the same number. The records of absent resources are pruned.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable
 
 import msgspec
 
 from ....bus.machine import Effect, Notify, Send
 from ..local.registry_cache import Transaction
 from ..local.registry_writer import REGISTRY, PendingRead, PendingWrite
-from ..messages import CallFailed, ReadStored, ResponsesFinished, StoredItems, Write, Written
+from ..messages import CallFailed, ConditionsChanged, ReadStored, ResponsesFinished, StoredItems, Write, Written
 from ..model.condition_definitions import (
     BUILT_IN_CONDITIONS,
     CONDITIONS_PREFIX,
@@ -22,31 +22,40 @@ from ..model.condition_definitions import (
     UNRESOLVED,
     Condition,
     Record,
+    Result,
     Status,
     Transition,
 )
 from ..settings import Settings
+from .delivery import DeliveryQueue
 from .evaluation import Evaluator
 
 MAX_WRITES_IN_FLIGHT = 32
 """Maximum transactions in flight, so that a mass failure does not monopolize the registry."""
 
+MAX_ABSENT_RECORDS = 1000
+"""Records of absent resources that are kept for each condition. Resolved alerts are deleted first, then the oldest."""
 
-class PendingResponses(msgspec.Struct, frozen=True):
-    """A recorded transition: the body of `Notify("respond")` and `Notify("log_transition")`."""
+ABSENT_RETENTION_SECONDS = 86_400.0
+"""How long the record of a resolved alert outlives its resource."""
 
-    path: str
+PRUNE_INTERVAL_SECONDS = 60.0
+
+
+class RecordedTransition(msgspec.Struct, frozen=True):
+    """A recorded transition: the body of `Notify("log_transition")`."""
+
     condition: Condition
     record: Record
     transition: Transition
 
 
 class Alert(msgspec.Struct):
-    """The state of one condition for one resource. `transition` and `outcomes` are not yet in the registry.
+    """The state of one condition for one resource. `transition` and `results` are not yet in the registry.
 
-    `revision` is 0 without a record. `started_responses` holds the numbers of the transitions whose responses this
-    process started, and `counted_attempts` those whose attempt is recorded. `needs_reevaluation` means that a
-    later transition had to wait until `transition` was stored.
+    `revision` is 0 without a record. `needs_reevaluation` means that a later transition had to wait until `transition`
+    was stored. `is_counted` means that the record counts this process's attempts, and `is_expired` that it is to be
+    deleted.
     """
 
     record: Record
@@ -54,9 +63,9 @@ class Alert(msgspec.Struct):
     evaluator: Evaluator | None = None
     transition: Transition | None = None
     needs_reevaluation: bool = False
-    outcomes: dict[int, dict[str, str]] = {}
-    started_responses: set[int] = set()
-    counted_attempts: set[int] = set()
+    results: dict[str, Result] = {}
+    is_counted: bool = False
+    is_expired: bool = False
     write: PendingWrite | None = None
     record_after_write: Record | None = None
 
@@ -69,7 +78,9 @@ class Alert(msgspec.Struct):
 class AlertStore:
     """This node's alerts, by record path. `conditions` holds the definitions and their revisions."""
 
-    def __init__(self, node: int, settings: Settings, next_id: Callable[[], str]) -> None:
+    def __init__(
+        self, node: int, settings: Settings, next_id: Callable[[], str], format_time: Callable[[float], str]
+    ) -> None:
         self.alerts_by_path: dict[str, Alert] = {}
         self.conditions: dict[str, tuple[Condition, int]] = {}
         self.ready = False
@@ -81,13 +92,26 @@ class AlertStore:
         self._dirty: OrderedDict[str, Alert] = OrderedDict()  # These may have writes or responses to start.
         self._paths_by_write_id: dict[str, str] = {}
         self._log_effects: list[Effect] = []
+        self._deliveries = DeliveryQueue(next_id, format_time)
+        self._cleared_revision = 0
+        self._absent_since: dict[str, float] = {}  # By the path of each alert whose resource does not exist.
+        self._prune_at: float | None = None
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must run next."""
-        if self._pending_read is not None:
-            return self._pending_read.retry_at
-        return min((write.retry_at for write in self._writes_in_flight()), default=None)
+        pending = self._writes_in_flight() if self._pending_read is None else [self._pending_read]
+        times = [self._deliveries.deadline, self._prune_at, *(request.retry_at for request in pending)]
+        return min((time for time in times if time is not None), default=None)
+
+    def set_definitions(self, now: float, message: ConditionsChanged) -> None:
+        """Replace the definitions. The alerts of removed conditions must have been dropped."""
+        self.conditions = dict(message.conditions)
+        self._deliveries.responses = message.responses
+        self._dirty.update(self.alerts_by_path)
+        if self.conditions and (not self.ready or message.cleared_revision != self._cleared_revision):
+            self.reload(now)
+        self._cleared_revision = message.cleared_revision
 
     def reload(self, at: float) -> None:
         """Read the records from the registry. Writes wait until then."""
@@ -102,6 +126,17 @@ class AlertStore:
             alert.transition = transition
             self._dirty[path] = alert
 
+    def mark_absent(self, now: float, path: str) -> None:
+        """Note that an alert's resource does not exist, which lets its record expire."""
+        self._absent_since.setdefault(path, now)
+        if self._prune_at is None:
+            self._prune_at = now + PRUNE_INTERVAL_SECONDS
+
+    def mark_present(self, path: str) -> None:
+        """Note that a resource exists."""
+        if self._absent_since.pop(path, None) is not None:
+            self.alerts_by_path[path].is_expired = False
+
     def drop_if_unused(self, path: str) -> None:
         """Forget an alert that has no record and nothing to write."""
         alert = self.alerts_by_path[path]
@@ -111,6 +146,8 @@ class AlertStore:
     def drop(self, path: str) -> None:
         """Forget an alert."""
         self._dirty.pop(path, None)
+        self._absent_since.pop(path, None)
+        self._deliveries.remove(path)
         del self.alerts_by_path[path]
 
     def handle_stored_items(self, message: StoredItems) -> list[str]:
@@ -122,8 +159,8 @@ class AlertStore:
         changed = []
         for path, alert in self.alerts_by_path.items():
             if path not in stored and alert.revision:  # The record was purged.
-                alert.record, alert.revision = msgspec.structs.replace(alert.record, state="rearmed", last=()), 0
-                alert.transition, alert.started_responses = None, set()
+                self._forget_record(path, alert)
+                alert.transition = None
                 changed.append(path)
         for path, (value, revision) in stored.items():
             record = msgspec.convert(value, Record)
@@ -152,17 +189,17 @@ class AlertStore:
             self._write_conflicts += 1
             self.reload(now + self._settings.backoff(self._write_conflicts) / 10)
             return None
-        assert record is not None
         self._write_conflicts = 0
+        if record is None:
+            self._forget_record(path, alert)
+            if path not in self._absent_since:
+                return path
+            self.drop(path)
+            return None
         if record.number > alert.record.number:
             alert.transition = None
-            self._log_if_notable(path, record)
-        due = {transition.number: transition.due for transition in record.due}
-        alert.counted_attempts = set(due)
-        unrecorded = {
-            number: _select_outcomes(outcomes, due.get(number, ())) for number, outcomes in alert.outcomes.items()
-        }
-        alert.outcomes = {number: outcomes for number, outcomes in unrecorded.items() if outcomes}
+            self._log_if_notable(record)
+        alert.is_counted = True
         alert.record, alert.revision = record, message.revision
         needs_reevaluation, alert.needs_reevaluation = alert.needs_reevaluation, False
         return path if needs_reevaluation else None
@@ -179,59 +216,70 @@ class AlertStore:
             pending.failures += 1
             pending.retry_at = now + self._settings.backoff(pending.failures) * self._settings.write_jitter
 
-    def handle_response_outcomes(self, message: ResponsesFinished) -> None:
-        """Record response outcomes."""
-        alert = self.alerts_by_path.get(message.path)
-        if alert is not None:
-            known = alert.outcomes.get(message.number, {})
-            alert.outcomes = {**alert.outcomes, message.number: {**known, **message.outcomes}}
-            self._dirty[message.path] = alert
+    def handle_response_outcomes(self, now: float, message: ResponsesFinished) -> None:
+        """Queue the result of an attempt for the registry."""
+        if (finished := self._deliveries.handle_outcome(now, message)) is not None:
+            path, result = finished
+            alert = self._dirty[path] = self.alerts_by_path[path]
+            alert.results = {**alert.results, result.response: result}
 
     def tick(self, now: float) -> list[Effect]:
-        """Write transitions and start pending responses."""
+        """Write transitions and start the responses that are due. Recorded ones start even without the registry."""
         effects, self._log_effects = self._log_effects, []
-        if self._pending_read is not None:
-            if self._pending_read.retry_at <= now:
-                self._pending_read.retry_at = now + self._settings.write_deadline
-                effects.append(Send(REGISTRY, ReadStored(self._pending_read.id, f"{RECORDS_PREFIX}{self._node}/")))
-            return effects
-        for write in self._writes_in_flight():
-            effects += self._send_if_due(now, write)
-        while self._dirty and len(self._paths_by_write_id) < MAX_WRITES_IN_FLIGHT:
-            path, alert = self._dirty.popitem(last=False)
-            effects += self._start_responses(path, alert)
-            effects += self._start_write(now, path, alert)
-        return effects
+        if self._prune_at is not None and self._prune_at <= now:
+            self._expire_absent(now)
+        if self._pending_read is None:
+            for write in self._writes_in_flight():
+                effects += self._send_if_due(now, write)
+            while self._dirty and len(self._paths_by_write_id) < MAX_WRITES_IN_FLIGHT:
+                path, alert = self._dirty.popitem(last=False)
+                effects += self._start_write(now, path, alert)
+                if alert.is_counted:  # Otherwise a command that kills this process would run at every start.
+                    self._deliveries.update(now, path, self.conditions[alert.record.condition][0], alert.record)
+        elif self._pending_read.retry_at <= now:
+            self._pending_read.retry_at = now + self._settings.write_deadline
+            effects.append(Send(REGISTRY, ReadStored(self._pending_read.id, f"{RECORDS_PREFIX}{self._node}/")))
+        return effects + [Notify("respond", attempt) for attempt in self._deliveries.tick(now)]
 
     def check_invariants(self) -> None:
         """Raise AssertionError if an invariant is violated."""
+        self._deliveries.check_invariants()
+        assert self._absent_since.keys() <= self.alerts_by_path.keys(), "an absent resource has no alert"
         for path, alert in self.alerts_by_path.items():
             assert path.startswith(f"{RECORDS_PREFIX}{self._node}/{alert.record.condition}/"), f"{path} is misplaced"
             assert alert.record.condition in self.conditions, f"{path}: undefined condition"
-            has_unrecorded_change = alert.transition is not None or alert.outcomes
+            has_unrecorded_change = alert.transition is not None or alert.results
             assert not has_unrecorded_change or path in self._dirty or alert.write, f"{path} has an unscheduled write"
 
-    def _log_if_notable(self, path: str, record: Record) -> None:
+    def _log_if_notable(self, record: Record) -> None:
         condition, _ = self.conditions[record.condition]
         if record.last[-1].extended_status or condition == BUILT_IN_CONDITIONS.get(record.condition):
-            self._log_effects.append(
-                Notify("log_transition", PendingResponses(path, condition, record, record.last[-1]))
-            )
+            self._log_effects.append(Notify("log_transition", RecordedTransition(condition, record, record.last[-1])))
 
     def _writes_in_flight(self) -> list[PendingWrite]:
         pending_alerts = [self.alerts_by_path.get(path) for path in self._paths_by_write_id.values()]
         return [alert.write for alert in pending_alerts if alert is not None and alert.write is not None]
 
-    def _start_responses(self, path: str, alert: Alert) -> list[Effect]:
-        """Start the responses whose attempt is recorded, so that one that kills this process is counted."""
-        condition, _ = self.conditions[alert.record.condition]
-        new = [
-            transition
-            for transition in alert.record.due
-            if transition.number in alert.counted_attempts - alert.started_responses
-        ]
-        alert.started_responses = alert.started_responses | {transition.number for transition in new}
-        return [Notify("respond", PendingResponses(path, condition, alert.record, transition)) for transition in new]
+    def _forget_record(self, path: str, alert: Alert) -> None:
+        alert.record = msgspec.structs.replace(alert.record, state="rearmed", last=(), failures={})
+        alert.revision, alert.results, alert.is_expired = 0, {}, False
+        self._deliveries.remove(path)
+
+    def _expire_absent(self, now: float) -> None:
+        """Choose the records of absent resources to delete. One with pending responses stays until they end."""
+        self._prune_at = now + PRUNE_INTERVAL_SECONDS if self._absent_since else None
+        candidates: dict[str, list[tuple[bool, str, str]]] = {}
+        for path in self._absent_since:
+            record = self.alerts_by_path[path].record
+            if record.last and not record.due:
+                is_unresolved = record.status(self.conditions[record.condition][0].rules_digest) in UNRESOLVED
+                candidates.setdefault(record.condition, []).append((is_unresolved, record.last[-1].at, path))
+        for entries in candidates.values():
+            for rank, (is_unresolved, _, path) in enumerate(sorted(entries, reverse=True)):
+                is_old = not is_unresolved and now - self._absent_since[path] >= ABSENT_RETENTION_SECONDS
+                if is_old or rank >= MAX_ABSENT_RECORDS:
+                    alert = self._dirty[path] = self.alerts_by_path[path]
+                    alert.is_expired = True
 
     def _start_write(self, now: float, path: str, alert: Alert) -> list[Effect]:
         """Write what the registry lacks, unless a write for this alert is in flight."""
@@ -239,33 +287,42 @@ class AlertStore:
             return []
         name = alert.record.condition
         condition, definition_revision = self.conditions[name]
-        record = alert.record
-        for number, outcomes in alert.outcomes.items():
-            record = record.with_outcomes(number, outcomes)
-        record = record.with_attempt_counted(alert.counted_attempts)
-        if alert.transition is not None:
-            due = condition.responses
-            transition = msgspec.structs.replace(
-                alert.transition, number=record.number + 1, due=due, tries=1 if due else 0
-            )
-            record = record.with_transition(condition.rules_digest, transition)
-        if record == alert.record:
-            alert.outcomes = {}
-            return []
         # The definition is compared too, so a changed or removed one cannot fire.
         compare = ((path, alert.revision), (f"{CONDITIONS_PREFIX}{name}", definition_revision))
-        alert.record_after_write = record
-        transaction = Transaction(compare, ((path, msgspec.to_builtins(record)),))
+        record = self._next_record(now, alert, condition)
+        if alert.is_expired and alert.transition is None and not record.due:
+            alert.record_after_write, transaction = None, Transaction(compare, (), (path,))
+        elif record != alert.record:
+            alert.record_after_write = record
+            transaction = Transaction(compare, ((path, msgspec.to_builtins(record)),))
+        else:
+            alert.results, alert.is_counted = {}, True
+            return []
         alert.write = PendingWrite(self._next_id(), transaction, now)
         self._paths_by_write_id[alert.write.id] = path
         return self._send_if_due(now, alert.write)
+
+    def _next_record(self, now: float, alert: Alert, condition: Condition) -> Record:
+        """Return an alert's record with everything that is not stored yet."""
+        record = alert.record
+        for result in alert.results.values():
+            record = record.with_result(result)
+        if not alert.is_counted:
+            record = record.with_attempt_counted(self._deliveries.interrupted_commands(now, record))
+        if alert.transition is None:
+            return record
+        due = tuple(dict.fromkeys(condition.responses))
+        transition = msgspec.structs.replace(alert.transition, number=record.number + 1, due=due, tries=1 if due else 0)
+        skipped = {
+            name: f"only when {response.on}"
+            for name in due
+            if (response := self._deliveries.responses.get(name)) and not response.runs_on(transition.status)
+        }
+        return record.with_transition(condition.rules_digest, transition.with_outcomes(skipped))
 
     def _send_if_due(self, now: float, write: PendingWrite) -> list[Effect]:
         if write.retry_at > now:
             return []
         write.retry_at = now + self._settings.write_deadline
-        return [Send(REGISTRY, Write(write.id, write.transaction.compare, write.transaction.puts))]
-
-
-def _select_outcomes(outcomes: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
-    return {name: outcome for name, outcome in outcomes.items() if name in names}
+        transaction = write.transaction
+        return [Send(REGISTRY, Write(write.id, transaction.compare, transaction.puts, transaction.deletes))]

@@ -1,9 +1,9 @@
-"""Watch the registry for changes to condition definitions."""
+"""Watch the registry for changes to the definitions of conditions and responses."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -12,7 +12,14 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ...registry.watch import RegistryChange, RegistryWatch
 from ..messages import ConditionsChanged
-from ..model.condition_definitions import BUILT_IN_CONDITIONS, CONDITIONS_PREFIX, Condition
+from ..model.condition_definitions import (
+    BUILT_IN_CONDITIONS,
+    CLEARED_KEY,
+    CONDITIONS_PREFIX,
+    RESPONSES_PREFIX,
+    Condition,
+    Response,
+)
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +34,7 @@ async def watch_conditions(bus: Client, feed: Callable[[Any], None]) -> None:
     """Feed `ConditionsChanged` initially and after each change, until cancelled."""
     stored: dict[str, RegistryChange] = {}
     async for batch in RegistryWatch(
-        bus, CONDITIONS_PREFIX, poll=POLL_SECONDS, retry=RetryDelay(*RETRY_SECONDS)
+        bus, (CONDITIONS_PREFIX, RESPONSES_PREFIX, CLEARED_KEY), poll=POLL_SECONDS, retry=RetryDelay(*RETRY_SECONDS)
     ).batches():
         if batch.is_listing:
             stored.clear()
@@ -36,16 +43,28 @@ async def watch_conditions(bus: Client, feed: Callable[[Any], None]) -> None:
                 stored[change.key] = change
             else:
                 stored.pop(change.key, None)
-        feed(_decode_conditions(stored))
+        feed(decode_definitions({key: (change.value, change.revision) for key, change in stored.items()}))
 
 
-def _decode_conditions(stored: dict[str, RegistryChange]) -> ConditionsChanged:
+def decode_definitions(stored: Mapping[str, tuple[Any, int]]) -> ConditionsChanged:
+    """Decode registry values, each with its revision, and add the built-in conditions."""
     conditions = {name: (condition, 0) for name, condition in BUILT_IN_CONDITIONS.items()}
-    for key, change in sorted(stored.items()):
-        name = key.removeprefix(CONDITIONS_PREFIX)
-        try:
-            conditions[name] = (msgspec.convert(change.value, Condition), change.revision)
-        except msgspec.ValidationError as error:  # A newer version may have written it.
-            conditions.pop(name, None)
-            log.warning("cannot decode condition %s: %s", name, error)
-    return ConditionsChanged(conditions)
+    responses = {}
+    for key, (value, revision) in sorted(stored.items()):
+        if (name := key.removeprefix(CONDITIONS_PREFIX)) != key:
+            try:
+                conditions[name] = (msgspec.convert(value, Condition), revision)
+            except msgspec.ValidationError as error:  # A newer version may have written it.
+                conditions.pop(name, None)
+                log.warning("cannot decode condition %s: %s", name, error)
+        elif (name := key.removeprefix(RESPONSES_PREFIX)) != key:
+            responses[name] = decode_response(value)
+    return ConditionsChanged(conditions, responses, stored.get(CLEARED_KEY, (None, 0))[1])
+
+
+def decode_response(value: Any) -> Response:
+    """Decode a response. One that only a newer version understands has no action, so its attempts fail visibly."""
+    try:
+        return msgspec.convert(value, Response)
+    except msgspec.ValidationError:
+        return Response(on="both")

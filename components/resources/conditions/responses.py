@@ -6,14 +6,11 @@ standard input.
 
 from __future__ import annotations
 
-import asyncio
-import datetime
 import json
 import logging
 from collections.abc import Callable, Mapping
+from datetime import datetime, timedelta
 from typing import Any
-
-import msgspec
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background
@@ -22,25 +19,20 @@ from ....controllers.api.base import Node, Resource
 from ....controllers.commands import subprocesses
 from ....controllers.runtime.executor import Executor
 from ....controllers.schema.key_notation import key_text
-from ....errors import CoveyError, NotFound
+from ....errors import CoveyError, Failed
 from ....plugins.tracebacks import PluginRoot
 from ..messages import ResponsesFinished
-from ..model.condition_definitions import RESPONSES_PREFIX, Condition, Record, Response, Transition
-from .alert_store import PendingResponses
+from ..model.condition_definitions import Condition, Record, Response, Transition
+from .alert_store import RecordedTransition
+from .delivery import Attempt
 
 log = logging.getLogger(__name__)
 
-MAX_CONCURRENT_COMMANDS = 3
-"""Maximum concurrent commands per node. Must be below the executor's limit on hung calls."""
-
-MAX_CONCURRENT_LOOKUPS = 16
-"""Maximum concurrent registry lookups of responses."""
-
-RETRY_SECONDS = 2.0
-"""Retry delay in seconds."""
-
 KILL_MARGIN_SECONDS = 5.0
-"""Extra seconds after a command's deadline for its thread to kill it."""
+"""Extra seconds after a response's deadline for its thread to stop it."""
+
+MAX_OUTCOME_CHARACTERS = 500
+"""Outcomes are stored in the alert's record, and are cut to this length."""
 
 _STATUS_EXPLANATIONS = {"gone": "it disappeared while the alert was active"}
 
@@ -53,60 +45,59 @@ class Responder:
         self._background = background
         self.node = node
         self._feed = feed
-        self._executor = Executor("response", PluginRoot("covey"))
-        self._command_slots = asyncio.Semaphore(MAX_CONCURRENT_COMMANDS)
-        self._lookup_slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
+        self._executors: dict[str, Executor] = {}  # One for each response, because each limits its hung threads.
 
-    def respond(self, pending: PendingResponses) -> None:
-        """Start the pending responses and feed their outcomes to the state machine."""
-        payload = build_payload(pending.condition, pending.record, pending.transition)
-        for name in pending.transition.due:
-            self._background.start(
-                self._respond(pending, name, payload), f"response {name} to {pending.record.condition}"
-            )
+    def respond(self, attempt: Attempt) -> None:
+        """Start an attempt, and feed its outcome to the state machine."""
+        self._background.start(self._respond(attempt), f"response {attempt.name} to {attempt.record.condition}")
 
-    async def _respond(self, pending: PendingResponses, name: str, payload: Mapping[str, Any]) -> None:
-        self._feed(
-            ResponsesFinished(
-                pending.path, pending.transition.number, {name: await self._look_up_and_run(name, payload)}
-            )
-        )
-
-    async def _look_up_and_run(self, name: str, payload: Mapping[str, Any]) -> str:
-        while True:
-            try:
-                async with self._lookup_slots:
-                    item = await self._bus.call("registry", "get", key=f"{RESPONSES_PREFIX}{name}")
-                response = msgspec.convert(item["value"], Response)
-                break
-            except NotFound:
-                return "no longer defined"
-            except CoveyError as error:
-                log.info("the response %s cannot be read yet: %s", name, error)
-                await asyncio.sleep(RETRY_SECONDS)
-        if response.on not in (payload["what"], "both"):
-            return f"only when {response.on}"
-        if not is_in_window(datetime.datetime.now(), response.days, response.hours):  # noqa: DTZ005  (the node's own time)
-            return f"only {response.days} {response.hours}".rstrip()
-        return await self.run_response(name, response, payload)
-
-    async def run_response(self, name: str, response: Response, payload: Mapping[str, Any]) -> str:
-        """Run a response, ignoring its time window, and return the outcome."""
+    async def _respond(self, attempt: Attempt) -> None:
+        subject = f"response {attempt.name} to {attempt.record.condition}"
         try:
-            if response.command:
-                async with self._command_slots:
-                    return await self._run_command(response, payload)
-            if response.event:
-                await self._bus.publish(response.event, dict(payload))
-                return "published"
+            outcome, failed = await self._run_attempt(attempt), False
         except CoveyError as error:
-            log.warning("response %s to %s: %s", name, payload["condition"], error)
-            return error.message
-        log.log(logging.getLevelName(response.log.upper()), "%s", format_transition(payload))
-        return "logged"
+            outcome, failed = error.message, True
+        except Exception as error:  # Without an outcome, all later notifications of the alert would wait forever.
+            log.exception("%s failed unexpectedly", subject)
+            outcome, failed = f"internal error: {type(error).__name__}", True
+        if failed and attempt.is_last:
+            log.error("%s failed and is not retried: %s", subject, outcome)
+        elif failed and not attempt.failures:
+            log.warning("%s failed and will be retried: %s", subject, outcome)
+        elif not failed and attempt.failures:
+            log.info("%s succeeded at attempt %d", subject, attempt.failures + 1)
+        self._feed(ResponsesFinished(attempt.id, self.node.number, outcome[:MAX_OUTCOME_CHARACTERS], failed))
 
-    async def _run_command(self, response: Response, payload: Mapping[str, Any]) -> str:
-        result: subprocesses.CommandResult = await self._executor.call(
+    async def _run_attempt(self, attempt: Attempt) -> str:
+        response = attempt.response
+        if response is None:
+            return "no longer defined"
+        if not response.runs_on(attempt.transition.status):
+            return f"only when {response.on}"
+        # The window applies to the time at which the notification was due, so a retry cannot fall out of it.
+        due_at = datetime.fromisoformat(attempt.transition.at) + timedelta(seconds=attempt.reminder * response.repeat)
+        if not is_in_window(due_at.astimezone(), response.days, response.hours):
+            return f"only {response.days} {response.hours}".rstrip()
+        return await self.run_response(attempt)
+
+    async def run_response(self, attempt: Attempt) -> str:
+        """Run a response, ignoring its time window, and return the outcome. Raises CoveyError if it fails."""
+        response = attempt.response or Response()
+        payload = build_payload(attempt.condition, attempt.record, attempt.transition, attempt.reminder)
+        payload |= {"cluster": self.node.cluster, "node_name": await self._node_name(attempt.record.node)}
+        payload["sender"] = self.node.name
+        if response.command:
+            return await self._run_command(attempt.name, response, payload)
+        if response.event:
+            await self._bus.publish(response.event, payload)
+            return "published"
+        if response.log:
+            log.log(logging.getLevelName(response.log.upper()), "%s", format_transition(payload))
+            return "logged"
+        raise Failed("this node's covey release does not support the response", "upgrade the node")
+
+    async def _run_command(self, name: str, response: Response, payload: Mapping[str, Any]) -> str:
+        result: subprocesses.CommandResult = await self._executor(name).call(
             subprocesses.run_command,
             response.command,
             env=command_environment(self.node, payload),
@@ -115,15 +106,28 @@ class Responder:
             deadline=response.deadline + KILL_MARGIN_SECONDS,
         )
         if result.code:
-            log.warning("%s failed for condition %s: %s", response.command[0], payload["condition"], result.reason)
+            raise Failed(result.reason)
         return result.reason
 
+    async def _node_name(self, number: int) -> str:
+        """Return the name of the node that an alert is about, or "" if it is no longer defined."""
+        if number == self.node.number:
+            return self.node.name
+        nodes = (await self._bus.call("dcm", "local"))["nodes"].values()
+        return next((node["name"] for node in nodes if node["number"] == number), "")
 
-def build_payload(condition: Condition, record: Record, transition: Transition) -> dict[str, Any]:
+    def _executor(self, name: str) -> Executor:
+        if name not in self._executors:
+            self._executors[name] = Executor(f"response {name}", PluginRoot("covey"))
+        return self._executors[name]
+
+
+def build_payload(condition: Condition, record: Record, transition: Transition, reminder: int = 0) -> dict[str, Any]:
     """Build the payload for a response. `id` is stable across retries."""
     return {
-        "id": f"{record.condition}/{record.id}/{transition.number}",
+        "id": f"{record.condition}/{record.id}/{transition.number}" + (f"/{reminder}" if reminder else ""),
         "condition": record.condition,
+        "state": transition.status,
         "what": transition.status,
         "severity": condition.severity,
         "summary": condition.summary,
@@ -132,6 +136,7 @@ def build_payload(condition: Condition, record: Record, transition: Transition) 
         "node": record.node,
         "values": transition.values,
         "at": transition.at,
+        "reminder": reminder,
         **({"reason": transition.reason} if transition.reason else {}),
     }
 
@@ -139,7 +144,7 @@ def build_payload(condition: Condition, record: Record, transition: Transition) 
 def command_environment(node: Node, payload: Mapping[str, Any]) -> dict[str, str]:
     """Return the standard command environment extended with the payload."""
     variables = subprocesses.environment(node, Resource(payload["class"], payload["key"], ""))
-    for name in ("id", "condition", "what", "severity", "summary", "class", "at"):
+    for name in ("id", "condition", "what", "severity", "summary", "class", "at", "reminder"):
         variables[f"COVEY_{name.upper()}"] = str(payload[name])
     if "reason" in payload:
         variables["COVEY_REASON"] = payload["reason"].replace("\0", "")
@@ -161,7 +166,7 @@ def format_transition(payload: Mapping[str, Any]) -> str:
     return f"{payload['severity']}: {payload['condition']} {payload['what']}: {': '.join(details)}"
 
 
-def log_transition(recorded: PendingResponses) -> None:
+def log_transition(recorded: RecordedTransition) -> None:
     """Log a transition that must not go unnoticed even without responses."""
     payload = build_payload(recorded.condition, recorded.record, recorded.transition)
     log.log(logging.INFO if payload["what"] == "rearmed" else logging.WARNING, "%s", format_transition(payload))

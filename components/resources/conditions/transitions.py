@@ -81,7 +81,7 @@ class AlertTracker:
         format_time: Callable[[float], str],
     ) -> None:
         """`stored` returns a controller's resources in the registry. `format_time` gives the wall clock in RFC 3339."""
-        self._store = AlertStore(node, settings, next_id)
+        self._store = AlertStore(node, settings, next_id, format_time)
         self._node = node
         self._controllers = controllers
         self._stored_resources = stored
@@ -144,10 +144,8 @@ class AlertTracker:
             current = message.conditions.get(name)
             if current is None or current[0].rules_digest != before.rules_digest:
                 self._reset_condition(name, current is None)
-        self._store.conditions = dict(message.conditions)
+        self._store.set_definitions(now, message)
         self._compiled_for = None
-        if not self._store.ready:
-            self.reload(now)
 
     def reload(self, now: float) -> None:
         """Read the records again, because another node has changed them."""
@@ -169,9 +167,9 @@ class AlertTracker:
         """Schedule a retry of a failed registry request."""
         self._store.handle_call_failure(now, message)
 
-    def handle_response_outcomes(self, message: ResponsesFinished) -> None:
+    def handle_response_outcomes(self, now: float, message: ResponsesFinished) -> None:
         """Record response outcomes."""
-        self._store.handle_response_outcomes(message)
+        self._store.handle_response_outcomes(now, message)
 
     def tick(self, now: float) -> list[Effect]:
         """Evaluate queued samples, write transitions and start pending responses."""
@@ -324,6 +322,7 @@ class AlertTracker:
             self._wall_time = self._wall_time or evaluators.parse_timestamp(self._format_time(now))
             reading = reading._replace(at=self._wall_time)
         path = record_path(self._node, name, rule.condition, resource.cls, resource.id)
+        self._store.mark_present(path)
         selected = rule.selects(reading)
         if not selected:
             if selected is False and rule.select is not None and not is_unreliable(rule.select, reading):
@@ -360,6 +359,8 @@ class AlertTracker:
             return
         alert.evaluator = None
         self._timers.pop(path, None)
+        if status == "gone":
+            self._store.mark_absent(now, path)
         before = alert.state(self._store.conditions[alert.record.condition][0].rules_digest)
         if before in UNRESOLVED and before != status and (before, status) != ("gone", "not_evaluable"):
             self._store.queue_transition(path, alert, Transition.to(status, self._format_time(now), reason=reason))

@@ -8,7 +8,7 @@ state in a separate field.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any, Literal, get_args
 
 import msgspec
@@ -21,11 +21,25 @@ RECORDS_PREFIX = "/firings/"
 DEFINITIONS_GUARD_KEY = "/guards/conditions"
 """Rewritten whenever definitions are added or replaced, so that a transaction can depend on all of them."""
 
+CLEARED_KEY = "/alerts/cleared"
+"""Rewritten whenever an operator clears alerts, so that the nodes read their records again."""
+
 MAX_TRANSITIONS = 10
-"""Transitions kept per record. Those with pending responses are never dropped."""
+"""Transitions kept per record, in addition to older ones with pending responses."""
+
+MAX_PENDING_TRANSITIONS = 16
+"""Transitions that can wait for one response to one alert."""
+
+DROPPED_OUTCOME = f"dropped: more than {MAX_PENDING_TRANSITIONS} notifications were waiting"
+
+COMMAND_RETRY_SECONDS = 600.0
+"""The default retry period of a command. It is short, because a command may fail after it has had its effect."""
+
+DEFAULT_RETRY_SECONDS = 86_400.0
+"""The default retry period of the other responses."""
 
 MAX_RESPONSE_ATTEMPTS = 3
-"""Maximum attempts per response, so that one that kills the node does not repeat forever."""
+"""Maximum interrupted attempts per command, so that one that kills the node does not repeat forever."""
 
 ABANDONED_OUTCOME = f"abandoned: interrupted {MAX_RESPONSE_ATTEMPTS} times by a node or Resource Manager exit"
 
@@ -72,7 +86,7 @@ BUILT_IN_CONDITIONS = {
 
 
 class Response(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A response definition with one of `command`, `event` and `log`. `deadline` is in seconds."""
+    """A response definition with one of `command`, `event` and `log`. Durations are in seconds."""
 
     command: tuple[str, ...] = ()
     event: str = ""
@@ -82,13 +96,50 @@ class Response(msgspec.Struct, frozen=True, omit_defaults=True):
     hours: str = ""
     deadline: float = 30.0
     summary: str = ""
+    repeat: float = 0.0
+    retry_for: float | None = None
+
+    @property
+    def retry_seconds(self) -> float:
+        """For how long after a transition a failed attempt is retried."""
+        default = COMMAND_RETRY_SECONDS if self.command else DEFAULT_RETRY_SECONDS
+        return default if self.retry_for is None else self.retry_for
+
+    def runs_on(self, status: Status) -> bool:
+        """Whether a transition to a state triggers the response."""
+        return self.on in (status, "both")
+
+    def reminds_of(self, status: Status) -> bool:
+        """Whether the response repeats while an unresolved alert is in a state."""
+        return self.repeat > 0 and self.runs_on(status)
+
+
+class Result(msgspec.Struct, frozen=True):
+    """How an attempt to deliver the transition `number`, or a reminder of it, ended. No retry follows a final one."""
+
+    response: str
+    number: int
+    outcome: str
+    at: str
+    node: int
+    failed: bool = False
+    is_final: bool = True
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """Why a response last failed, for which transition and on which node, and since when it has not succeeded."""
+
+    number: int
+    node: int
+    since: str
+    reason: str
 
 
 class Transition(msgspec.Struct, frozen=True, omit_defaults=True):
     """One change of a condition's state for a resource, numbered from 1.
 
     `values` holds the expressions' inputs, if they caused it, `due` the pending responses, `outcomes` the finished
-    ones, and `tries` the number of attempts. `reason` is the read or compile error, if any. `extended_status`
+    ones, and `tries` the processes that started them. `reason` is the read or compile error, if any. `extended_status`
     is the new state if `what` cannot express it.
     """
 
@@ -114,9 +165,18 @@ class Transition(msgspec.Struct, frozen=True, omit_defaults=True):
         """The state that this transition leads to."""
         return next((status for status in get_args(Status) if status == self.extended_status), self.what)
 
+    def with_outcomes(self, outcomes: Mapping[str, str]) -> Transition:
+        """Return the transition with outcomes for some of the responses that were due."""
+        new = {name: outcome for name, outcome in outcomes.items() if name in self.due}
+        due = tuple(name for name in self.due if name not in new)
+        return msgspec.structs.replace(self, due=due, outcomes=self.outcomes | new)
+
 
 class Record(msgspec.Struct, frozen=True):
-    """A condition's history for one resource. `rules_digest` is the digest of the definition."""
+    """A condition's history for one resource. `rules_digest` is the digest of the definition.
+
+    `failures` has the responses whose last attempt failed.
+    """
 
     condition: str
     rules_digest: str = msgspec.field(name="judged")
@@ -126,6 +186,7 @@ class Record(msgspec.Struct, frozen=True):
     node: int
     state: StoredStatus = "rearmed"
     last: tuple[Transition, ...] = ()
+    failures: dict[str, Failure] = {}
 
     @property
     def number(self) -> int:
@@ -143,35 +204,60 @@ class Record(msgspec.Struct, frozen=True):
         """The transitions with pending responses."""
         return tuple(transition for transition in self.last if transition.due)
 
+    def oldest_due(self) -> dict[str, Transition]:
+        """Return the next transition to deliver for each response that has one."""
+        return {name: transition for transition in reversed(self.last) for name in transition.due}
+
+    def current_failures(self, condition: Condition) -> dict[str, Failure]:
+        """Return the failures that still matter: a retry is pending, or the alert is unresolved and was not sent."""
+        due, is_unresolved = self.oldest_due(), self.status(condition.rules_digest) in UNRESOLVED
+        return {
+            name: failure
+            for name, failure in self.failures.items()
+            if name in due or (is_unresolved and failure.number == self.number and name in condition.responses)
+        }
+
     def with_transition(self, rules_digest: str, transition: Transition) -> Record:
-        """Return the record with a transition appended and the oldest completed ones trimmed."""
-        last = (*self.last, transition)
+        """Return the record with a transition appended and the oldest completed ones trimmed.
+
+        A full queue keeps its first transition, which may be in flight, and the newest ones.
+        """
+        last = [*self.last, transition]
+        for name in transition.due:
+            waiting = [index for index, candidate in enumerate(last) if name in candidate.due]
+            for index in waiting[1 : 1 - MAX_PENDING_TRANSITIONS]:
+                last[index] = last[index].with_outcomes({name: DROPPED_OUTCOME})
         surplus = max(len(last) - MAX_TRANSITIONS, 0)
         retained = tuple(candidate for index, candidate in enumerate(last) if index >= surplus or candidate.due)
-        return msgspec.structs.replace(self, rules_digest=rules_digest, state=transition.what, last=retained)
-
-    def with_outcomes(self, number: int, outcomes: Mapping[str, str]) -> Record:
-        """Return the record with response outcomes added."""
-
-        def add_outcomes(transition: Transition) -> Transition:
-            due = tuple(name for name in transition.due if name not in outcomes)
-            return msgspec.structs.replace(transition, due=due, outcomes={**transition.outcomes, **outcomes})
-
-        return self._with_replaced(
-            {transition.number: add_outcomes(transition) for transition in self.last if transition.number == number}
+        failures = {name: self.failures[name] for name in self.oldest_due() if name in self.failures}
+        return msgspec.structs.replace(
+            self, rules_digest=rules_digest, state=transition.what, last=retained, failures=failures
         )
 
-    def with_attempt_counted(self, counted: Collection[int]) -> Record:
-        """Count an attempt for each pending transition not in `counted`, or abandon it if it has none left."""
-        new = [transition for transition in self.due if transition.number not in counted]
+    def with_result(self, result: Result) -> Record:
+        """Return the record with the result of an attempt. Applying it twice changes nothing."""
+        failures = dict(self.failures)
+        earlier = failures.pop(result.response, None)
+        if result.failed:
+            since = earlier.since if earlier else result.at
+            failures[result.response] = Failure(result.number, result.node, since, result.outcome)
+        finished = [transition for transition in self.last if transition.number == result.number and result.is_final]
+        return msgspec.structs.replace(self, failures=failures)._with_replaced(
+            {transition.number: transition.with_outcomes({result.response: result.outcome}) for transition in finished}
+        )
+
+    def with_attempt_counted(self, interrupted: Mapping[str, int]) -> Record:
+        """Count another attempt for the interrupted responses, or abandon those that have none left.
+
+        `interrupted` has the number of each one's transition.
+        """
         return self._with_replaced(
             {
                 transition.number: msgspec.structs.replace(transition, tries=transition.tries + 1)
                 if transition.tries < MAX_RESPONSE_ATTEMPTS
-                else msgspec.structs.replace(
-                    transition, due=(), outcomes=transition.outcomes | dict.fromkeys(transition.due, ABANDONED_OUTCOME)
-                )
-                for transition in new
+                else transition.with_outcomes(dict.fromkeys(names, ABANDONED_OUTCOME))
+                for transition in self.last
+                if (names := [name for name, number in interrupted.items() if number == transition.number])
             }
         )
 

@@ -25,13 +25,16 @@ from ...registry.client import read_all
 from ...sections.plan import Origin, Stored
 from ...sections.service import commit_settings, revision_of
 from ..conditions.condition_sections import ConditionSections, definition_changes
+from ..conditions.definition_watch import decode_response
+from ..conditions.delivery import Attempt
 from ..conditions.dry_run import Sample, evaluate_rows, replay_recording
 from ..conditions.evaluation import Rule
-from ..conditions.responses import Responder, build_payload
+from ..conditions.responses import Responder
 from ..conditions.transitions import AlertTracker
 from ..model.class_table import format_nodes
 from ..model.condition_definitions import (
     BUILT_IN_CONDITIONS,
+    CLEARED_KEY,
     CONDITIONS_PREFIX,
     DEFINITIONS_GUARD_KEY,
     EVERY_CLASS,
@@ -39,7 +42,6 @@ from ..model.condition_definitions import (
     RESPONSES_PREFIX,
     Condition,
     Record,
-    Response,
     Transition,
 )
 from ..timestamps import current_timestamp
@@ -144,6 +146,7 @@ class ConditionHandlers:
             batch = gone[start : start + MAX_CLEARS_PER_TRANSACTION]
             compare = [{"key": item["key"], "mod_revision": item["mod_revision"]} for item, _ in batch]
             then = [{"op": "put", "key": item["key"], "value": _cleared_value(record)} for item, record in batch]
+            then.append({"op": "put", "key": CLEARED_KEY, "value": {}})
             await self._commit(request, "condition_clear", then, {"name": name, "count": len(batch)}, compare)
         return {
             "name": name,
@@ -209,13 +212,16 @@ class ConditionHandlers:
 
     @verb(Role.ADMIN)
     async def response_test(self, *, name: str) -> dict[str, Any]:
-        """Run a response once with test data, ignoring its time window. The outcome is in `ended`."""
-        response = msgspec.convert((await self._require_response(name))["value"], Response)
+        """Run a response once with test data, ignoring its time window. Returns `{name, ended, failed}`."""
+        response = decode_response((await self._require_response(name))["value"])
         condition = Condition(cls="Host", event="", severity="info", summary="a test of the response")
         transition = Transition(0, "fired", current_timestamp(), {"Test": True})
         record = Record("test", "", "Host", "test", {"Name": "test"}, self._responder.node.number)
-        payload = build_payload(condition, record, transition)
-        return {"name": name, "ended": await self._responder.run_response(name, response, payload)}
+        try:
+            outcome = await self._responder.run_response(Attempt("", name, response, condition, record, transition))
+        except CoveyError as error:
+            return {"name": name, "ended": error.message, "failed": True}
+        return {"name": name, "ended": outcome, "failed": False}
 
     @verb(Role.OPERATOR)
     async def response_undefine(self, request: Request, *, name: str) -> dict[str, Any]:
@@ -248,7 +254,7 @@ class ConditionHandlers:
                 "node": record.node,
                 "key": record.key,
             }
-            | {"outcome": entry.outcomes.get(name, "due")}
+            | {"outcome": entry.outcomes.get(name) or _pending_outcome(record, entry, name)}
             for record in await self._read_records()
             for entry in record.last
             if name in entry.due or name in entry.outcomes
@@ -373,6 +379,11 @@ def _decode_samples(lines: Iterable[Mapping[str, Any]], cls: str) -> list[Sample
 def _cleared_value(record: Record) -> Any:
     cleared = msgspec.structs.replace(Transition.to("cleared", current_timestamp()), number=record.number + 1)
     return msgspec.to_builtins(record.with_transition(record.rules_digest, cleared))
+
+
+def _pending_outcome(record: Record, transition: Transition, name: str) -> str:
+    failure = record.failures.get(name)
+    return f"retrying: {failure.reason}" if failure and failure.number == transition.number else "due"
 
 
 def _name_of(item: dict[str, Any], prefix: str) -> str:

@@ -23,6 +23,7 @@ from ..model.condition_definitions import (
     RECORDS_PREFIX,
     UNRESOLVED,
     Condition,
+    Failure,
     Record,
     Status,
 )
@@ -71,11 +72,28 @@ class ConditionReport(msgspec.Struct, frozen=True):
         status = record.status(self.condition.rules_digest if self.condition else record.rules_digest)
         return "not_evaluable" if status == "fired" and self._has_problem(record, SUSPENDING) else status
 
+    def failing(self) -> list[dict[str, Any]]:
+        """Return `{response, node, alerts, since, reason}` for each response and node whose last attempt failed."""
+        groups: dict[tuple[str, int], list[Failure]] = {}
+        for record in self.records:
+            for name, failure in self._failures(record).items():
+                groups.setdefault((name, failure.node), []).append(failure)
+        return [
+            {"response": name, "node": node, "alerts": len(failures), "since": first.since, "reason": first.reason}
+            for (name, node), failures in sorted(groups.items())
+            for first in [min(failures, key=lambda failure: failure.since)]
+        ]
+
+    def _failures(self, record: Record) -> dict[str, Failure]:
+        return record.current_failures(self.condition) if self.condition else {}
+
     def _common_fields(self) -> dict[str, Any]:
         # A null value in a resource that was read is not a fault: the attribute may not apply to it.
         evaluable = all(problem.kind == "unknown" for problem in self.problems)
         problems = msgspec.to_builtins(self.problems)
-        return {"name": self.name, **self.definition, "evaluable": evaluable, "problems": problems}
+        pending = sum(len(transition.due) for record in self.records for transition in record.last)
+        delivery = {"pending": pending, "failing": self.failing()}
+        return {"name": self.name, **self.definition, "evaluable": evaluable, "problems": problems, **delivery}
 
     def _alerts_in_state(self, state: Status) -> list[dict[str, Any]]:
         return [
@@ -95,6 +113,7 @@ class ConditionReport(msgspec.Struct, frozen=True):
             **msgspec.to_builtins(record),
             "state": self.state(record),
             "last": last,
+            "failures": msgspec.to_builtins(self._failures(record)),
             **self._staleness_fields(record),
         }
 

@@ -16,7 +16,7 @@ MAX_NAMED_RESOURCES = 3
 
 
 def condition_findings(report: ConditionReport) -> Iterator[dict[str, Any]]:
-    """Report why a condition cannot be evaluated, its gone alerts, and what a built-in condition has found."""
+    """Report why a condition cannot be evaluated, its failing responses and gone alerts, and unreadable resources."""
     name, built_in = report.name, report.definition.get("built_in")
     for problem in report.problems:
         # Other checks report offline nodes and mixed releases.
@@ -24,6 +24,11 @@ def condition_findings(report: ConditionReport) -> Iterator[dict[str, Any]]:
             where = f" on {format_nodes(problem.nodes)}" if problem.nodes else ""
             message = f"the condition {name} is not evaluable{where}: {problem.reason}"
             yield _warning("doctor.condition", problem.nodes, message, problem.hint)
+    for entry in report.failing():
+        response, nodes = entry["response"], [entry["node"]]
+        where = f" on {format_nodes(nodes)}"
+        message = f"the response {response} to {name} has been failing{where} since {entry['since']}: {entry['reason']}"
+        yield _warning("doctor.delivery", nodes, message, f"fix it, and check with `covey response test {response}`")
     records = [record for record in report.records if (record.cls, record.node) not in report.orphaned]
     if gone := [record for record in records if report.state(record) == "gone"]:
         message = f"the condition {name} had fired for resources that are now gone: {_format_resources(gone)}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -32,6 +33,11 @@ def disk_class(**changes: Any) -> ClassDescription:
         "poll_every": 30.0,
     }
     return ClassDescription(**{**fields, **changes})
+
+
+def format_time(now: float) -> str:
+    """Return the wall clock at a time on the rig's clock."""
+    return (datetime(2026, 3, 1, tzinfo=UTC) + timedelta(seconds=now)).isoformat()
 
 
 class Registry:
@@ -67,7 +73,7 @@ class Rig:
     """Steps the machine. The test responds for the controllers, and for the registry unless that does so itself."""
 
     def __init__(self, settings: Settings | None = None, node: int = 1, token: str = "run") -> None:
-        self.machine = ResourcesMachine(node, token, settings)
+        self.machine = ResourcesMachine(node, token, settings, format_time)
         self.registry = Registry()
         self.registry_responds = True
         self.now = 100.0

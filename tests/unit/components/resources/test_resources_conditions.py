@@ -11,10 +11,17 @@ from covey.components.resources import messages
 from covey.components.resources.conditions.alert_store import MAX_WRITES_IN_FLIGHT
 from covey.components.resources.conditions.dry_run import Sample, evaluate_rows, replay_recording
 from covey.components.resources.conditions.evaluation import Rule
-from covey.components.resources.model.condition_definitions import CONDITIONS_PREFIX, RECORDS_PREFIX, Condition, Record
+from covey.components.resources.model.condition_definitions import (
+    CONDITIONS_PREFIX,
+    RECORDS_PREFIX,
+    Condition,
+    Record,
+    Response,
+)
 from covey.errors import BadExpression
 
 FULL = Condition(cls="Disk", event="Used > 90", rearm="Used < 80", responses=("mail",))
+RESPONSES = {name: Response(command=(name,), on="both") for name in ("mail", "quick", "slow")}
 
 
 def define(rig: Any, **conditions: Condition) -> None:
@@ -25,7 +32,7 @@ def define(rig: Any, **conditions: Condition) -> None:
         name: (condition, rig.registry.values[f"{CONDITIONS_PREFIX}{name}"][1])
         for name, condition in conditions.items()
     }
-    rig.feed(messages.ConditionsChanged(definitions))
+    rig.feed(messages.ConditionsChanged(definitions, RESPONSES))
 
 
 def start(rig: Any, slots: tuple[int, ...] = (0,), **conditions: Condition) -> None:
@@ -46,6 +53,13 @@ def started_responses(rig: Any) -> list[tuple[str, int]]:
     return [(body.transition.status, body.transition.number) for what, body in rig.notifications if what == "respond"]
 
 
+def finish_responses(rig: Any, name: str = "mail") -> None:
+    """Let the attempts of a response succeed, including those that start as a result."""
+    for what, attempt in rig.notifications:
+        if what == "respond" and attempt.name == name:
+            rig.feed(messages.ResponsesFinished(attempt.id, 1, "exit code 0"))
+
+
 def records(rig: Any) -> list[Record]:
     return [
         msgspec.convert(value, Record)
@@ -58,6 +72,7 @@ def test_an_alert_fires_and_rearms_once_per_threshold_crossing(rig: Any) -> None
     start(rig)
     for used in (50, 95, 99, 85, 95, 70, 60, 95):
         sample(rig, used)
+        finish_responses(rig)
     assert started_responses(rig) == [("fired", 1), ("rearmed", 2), ("fired", 3)]
     (record,) = records(rig)
     assert (record.state, record.node, record.key) == ("fired", 1, {"Slot": 0})
@@ -112,6 +127,7 @@ def test_only_selected_resources_fire_and_one_that_disappears_is_gone(rig: Any) 
         rig.advance(1)
     rig.finish_discovery(rig.disk(0))
     rig.advance(1)
+    finish_responses(rig)
     assert started_responses(rig) == [("fired", 1), ("gone", 2)]
 
 
@@ -134,15 +150,10 @@ def test_a_restart_keeps_the_alert_and_repeats_no_finished_response(
 ) -> None:
     start(rig)
     sample(rig, 95)
-    rig.feed(messages.ResponsesFinished(*first_pending_response(rig), {"mail": "exit code 0"}))
+    finish_responses(rig)
     restarted_rig = restart(rig, new_rig, used)
     restarted_rig.advance(5)
     assert started_responses(restarted_rig) == expected
-
-
-def first_pending_response(rig: Any) -> tuple[str, int]:
-    body = next(body for what, body in rig.notifications if what == "respond")
-    return body.path, body.transition.number
 
 
 def test_an_interrupted_response_runs_again_after_a_restart(rig: Any, new_rig: Any) -> None:
@@ -152,7 +163,7 @@ def test_an_interrupted_response_runs_again_after_a_restart(rig: Any, new_rig: A
     assert started_responses(rig) == started_responses(restarted_rig) == [("fired", 1)], (
         "the number lets a receiver detect the repetition"
     )
-    restarted_rig.feed(messages.ResponsesFinished(*first_pending_response(restarted_rig), {"mail": "exit code 0"}))
+    finish_responses(restarted_rig)
     assert records(restarted_rig)[0].last[0].outcomes == {"mail": "exit code 0"}
     assert started_responses(restart(restarted_rig, new_rig, 95)) == []
 
@@ -174,7 +185,7 @@ def test_only_unfinished_responses_run_again_after_a_restart(rig: Any, new_rig: 
     both = msgspec.structs.replace(FULL, responses=("quick", "slow"))
     start(rig, full=both)
     sample(rig, 95)
-    rig.feed(messages.ResponsesFinished(*first_pending_response(rig), {"quick": "exit code 0"}))
+    finish_responses(rig, "quick")
     restarted_rig = restart(rig, new_rig, 95, full=both)
     (body,) = [body for what, body in restarted_rig.notifications if what == "respond"]
     assert body.transition.due == ("slow",) and body.transition.outcomes == {"quick": "exit code 0"}
@@ -187,6 +198,8 @@ def test_writes_in_flight_are_limited_when_many_alerts_fire(rig: Any) -> None:
     for _ in range(20):
         assert len(rig.pending_registry_calls) <= MAX_WRITES_IN_FLIGHT
         rig.flush_registry()
+    rig.registry_responds = True
+    finish_responses(rig)
     assert len(started_responses(rig)) == len(records(rig)) == 100
 
 
@@ -226,6 +239,7 @@ def test_only_a_change_of_the_rules_resets_an_alert(rig: Any) -> None:
     assert started_responses(rig) == [("fired", 1)]
     define(rig, full=msgspec.structs.replace(FULL, event="Used > 80"))
     sample(rig, 95)
+    finish_responses(rig)
     assert started_responses(rig) == [("fired", 1), ("fired", 2)]
     define(rig)
     sample(rig, 10)

@@ -1,0 +1,200 @@
+"""Alerts that a node records and delivers without the registry, such as the loss of quorum.
+
+An `AlertStore` runs on a local file, which also holds the last known definitions. The alert may be about a full or
+stalled disk, so it is delivered from memory if the file cannot be written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+from ....bus.machine import Effect, Notify, Send
+from ....bus.rpc.client import Client
+from ....bus.rpc.driver import Background, Driver
+from ....config.atomic_files import write_atomic
+from ....controllers.api.base import Node
+from ..messages import ConditionsChanged, ReadStored, ResponsesFinished, StoredItems, Write, Written
+from ..model.condition_definitions import (
+    BUILT_IN_CONDITIONS,
+    Condition,
+    Record,
+    Response,
+    StoredStatus,
+    Transition,
+    record_path,
+)
+from ..settings import Settings
+from .alert_store import Alert, AlertStore
+from .responses import Responder, log_transition
+
+log = logging.getLogger(__name__)
+
+FILE_NAME = "alerts.json"
+
+SAVE_TIMEOUT_SECONDS = 2.0
+"""How long a notification waits for the file to be written."""
+
+
+class _File(msgspec.Struct):
+    """The content of the file. `conditions` has only those that differ from the built-in ones."""
+
+    format: Literal[1] = 1
+    conditions: dict[str, Condition] = {}
+    responses: dict[str, Response] = {}
+    records: dict[str, Record] = {}
+
+
+class _Observation(msgspec.Struct, frozen=True):
+    """The state that an alert should have. `record` is its record before the first transition."""
+
+    path: str
+    record: Record
+    transition: Transition
+
+
+class _Machine:
+    """Records a transition whenever an alert differs from its latest observation."""
+
+    def __init__(self, node: int, format_time: Callable[[float], str]) -> None:
+        ids = itertools.count(1)
+        self._store = AlertStore(node, Settings(), lambda: str(next(ids)), format_time)
+        self._observations: dict[str, _Observation] = {}
+
+    @property
+    def deadline(self) -> float | None:
+        return self._store.deadline
+
+    def step(self, now: float, input: Any = None) -> list[Effect]:
+        store = self._store
+        match input:
+            case ConditionsChanged():
+                for path, alert in list(store.alerts_by_path.items()):
+                    if alert.record.condition not in input.conditions:
+                        store.drop(path)
+                store.set_definitions(now, input)
+            case _Observation():
+                self._observations[input.path] = input
+            case StoredItems():
+                store.handle_stored_items(input)
+            case Written():
+                store.handle_write_result(now, input)
+            case ResponsesFinished():
+                store.handle_response_outcomes(now, input)
+        for path, observation in self._observations.items():
+            if store.ready and observation.record.condition in store.conditions:
+                condition, _ = store.conditions[observation.record.condition]
+                alert = store.alerts_by_path.setdefault(path, Alert(observation.record))
+                if alert.state(condition.rules_digest) != observation.transition.status:
+                    store.queue_transition(path, alert, observation.transition)
+        return store.tick(now)
+
+
+class LocalAlerts:
+    """Delivers the responses to alerts whose state the caller determines. `directory` is that of the cluster."""
+
+    def __init__(
+        self, bus: Client, background: Background, node: Node, directory: Path, format_time: Callable[[float], str]
+    ) -> None:
+        self._background = background
+        self._node = node.number
+        self._path = directory / FILE_NAME
+        self._format_time = format_time
+        self._file = _read_file(self._path)
+        self._saving = asyncio.Lock()
+        self._revisions = itertools.count(2)  # Loaded records have the revision 1.
+        self._driver = Driver(_Machine(node.number, format_time), self._perform)
+        self._responder = Responder(bus, background, node, self._driver.feed)
+        self._feed_definitions()
+
+    @property
+    def conditions(self) -> dict[str, Condition]:
+        """The last known definitions, including the built-in ones."""
+        return BUILT_IN_CONDITIONS | self._file.conditions
+
+    def records(self) -> list[Record]:
+        """Return the records, including those from before a restart."""
+        return list(self._file.records.values())
+
+    def set_definitions(self, message: ConditionsChanged) -> None:
+        """Use and save the current definitions."""
+        conditions = {
+            name: condition
+            for name, (condition, _) in message.conditions.items()
+            if condition != BUILT_IN_CONDITIONS.get(name)
+        }
+        if (conditions, message.responses) != (self._file.conditions, self._file.responses):
+            records = {path: each for path, each in self._file.records.items() if each.condition in message.conditions}
+            self._file = _File(1, conditions, message.responses, records)
+            self._background.start(self._save(), "saving the definitions of conditions")
+            self._feed_definitions()
+
+    def set_state(
+        self,
+        name: str,
+        cls: str,
+        identity: str,
+        key: Mapping[str, Any],
+        state: StoredStatus,
+        values: Mapping[str, Any] | None = None,
+        reason: str = "",
+    ) -> None:
+        """Give the alert of the condition `name` for a resource a state. If that is a change, its responses run."""
+        condition = self.conditions[name]
+        record = Record(name, condition.rules_digest, cls, identity, dict(key), self._node)
+        transition = Transition.to(state, self._format_time(asyncio.get_running_loop().time()), values, reason)
+        self._driver.feed(_Observation(record_path(self._node, name, condition, cls, identity), record, transition))
+
+    async def run(self) -> None:
+        """Deliver until cancelled. Raises the exception that stops the state machine."""
+        try:
+            await self._driver.failed()
+        finally:
+            self._driver.stop()
+
+    def _feed_definitions(self) -> None:
+        conditions = {name: (condition, 0) for name, condition in self.conditions.items()}
+        self._driver.feed(ConditionsChanged(conditions, self._file.responses))
+
+    def _perform(self, effect: Effect) -> None:
+        match effect:
+            case Notify("respond", attempt):
+                self._responder.respond(attempt)
+            case Notify("log_transition", recorded):
+                log_transition(recorded)
+            case Send(_, ReadStored(id)):
+                items = tuple((path, msgspec.to_builtins(record), 1) for path, record in self._file.records.items())
+                asyncio.get_running_loop().call_soon(self._driver.feed, StoredItems(id, items))
+            case Send(_, Write(id, _, puts)):
+                self._file.records |= {path: msgspec.convert(value, Record) for path, value in puts}
+                self._background.start(self._acknowledge_when_saved(id), "recording a local alert")
+
+    async def _acknowledge_when_saved(self, id: str) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SAVE_TIMEOUT_SECONDS):
+                await asyncio.shield(self._background.start(self._save(), "saving local alerts"))
+        self._driver.feed(Written(id, True, next(self._revisions)))
+
+    async def _save(self) -> None:
+        async with self._saving:
+            try:
+                await asyncio.to_thread(write_atomic, self._path, msgspec.json.encode(self._file), mode=0o600)
+            except OSError as error:
+                log.warning("cannot write %s, so a restart may repeat or lose a notification: %s", self._path, error)
+
+
+def _read_file(path: Path) -> _File:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=_File)
+    except FileNotFoundError:
+        return _File()
+    except (OSError, ValueError, msgspec.MsgspecError) as error:
+        log.warning("cannot read %s, and starting without it: %s", path, error)
+        return _File()
