@@ -14,6 +14,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -44,6 +45,7 @@ ROW_TITLES = {
 MAIN_FIGURE = {"put": "p50", "puts": "rate", "linear": "rate", "stale": "rate"}
 SYSTEM_TITLES = {
     "covey": "covey, {servers}",
+    "brokers": "covey, no direct links",
     "etcd": "etcd, gRPC, {servers}",
     "disk": "disk: append and fdatasync",
 }
@@ -61,9 +63,9 @@ class RunningStore(NamedTuple):
     processes: Callable[[], list[int]]
 
 
-def start_covey(stack: ExitStack, directory: Path, servers: int) -> RunningStore:
+def start_covey(stack: ExitStack, directory: Path, servers: int, direct_links: bool = True) -> RunningStore:
     """Start real daemons and a client on the primary's node."""
-    cluster = start_cluster(stack, servers)
+    cluster = start_cluster(stack, servers, direct_links)
     primary = cluster[1].call("registry", "status")["primary"]
     client = start_worker(stack, "lib.registry_covey", "client", {"state": str(cluster[primary].state)})
     return RunningStore(client, lambda: [pid for node in cluster for pid in node.processes()])
@@ -75,7 +77,7 @@ def start_etcd(stack: ExitStack, directory: Path, servers: int) -> RunningStore:
     return RunningStore(start_worker(stack, "lib.registry_etcd", "client", options), lambda: processes)
 
 
-SYSTEMS = {"covey": start_covey, "etcd": start_etcd}
+SYSTEMS = {"covey": start_covey, "brokers": partial(start_covey, direct_links=False), "etcd": start_etcd}
 
 
 def missing_requirement(name: str) -> str:
@@ -151,7 +153,7 @@ def summarize_results(results: Results) -> dict[str, Any]:
             },
             "ratios": {
                 baseline: ratios_to(systems, MAIN_FIGURE[row], baseline)
-                for baseline in ("etcd", "disk")
+                for baseline in ("etcd", "brokers", "disk")
                 if systems.get(baseline)
             },
         }
@@ -247,7 +249,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         help=f"rows: {','.join(ROW_TITLES)}",
     )
     parser.add_argument(
-        "--systems", type=name_list_parser(list(SYSTEMS)), default=list(SYSTEMS), help=f"any of {','.join(SYSTEMS)}"
+        "--systems",
+        type=name_list_parser(list(SYSTEMS)),
+        default=["covey", "etcd"],
+        help=f"any of {','.join(SYSTEMS)} (default covey,etcd); brokers is covey without direct links",
     )
     parser.add_argument("--json", action="store_true", help="print JSON; progress goes to standard error")
     options = parser.parse_args(arguments)

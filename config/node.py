@@ -137,8 +137,8 @@ class NodeSection(Settings):
     )
     port: Annotated[int, Field(ge=1, le=65534)] = Field(
         default=DEFAULT_PORT,
-        description="TCP port for peers, 1 to 65534; the join port is the next one. The default is free on most "
-        "systems and needs no privilege.",
+        description="TCP port for peers, 1 to 65534; the join port is the next one, and a registry server also "
+        "uses the one after that. The default is free on most systems and needs no privilege.",
         examples=[7400],
     )
 

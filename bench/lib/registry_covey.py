@@ -14,11 +14,14 @@ from lib.registry_common import VALUE, Store, key_name, serve_client
 SERVER_JOIN_TIMEOUT_SECONDS = 60.0
 
 
-def start_cluster(stack: ExitStack, servers: int) -> Cluster:
+def start_cluster(stack: ExitStack, servers: int, direct_links: bool = True) -> Cluster:
     """Start a cluster in which every node is a registry server, with process isolation and CURVE."""
     cluster = Cluster(servers, isolation="process", mode="curve")
     stack.callback(cluster.close)
     cluster.up()
+    if not direct_links:  # The brokers have loaded their keys, and a registry that cannot load its own uses them.
+        for node in cluster:
+            node.key.unlink()
     for server in range(2, servers + 1):
         cluster[1].call("registry", "define_server", server=server, timeout=SERVER_JOIN_TIMEOUT_SECONDS)
 
@@ -27,6 +30,7 @@ def start_cluster(stack: ExitStack, servers: int) -> Cluster:
         return status["writable"] and states.count("primary") == 1 and states.count("follower") == servers - 1
 
     cluster[1].wait(f"writes to be open with {servers} servers", all_servers_vote, ask=("registry", "status"))
+    assert direct_links or not cluster[1].call("registry", "status")["direct"]
     return cluster
 
 

@@ -1,6 +1,6 @@
 """Direct links between the instances of one component on different nodes, bypassing the brokers.
 
-They use the brokers' sessions, keys and authorization. Each instance listens on an ephemeral port and announces it
+They use the brokers' sessions, keys and authorization. Each instance listens on a port of its own and announces it
 (`reach`). The node with the lower number connects, and one session carries both directions. Ports are reused, so both
 sides verify the other's node number, cluster and key.
 
@@ -48,7 +48,8 @@ class DirectLinks:
     """The direct links of `service` on `local_node`; raises CoveyError if none of its `addresses` can be bound.
 
     `on_message(node, header, body)` receives each message once and in order, and `on_change(node, up, reason)` each
-    change of a link. `report_counts` receives the increments of `refused`. `keys` is None in open mode.
+    change of a link. `report_counts` receives the increments of `refused`. `keys` is None in open mode. Where
+    `port` is 0 or taken, the system chooses one.
     """
 
     def __init__(
@@ -62,6 +63,7 @@ class DirectLinks:
         on_refusal: Callable[[Refusal], None],
         report_counts: Callable[[dict[str, int]], None],
         on_drained: Callable[[], None] = lambda: None,
+        port: int = 0,
     ) -> None:
         self.local_node = local_node
         self._service = service
@@ -80,6 +82,7 @@ class DirectLinks:
         self._inbound_sessions: dict[int, bytes] = {}  # The newest such session of each node.
         self._authorizer = Authorizer(keys, (), self.counters, on_refusal) if keys else None
         self._addresses = addresses
+        self.port = port
         self._listen_error: CoveyError | None = None
         self.traffic = Traffic()
         self._outbound_links = Links(
@@ -118,12 +121,17 @@ class DirectLinks:
         bound, self._listen_error = {}, None
         for address in addresses:
             try:
-                bound[address] = self._inbound.listen([endpoint(address, 0)])[0]
+                bound[address] = self._bind(address)
             except CoveyError as error:
                 self._listen_error = error
         self._addresses, self.endpoints = addresses, tuple(bound.values())
         self._outbound_links.use_adapters(list(bound))
         return self._listen_error
+
+    def _bind(self, address: str) -> str:
+        with suppress(CoveyError):
+            return self._inbound.listen([endpoint(address, self.port)])[0]
+        return self._inbound.listen([endpoint(address, 0)])[0]
 
     def configure(
         self, peers: Mapping[int, Peer], wanted: Collection[int], routes: Mapping[str, SubnetRoute] | None = None

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any
 
 import msgspec
@@ -15,6 +16,7 @@ from covey.components.registry.messages import Leading
 from covey.components.registry.raft.peer_messages import AppendEntries, DirectEndpoints, PreVote
 from covey.components.registry.runtime import peer_transport
 from covey.components.registry.runtime.peer_transport import PeerTransport
+from support.nodes.with_fake_dcm import free_port
 from support.registry.real_nodes import node_definitions
 from support.waiting import wait_until
 
@@ -63,20 +65,19 @@ class Server:
 
 
 @asynccontextmanager
-async def two_servers() -> AsyncIterator[tuple[Server, Server]]:
-    servers = Server(1), Server(2)
-    running = []
+async def running(*servers: Server) -> AsyncIterator[tuple[Server, ...]]:
+    tasks = []
     for server in servers:
         await server.transport.open(server.local)
-        running.append(asyncio.create_task(server.transport.run()))
+        tasks.append(asyncio.create_task(server.transport.run()))
     try:
         yield servers
     finally:
         for server in servers:
             await server.transport.close()
-        for task in running:
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def connect_directly(first: Server, second: Server) -> None:
@@ -93,7 +94,7 @@ def pre_vote(number: int) -> PreVote:
 
 
 async def test_messages_use_the_brokers_until_the_listening_side_has_announced_its_endpoints() -> None:
-    async with two_servers() as (first, second):
+    async with running(Server(1), Server(2)) as (first, second):
         for number in range(5):
             first.send(pre_vote(number))
             second.send(pre_vote(number))
@@ -104,7 +105,7 @@ async def test_messages_use_the_brokers_until_the_listening_side_has_announced_i
 
 
 async def test_messages_arrive_in_order_with_their_trace_ids() -> None:
-    async with two_servers() as (first, second):
+    async with running(Server(1), Server(2)) as (first, second):
         await connect_directly(first, second)
         for number in range(7):
             first.send(pre_vote(number), f"cause {number}")
@@ -121,7 +122,7 @@ async def test_messages_arrive_in_order_with_their_trace_ids() -> None:
 
 
 async def test_a_burst_of_messages_arrives_complete_and_in_order() -> None:
-    async with two_servers() as (first, second):
+    async with running(Server(1), Server(2)) as (first, second):
         await connect_directly(first, second)
         sent: list[Any] = [pre_vote(number) for number in range(250)]
         sent += [AppendEntries(0, 1, number, 3, b"", 5, (bytes([number]) * 600_000,)) for number in range(5)]
@@ -134,7 +135,7 @@ async def test_a_burst_of_messages_arrives_complete_and_in_order() -> None:
 async def test_other_messages_use_the_brokers_and_a_full_link_drops(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with two_servers() as (first, second):
+    async with running(Server(1), Server(2)) as (first, second):
         await connect_directly(first, second)
         first.send(Leading(1, 1, "writes", True))
         await wait_until(lambda: first.bus.message_types() == ["leading"])
@@ -158,3 +159,19 @@ async def test_links_without_keys_need_mode_open_and_a_loopback_address(mode: st
     opened = first.transport._direct is not None
     await first.transport.close()
     assert opened == (address == "127.1.0.77/32"), "only the loopback address is accepted"
+
+
+@pytest.mark.parametrize("obstacle", [None, "another program", "another node", "no such port"])
+async def test_links_use_the_second_port_after_the_nodes_if_they_can(obstacle: str | None) -> None:
+    first, second = Server(1), Server(2, address="127.1.77.2/16")
+    port = 65534 if obstacle == "no such port" else free_port()
+    for server in (first, second):
+        server.local.nodes[2] |= {"addresses": ["127.1.77.2/16"], "port": port}
+    if obstacle == "another node":
+        second.local.nodes[3] = second.local.nodes[2] | {"port": port + 2}
+    with socket.create_server(("127.1.77.2", port + 2)) if obstacle == "another program" else nullcontext():
+        async with running(first, second):
+            await connect_directly(first, second)
+    (body,) = [body for _, about, body in second.bus.sent if about == "reach"]
+    (announced,) = msgspec.msgpack.decode(body, type=DirectEndpoints).endpoints
+    assert (announced == f"127.1.77.2:{port + 2}") == (obstacle is None)

@@ -1,8 +1,8 @@
 """Transport between registry servers: direct links where possible, otherwise the brokers.
 
-A direct link saves two broker hops and needs no configuration. Each server listens on a free port, announces it through
-the brokers (`DirectEndpoints`) and authenticates with the node's key. Any failure falls back to the brokers and
-is not reported to Raft, which tolerates the resulting loss, duplication and reordering.
+A direct link saves two broker hops and needs no configuration. Each server listens on its node's port + 2, announces
+that through the brokers (`DirectEndpoints`) and authenticates with the node's key. Any failure falls back to the
+brokers and is not reported to Raft, which tolerates the resulting loss, duplication and reordering.
 """
 
 from __future__ import annotations
@@ -36,6 +36,9 @@ from ..messages import SERVICE
 from ..raft.peer_messages import DirectEndpoints, InstallSnapshot, PeerMessage
 
 log = logging.getLogger(__name__)
+
+PORT_OFFSET = 2
+"""Added to the node's port. The port in between is the join port."""
 
 ANNOUNCE_INTERVAL_SECONDS = 1.0
 """Minimum time between endpoint announcements to one server."""
@@ -100,12 +103,16 @@ class PeerTransport:
                 self._on_refusal,
                 self._on_counters_grown,
                 self._bus.flush,
+                _choose_port(local),
             )
         except CoveyError as error:
             log.warning("direct links to other registry servers are unavailable, using the brokers: %s", error)
             return
         finally:
             self._opening = False
+        port = self._direct.port
+        if port and (others := [bound for bound in self._direct.endpoints if not bound.endswith(f":{port}")]):
+            log.warning("port %d is taken, so direct links use %s, which a firewall may block", port, ", ".join(others))
         self._direct.traffic.cut(*self._partition)
         self.configure(local)
 
@@ -124,6 +131,7 @@ class PeerTransport:
             if number != local.node
         }
         servers = _other_servers(local)
+        self._direct.port = _choose_port(local)
         self._direct.listen(_own_addresses(local))
         self._direct.configure(peers, servers, local.ways)
         for number in self._stats.keys() - set(servers):
@@ -289,6 +297,16 @@ def _encode_header(cluster: str, source: int, to: int, kind: str, compressed: bo
 
 def _own_addresses(local: Local) -> tuple[str, ...]:
     return tuple(local.nodes.get(local.node, {}).get("addresses", ()))
+
+
+def _choose_port(local: Local) -> int:
+    """Return the port for direct links, or 0 for any. Nodes that share an address may need each other's next ports."""
+    hosts = {address.partition("/")[0] for address in _own_addresses(local)}
+    for number, node in local.nodes.items():
+        if number != local.node and any(address.partition("/")[0] in hosts for address in node.get("addresses", ())):
+            return 0
+    port = int(local.nodes.get(local.node, {}).get("port", 0))
+    return port + PORT_OFFSET if 0 < port <= 65535 - PORT_OFFSET else 0
 
 
 def _broker_endpoints(node: Mapping[str, Any]) -> tuple[str, ...]:
