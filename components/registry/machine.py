@@ -12,10 +12,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
-
 from ...bus.machine import Asked, Effect, Message, Notify, Persisted, Received, Reply, Send
 from ...errors import (
+    Busy,
     CoveyError,
     NoQuorum,
     NotPrimary,
@@ -34,7 +33,7 @@ from .raft.leader import Leadership
 from .raft.memory_log import Log, Position
 from .raft.node import Raft
 from .raft.peer_messages import PeerMessage
-from .raft.replay import Recovered, decode_snapshot, encode_snapshot
+from .raft.replay import Recovered
 from .raft.snapshots import SnapshotSchedule
 from .raft.states import AWAITING_COMMIT, ESTABLISHED, PHASE_BY_STATE, STALE_HINT, State, Trigger
 from .requests import leases, queries, quota, status, validation
@@ -53,9 +52,10 @@ from .requests.pending_writes import (
 from .requests.read_index import ReadIndex
 from .requests.watchers import PendingWatch, Watchers
 from .settings import LEASE_FORMAT, Settings
-from .state import entries, records
+from .state import entries, snapshot_codec
+from .state.jobs import Job, Steps
 from .state.lease_table import lease_id_at
-from .state.store import Outcome
+from .state.store import Outcome, Store
 from .storage.contents import Damage
 
 
@@ -80,6 +80,9 @@ class RegistryMachine:
         self._snapshots = SnapshotSchedule(
             settings.snapshot_interval_bytes, recovered.log_bytes, recovered.snapshot_bytes, recovered.log.base.index
         )
+        self._jobs: deque[Job[None]] = deque()  # Snapshots, backups and memory to free. Only the first one advances.
+        self._next_slice_at: float | None = None
+        self._is_taking_backup = False
         self._retry_proposal_at: float | None = None  # When a single server tries its full disk again.
         self._watchers = Watchers(settings.max_watches)
         self._announcer = Announcer(settings.max_pollers, settings.poller_expiry_seconds)
@@ -132,7 +135,8 @@ class RegistryMachine:
         deadline = self.raft.deadline
         transfer_deadline = self._transfer_requests.deadline if self._transfer_requests.waiting else None
         lease_deadline = self._lease_timers.deadline if self.raft.state is State.WRITABLE_LEADER else None
-        for candidate in (self._watchers.deadline, self._retry_proposal_at, transfer_deadline, lease_deadline):
+        timers = (self._watchers.deadline, self._retry_proposal_at, self._next_slice_at)
+        for candidate in (*timers, transfer_deadline, lease_deadline):
             if candidate is not None and (deadline is None or candidate < deadline):
                 deadline = candidate
         return deadline
@@ -162,11 +166,15 @@ class RegistryMachine:
         raft.tick(now)
         if self._retry_proposal_at is not None and now >= self._retry_proposal_at:
             self._retry_proposal()
+        if self._next_slice_at is not None and now >= self._next_slice_at:
+            self._run_slice()
         self._process_raft_changes(leadership)
         if raft.state is State.WRITABLE_LEADER and (expired := self._lease_timers.pop_expired(now, self.store.leases)):
             self._propose(entries.LeaseRevocation("", expired), [])
         for watch in self._watchers.pop_expired(now):
             self._respond_to_watch(watch, self.store.revision + 1)
+        if self._next_slice_at is None and (self._jobs or raft.has_snapshot_work):
+            self._next_slice_at = now + self.settings.slice_pause_seconds
         effects, raft.effects = raft.effects, []
         return effects
 
@@ -195,9 +203,8 @@ class RegistryMachine:
             for waiter, result in self._transfer_requests.pop_finished(self._now, raft):
                 self._reply(waiter, result)
         if self._snapshots.is_due and self.state is not State.DAMAGED:
-            record = self.take_snapshot()
-            self._snapshots.on_write_started(self.store.index, len(record))
-            raft.effects.append(Notify("snapshot", record))
+            self._snapshots.on_started(self.store.index)
+            self._start_job(self._encode_local_snapshot(self._encode_state(), raft.log, raft.run_id))
         if self._announced_state != (raft.state, raft.current_term, raft.leader, raft.leader_status):
             if raft.is_leader:
                 raft.leader_status = LeaderStatus(PHASE_BY_STATE[raft.state], raft.state is State.WRITABLE_LEADER)
@@ -335,31 +342,68 @@ class RegistryMachine:
             result = batch.results
         self.raft.effects.append(Reply(waiter.request_number, result, waiter.cause))
 
-    # --- snapshots ---
+    # --- snapshots and other work that is done in slices ---
+
+    def _start_job(self, steps: Steps[None]) -> None:
+        """Queue a job. If none is waiting, do its first slice now, which is all that a small registry needs."""
+        job = Job(steps)
+        if self._jobs or not job.advance(self.settings.slice_bytes):
+            self._jobs.append(job)
+
+    def _run_slice(self) -> None:
+        self._next_slice_at = None
+        if self._jobs and self._jobs[0].advance(self.settings.slice_bytes):
+            self._jobs.popleft()
+        self.raft.work_on_snapshots(self._now)
+
+    def _encode_state(self) -> Steps[bytearray]:
+        """Return the steps that encode the state as it is now, whatever is applied in between."""
+        position = self.raft.log.position_at(self.store.index)
+        assert position is not None
+        return snapshot_codec.encode(self.store.view(), position.digest)
+
+    def _encode_local_snapshot(self, encoding: Steps[bytearray], log: Log, run_id: int) -> Steps[None]:
+        record = yield from encoding
+        # The snapshot must not be written into a replica that was replaced or found damaged in the meantime.
+        if self.raft.log is log and self.raft.run_id == run_id:
+            self._snapshots.on_encoded(len(record))
+            self.raft.effects.append(Notify("snapshot", record))
 
     def _on_snapshot_written(self, event: messages.SnapshotWritten) -> None:
         if (compactable_index := self._snapshots.on_written(event.index)) is not None:
             # A full disk may lack entries that the snapshot covers. They stay in memory until they are written.
-            self.raft.log.compact_to(min(compactable_index, self.raft.unsynced.durable_index))
+            self._start_job(self.raft.log.compact_to(min(compactable_index, self.raft.unsynced.durable_index)))
 
-    def take_snapshot(self) -> bytes:
-        """Return a snapshot record of the applied state."""
-        position = self.raft.log.position_at(self.store.index)
-        assert position is not None
-        return encode_snapshot(self.store, position.digest)
+    def _start_backup(self, waiter: Waiter) -> None:
+        """Respond with a snapshot of the current state, once it is encoded. Raises Busy."""
 
-    def install_snapshot(self, record: bytes) -> Position | None:
-        """Replace the state with the primary's snapshot. Return None if it is corrupt."""
-        try:
-            snapshot = records.decode_single(record, records.SNAPSHOT)
-            store, position = decode_snapshot(snapshot, self.settings)
-        except (records.BadRecord, msgspec.MsgspecError, ValueError):
-            return None
+        def respond(encoding: Steps[bytearray]) -> Steps[None]:
+            self._reply(waiter, (yield from encoding))
+            self._is_taking_backup = False
+
+        if self._is_taking_backup:
+            raise Busy("another backup is being taken from this server", "try again when it is done")
+        self._is_taking_backup = True
+        self._start_job(respond(self._encode_state()))
+
+    @property
+    def applied_index(self) -> int:
+        """The index of the last applied entry."""
+        return self.store.index
+
+    def take_snapshot(self) -> Job[bytearray]:
+        """Return a job that encodes the state as it is now."""
+        return Job(self._encode_state())
+
+    def install_snapshot(self, store: Store, position: Position, size: int) -> None:
+        """Replace the state and the log with those of the primary's snapshot of `size` bytes."""
+        old_store, old_log = self.store, self.raft.log
         self.store = store
         self.raft.log = Log(position, membership.read_from_store(store))
-        self._snapshots.on_installed(position.index, len(record))
+        self._start_job(old_store.release())
+        self._start_job(old_log.release())
+        self._snapshots.on_installed(position.index, size)
         self._highest_counters = (0, 0, 0) if self.state is State.DAMAGED else self._highest_counters
-        return position
 
     def log_time(self) -> int:
         """Return the log time of the newest entry."""
@@ -479,16 +523,17 @@ class RegistryMachine:
     def _handle_query(self, request: Any, waiter: Waiter) -> None:
         """Serve a read from the applied state: at once if it may be stale, otherwise after confirming leadership."""
         if getattr(request, "consistency", "linear") == "stale":
-            self._reply(waiter, self._execute_query(request))
+            self._execute_query(request, waiter)
         else:
-            self._read_linearizably(waiter, lambda: self._reply(waiter, self._execute_query(request)))
+            self._read_linearizably(waiter, lambda: self._execute_query(request, waiter))
 
-    def _execute_query(self, request: Any) -> Any:
+    def _execute_query(self, request: Any, waiter: Waiter) -> None:
         if isinstance(request, messages.Backup):
-            return self.take_snapshot()
-        if isinstance(request, messages.LeaseQuery):
-            return leases.execute_query(self._now, request, self.store.leases, self._lease_timers)
-        return queries.execute(self.store, request, self.epoch, self.settings.max_list_bytes)
+            self._start_backup(waiter)
+        elif isinstance(request, messages.LeaseQuery):
+            self._reply(waiter, leases.execute_query(self._now, request, self.store.leases, self._lease_timers))
+        else:
+            self._reply(waiter, queries.execute(self.store, request, self.epoch, self.settings.max_list_bytes))
 
     def _handle_status(self, request: messages.Status, waiter: Waiter) -> None:
         report = status.build_report(

@@ -474,7 +474,7 @@ class TransferLeadership(RegistryRequest[TransferResult], frozen=True):
     to: int = 0
 
 
-class Backup(RegistryRequest[bytes], frozen=True):
+class Backup(RegistryRequest[bytearray], frozen=True):
     """Take a snapshot on the primary and return its record."""
 
     method = "backup"

@@ -53,6 +53,10 @@ class Settings(msgspec.Struct, frozen=True):
     disk_retry_seconds: float = 1.0
     poller_expiry_seconds: float = 60.0  # How long after its last poll a node is still notified.
 
+    # Work that grows with the data, such as a snapshot, is done in slices. Each takes a few milliseconds.
+    slice_bytes: int = 1 * MIB
+    slice_pause_seconds: float = 0.001  # Other threads and the rest of the event loop run in between.
+
     # Raft.
     heartbeat_seconds: float = 0.2
     min_election_seconds: float = 1.0  # Each election timeout is drawn from this range, to avoid split votes.

@@ -20,7 +20,7 @@ from ..keys import check_key
 from ..settings import Settings
 from ..state.entries import SystemEntry
 from ..state.lease_table import Lease
-from ..state.store import Image, Store, WatchBatch
+from ..state.store import Store, View, WatchBatch
 from ..state.watch_history import Event, History
 from . import layout
 from .layout import EntryHeader, Header, LeaseRecord, Outcome, PrimaryRecord, Row, Successor
@@ -83,8 +83,6 @@ class Mirror(Store):
         for modified, changed in groupby(rows, attrgetter("modified")):
             control_changed |= self._apply_revision(modified, changed)
         self._history.trim()
-        if len(self._unhashed_keys) >= layout.MAX_BATCH_OPERATIONS * 16:
-            self._hash_changed_keys()
         return control_changed
 
     def _apply_revision(self, modified: int, rows: Iterable[Row]) -> bool:
@@ -200,6 +198,7 @@ class Mirror(Store):
             return WatchBatch(start, self.revision, batch.events)
         return batch
 
-    def to_image(self) -> Image:
+    def view(self) -> View:
         """Return the state for a backup. It has no request ids, so a retry that spans a restore expires."""
-        return msgspec.structs.replace(super().to_image(), evicted_index=self.index)
+        image, items, leases = super().view()
+        return View(msgspec.structs.replace(image, evicted_index=self.index), items, leases)

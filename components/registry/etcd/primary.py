@@ -12,10 +12,10 @@ from ....bus.rpc.client import Client
 from ....errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch, UsageError
 from .. import messages
 from ..messages import RegistryRequest
-from ..raft.replay import encode_snapshot
 from ..requests import leases, queries, validation
-from ..state import records
+from ..state import records, snapshot_codec
 from ..state.entries import Transaction
+from ..state.jobs import Job
 from . import large_writes, layout
 from .connection import EtcdLeaseNotFound
 from .faults import Fault
@@ -68,8 +68,16 @@ class Primary:
                 return queries.execute(self._mirror, request, self.fence.epoch, self._mirror.settings.max_list_bytes)
             case messages.Backup():
                 await self.fence.confirm_epoch()
-                return encode_snapshot(self._mirror, records.INITIAL_DIGEST)
+                return await self._take_snapshot()
         raise UsageError(f"unsupported registry request {type(request).__name__}")
+
+    async def _take_snapshot(self) -> bytearray:
+        settings = self._mirror.settings
+        job = Job(snapshot_codec.encode(self._mirror.view(), records.INITIAL_DIGEST))
+        while not job.is_done:
+            await asyncio.sleep(settings.slice_pause_seconds)
+            job.advance(settings.slice_bytes)
+        return job.result
 
     def _check_writable(self, request_id: str, system: bool = False) -> None:
         if request_id in self._mirror.outcomes:

@@ -9,13 +9,14 @@ from __future__ import annotations
 import msgspec
 
 from ..settings import BASE_FORMAT
+from ..state.jobs import Job
 
 
 class SnapshotTransfer(msgspec.Struct):
     """A snapshot transfer in progress. The follower has the first `offset` bytes."""
 
     index: int
-    data: bytes
+    encoding: Job[bytearray]  # Nothing is sent until this is done.
     offset: int = 0
     idle_heartbeats: int = 0  # Heartbeats since the last chunk was sent.
 

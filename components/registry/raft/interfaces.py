@@ -9,6 +9,8 @@ from ....bus.machine import Effect
 from ..messages import Phase
 from ..settings import Settings
 from ..state.entries import Body, Entry
+from ..state.jobs import Job
+from ..state.store import Store
 from .memory_log import Log, Position
 from .peer_messages import PeerMessage
 from .states import State, Trigger
@@ -32,11 +34,15 @@ class RandomSource(Protocol):
 class StateMachine(Protocol):
     """The state that committed entries are applied to."""
 
-    def take_snapshot(self) -> bytes:
-        """Return a snapshot record of the applied state."""
+    @property
+    def applied_index(self) -> int:
+        """The index of the last applied entry."""
 
-    def install_snapshot(self, record: bytes) -> Position | None:
-        """Replace the state with a snapshot. Return its log position, or None if it is corrupt."""
+    def take_snapshot(self) -> Job[bytearray]:
+        """Return a job that encodes the state as it is now."""
+
+    def install_snapshot(self, store: Store, position: Position, size: int) -> None:
+        """Replace the state and the log with those of a snapshot of `size` bytes."""
 
     def log_time(self) -> int:
         """Return the log time of the newest entry, applied or not."""
@@ -60,6 +66,7 @@ class RaftNode(Protocol):
     disk_full_reason: str
     disk_retry_at: float | None
     flush_due: bool
+    has_snapshot_work: bool
     effects: list[Effect]
     cause: str
     settings: Settings

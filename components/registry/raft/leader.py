@@ -16,7 +16,7 @@ import msgspec
 from ....errors import Busy, NotFound, Refused
 from ..messages import ChangeServers
 from ..settings import BASE_FORMAT, LEASE_FORMAT
-from ..state import entries, records
+from ..state import entries
 from ..state.store import Store
 from . import membership, peer_messages
 from .follower_progress import Progress, SnapshotTransfer
@@ -484,22 +484,30 @@ class Leadership:
                     # the snapshot gives them all back.
                     progress.rebuild_min_index = raft.log.last_index + 1
                     raft.propose(now, entries.ReplicaDamaged(server, progress.run_id))
-            if progress.damaged and progress.rebuild_min_index > raft.log.commit_index:
-                return
             assert raft.state_machine is not None
-            record = raft.state_machine.take_snapshot()
-            if progress.damaged and records.index_of(record) < progress.rebuild_min_index:
+            if progress.damaged and progress.rebuild_min_index > raft.state_machine.applied_index:
                 return
-            progress.snapshot = SnapshotTransfer(records.index_of(record), record)
-        elif progress.snapshot.idle_heartbeats < RESEND_AFTER_HEARTBEATS:
-            return
-        self._send_snapshot_chunk(server, progress, progress.snapshot)
+            progress.snapshot = SnapshotTransfer(raft.state_machine.applied_index, raft.state_machine.take_snapshot())
+            self._encode_snapshot_slice(server, progress, progress.snapshot)
+        elif progress.snapshot.encoding.is_done and progress.snapshot.idle_heartbeats >= RESEND_AFTER_HEARTBEATS:
+            self._send_snapshot_chunk(server, progress, progress.snapshot)
+
+    def work_on_snapshots(self) -> None:
+        """Encode a slice of each snapshot that a follower is waiting for."""
+        for server, progress in self.followers.items():
+            if progress.snapshot and not progress.snapshot.encoding.is_done:
+                self._encode_snapshot_slice(server, progress, progress.snapshot)
+
+    def _encode_snapshot_slice(self, server: int, progress: Progress, snapshot: SnapshotTransfer) -> None:
+        if snapshot.encoding.advance(self._raft.settings.slice_bytes):
+            self._send_snapshot_chunk(server, progress, snapshot)
+        else:
+            self._raft.has_snapshot_work = True
 
     def _send_snapshot_chunk(self, server: int, progress: Progress, snapshot: SnapshotTransfer) -> None:
-        raft = self._raft
+        raft, record = self._raft, snapshot.encoding.result
         snapshot.idle_heartbeats = 0
-        data = snapshot.data[snapshot.offset : snapshot.offset + raft.settings.snapshot_chunk_bytes]
-        size = len(snapshot.data)
+        data, size = bytes(record[snapshot.offset : snapshot.offset + raft.settings.snapshot_chunk_bytes]), len(record)
         raft.send(
             server,
             peer_messages.InstallSnapshot(
@@ -515,9 +523,11 @@ class Leadership:
         if progress is None or progress.snapshot is None or progress.snapshot.index != message.last_included_index:
             return
         snapshot = progress.snapshot
+        if not snapshot.encoding.is_done:
+            return  # This responds to an earlier transfer.
         # An unchanged offset may be a duplicate response, and answering it would double every later chunk. If the chunk
         # was lost instead, `_maybe_send_snapshot` resends it.
-        if message.offset != snapshot.offset and message.offset < len(snapshot.data):
+        if message.offset != snapshot.offset and message.offset < len(snapshot.encoding.result):
             snapshot.offset = message.offset
             self._send_snapshot_chunk(source, progress, snapshot)
 

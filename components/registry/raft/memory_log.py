@@ -11,6 +11,7 @@ import msgspec
 
 from ..state import entries, records
 from ..state.entries import Configuration
+from ..state.jobs import ROW_COST_BYTES, Steps
 
 
 class Position(msgspec.Struct, frozen=True, gc=False):
@@ -33,6 +34,11 @@ class _StoredEntry(msgspec.Struct, frozen=True, gc=False):
     term: int
     digest: bytes
     data: bytes
+
+
+def _release(stored_entries: list[_StoredEntry]) -> Steps[None]:
+    while stored_entries:
+        yield ROW_COST_BYTES + len(stored_entries.pop().data)
 
 
 class Log:
@@ -117,15 +123,21 @@ class Log:
         assert self.commit_index <= index <= self.last_index, f"{index} cannot be committed after {self.commit_index}"
         self.commit_index = index
 
-    def compact_to(self, index: int) -> None:
-        """Drop the entries up to `index`, which a snapshot covers."""
+    def compact_to(self, index: int) -> Steps[None]:
+        """Drop the entries up to `index`, which a snapshot covers. Return the steps that free their memory."""
         position = self.position_at(index)
         if position is None or index > self.commit_index:
-            return
-        del self._entries[: index - self.base.index]
+            return _release([])
+        dropped = self._entries[: index - self.base.index]
+        del self._entries[: len(dropped)]
         self.base = position
         while len(self._configurations) > 1 and self._configurations[1][0] <= index:
             del self._configurations[0]
+        return _release(dropped)
+
+    def release(self) -> Steps[None]:
+        """Free the entries of a log that is no longer used."""
+        return _release(self._entries)
 
     def check_invariants(self) -> None:
         """Check INV-3 and INV-6."""

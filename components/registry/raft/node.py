@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
 from ....bus.machine import Effect, ImpossibleTransition, Notify, Send
 from ..settings import NEWEST_FORMAT, Settings
@@ -64,6 +64,7 @@ class Raft:
         self.election = Election(self)
         self._incoming_snapshot: IncomingSnapshot | None = None
         self.flush_due = False  # There is something to send at the end of this event loop iteration.
+        self.has_snapshot_work = False  # `work_on_snapshots` must be called soon.
         self._format_trace: Callable[[], str] = str
 
     @property
@@ -127,6 +128,20 @@ class Raft:
             self.leadership.tick(now)
         elif now >= self.election.deadline and (self.state in NON_LEADER_STATES or self.leader):
             self.election.on_timeout(now)
+
+    def work_on_snapshots(self, now: float) -> None:
+        """Do one slice of the work on snapshots that are to be sent, or that were received."""
+        self.has_snapshot_work = False
+        incoming = self._incoming_snapshot
+        if self.leadership:
+            self.leadership.work_on_snapshots()
+        elif incoming is None or not incoming.is_complete or incoming.decoding.is_done:
+            return
+        elif not incoming.decoding.advance(self.settings.slice_bytes):
+            self.has_snapshot_work = True
+        elif (self.leader, self.current_term) == (incoming.source, incoming.last_message.term):
+            # Much may have changed during the decoding, so the last chunk passes all checks again, like a duplicate.
+            self._handle_install_snapshot(now, incoming.source, incoming.last_message)
 
     def transition(self, trigger: Trigger) -> None:
         """Apply a state transition."""
@@ -264,6 +279,7 @@ class Raft:
         """Move to a newer term as a follower. Without `persist`, the caller must write the term."""
         self.current_term, self.voted_for = term, 0
         self.hard_state_dirty = True
+        self._incoming_snapshot = None
         if self.is_leader or self.leader:
             self.forget_leader()
         if self.state is not State.FOLLOWER:
@@ -493,19 +509,19 @@ class Raft:
         incoming = self._incoming_snapshot
         identity = (source, message.last_included_index, message.size)
         if incoming is None or (incoming.source, incoming.index, incoming.size) != identity:
-            incoming = self._incoming_snapshot = IncomingSnapshot(*identity)
-        # Any other chunk is a duplicate or follows a lost one. The response tells the leader where to continue.
-        if message.offset == len(incoming.data):
-            incoming.data += message.data
+            incoming = self._incoming_snapshot = IncomingSnapshot(source, message, self.settings)
+        incoming.add_chunk(message)
         if self.state is not State.DAMAGED and incoming.is_prefix_of(self.log):
             # Keep the log, because its later entries may have been acknowledged (thesis, figure 5.3).
             self._incoming_snapshot = None
             self.log.commit_to(message.last_included_index)
             self._send_success(source, message.round, message.last_included_index)
             return
-        if len(incoming.data) == incoming.size:
+        if incoming.is_complete and not incoming.decoding.advance(self.settings.slice_bytes):
+            self.has_snapshot_work = True
+        elif incoming.is_complete:
             self._incoming_snapshot = None
-            if self._install_snapshot(message, bytes(incoming.data)):
+            if self._install_snapshot(message, incoming):
                 response = Send(
                     peer_messages.server_address(source),
                     self._success_response(message.round, message.last_included_index),
@@ -515,7 +531,9 @@ class Raft:
                 assert self._unsynced_snapshot is not None
                 self.persist([hard_state, self._unsynced_snapshot], [response])
                 return
-            incoming = IncomingSnapshot(*identity)  # The snapshot is corrupt, so ask for it again from offset 0.
+            # The snapshot is corrupt, so ask for it again from offset 0.
+            incoming = IncomingSnapshot(source, message, self.settings)
+        # The response tells the leader where to continue.
         progress = peer_messages.InstallSnapshotResponse(
             message.generation,
             message.term,
@@ -526,17 +544,19 @@ class Raft:
         )
         self.send(source, progress)
 
-    def _install_snapshot(self, message: peer_messages.InstallSnapshot, record: bytes) -> bool:
+    def _install_snapshot(self, message: peer_messages.InstallSnapshot, incoming: IncomingSnapshot) -> bool:
         """Replace the state and the log with a snapshot. Return False if it is corrupt."""
         assert self.state_machine is not None
-        if (position := self.state_machine.install_snapshot(record)) is None:
+        if incoming.decoding.result is None:
             return False
+        store, position = incoming.decoding.result
+        self.state_machine.install_snapshot(store, position, incoming.size)
         self.generation = message.generation
         if self.state is State.DAMAGED:
             # The lost replica may have voted in this term. A vote for the current leader is the only safe assumption.
             self.voted_for = self.leader
         self.hard_state_dirty = False  # The caller writes the term and vote together with the snapshot.
-        self._unsynced_snapshot = record
+        self._unsynced_snapshot = cast(bytes, incoming.data)  # It no longer changes, and is too large to copy.
         self.unsynced = self.unsynced.after_log_reset()
         self._written_commit_hint = position.index
         return True

@@ -8,13 +8,13 @@ from __future__ import annotations
 import msgspec
 
 from ..settings import Settings
-from ..state import entries, records
-from ..state.store import Image, Store
+from ..state import entries, records, snapshot_codec
+from ..state.jobs import Job
+from ..state.store import Store
 from ..storage.contents import Damage, Loaded
 from . import membership
 from .memory_log import EMPTY_LOG_POSITION, Log, Position
 
-_image_decoder = msgspec.msgpack.Decoder(Image)
 _NO_SERVERS = entries.Configuration(())
 
 
@@ -37,16 +37,8 @@ class Recovered(msgspec.Struct):
 
 
 def encode_snapshot(store: Store, digest: bytes) -> bytes:
-    """Encode a snapshot: the last entry's digest followed by the state."""
-    payload = digest + msgspec.msgpack.encode(store.to_image())
-    return records.encode(records.SNAPSHOT, store.epoch, store.index, payload, records.SEEDS[records.SNAPSHOT])
-
-
-def decode_snapshot(snapshot: records.Record, settings: Settings) -> tuple[Store, Position]:
-    """Return a snapshot's store and log position. Raises ValueError or MsgspecError."""
-    digest = snapshot.payload[: records.DIGEST_BYTES]
-    store = Store.from_image(_image_decoder.decode(memoryview(snapshot.payload)[records.DIGEST_BYTES :]), settings)
-    return store, Position(snapshot.index, snapshot.term, digest)
+    """Return the snapshot record of a store whose last entry has this digest. Blocks until it is complete."""
+    return bytes(Job(snapshot_codec.encode(store.view(), digest)).finish())
 
 
 def recover(loaded: Loaded, settings: Settings, location: str = "the registry's folder") -> Recovered:
@@ -68,7 +60,8 @@ def _replay(loaded: Loaded, settings: Settings) -> Recovered:
     store, base = Store(settings), EMPTY_LOG_POSITION
     snapshot_bytes = 0
     if loaded.snapshot:
-        store, base = decode_snapshot(loaded.snapshot, settings)
+        store, digest = Job(snapshot_codec.decode_payload(memoryview(loaded.snapshot.payload), settings)).finish()
+        base = Position(loaded.snapshot.index, loaded.snapshot.term, digest)
         snapshot_bytes = len(loaded.snapshot.payload)
     log = Log(base, membership.read_from_store(store))
     commit_index = max(loaded.commit_index, base.index)

@@ -2,22 +2,50 @@
 
 from __future__ import annotations
 
-from ..state import records
-from .memory_log import Log
+import msgspec
+
+from ..settings import Settings
+from ..state import records, snapshot_codec
+from ..state.jobs import Job, Steps
+from ..state.store import Store
+from .memory_log import Log, Position
+from .peer_messages import InstallSnapshot
 
 
 class IncomingSnapshot:
-    """A snapshot being received in chunks."""
+    """A snapshot that is received in chunks, and then decoded in slices."""
 
-    def __init__(self, source: int, index: int, size: int) -> None:
-        self.source, self.index, self.size = source, index, size
+    def __init__(self, source: int, message: InstallSnapshot, settings: Settings) -> None:
+        self.source, self.index, self.size = source, message.last_included_index, message.size
+        self.last_message = message
         self.data = bytearray()
+        self.decoding = Job(_decode(self.data, settings))  # It must not be advanced before the last chunk.
+
+    def add_chunk(self, message: InstallSnapshot) -> None:
+        """Add a chunk if it is the next. Any other is a duplicate or follows a lost one."""
+        self.last_message = message
+        if message.offset == len(self.data) < self.size:
+            self.data += message.data
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all chunks have arrived."""
+        return len(self.data) >= self.size
 
     def is_prefix_of(self, log: Log) -> bool:
         """Whether `log` holds the snapshot's last entry. False until the first chunk arrives."""
         position = log.position_at(self.index)
         # A snapshot's payload starts with the digest of its last entry.
         return position is not None and self.data.startswith(position.digest, records.HEADER.size)
+
+
+def _decode(record: bytearray, settings: Settings) -> Steps[tuple[Store, Position] | None]:
+    """Return a snapshot's store and log position, or None if it is corrupt."""
+    try:
+        store, digest = yield from snapshot_codec.decode(record, settings)
+    except (msgspec.MsgspecError, ValueError):
+        return None
+    return store, Position(store.index, store.epoch, digest)
 
 
 class SnapshotSchedule:
@@ -39,10 +67,13 @@ class SnapshotSchedule:
         """Whether a snapshot should be taken now."""
         return not self._writing_index and self._log_bytes >= max(self._min_log_bytes, self._snapshot_bytes // 2)
 
-    def on_write_started(self, index: int, size: int) -> None:
-        """Record that a snapshot is being written."""
+    def on_started(self, index: int) -> None:
+        """Record that a snapshot is being encoded, and will then be written."""
         self._writing_index = index
         self._log_bytes = 0
+
+    def on_encoded(self, size: int) -> None:
+        """Record the size of the snapshot."""
         self._snapshot_bytes = size
 
     def on_written(self, index: int) -> int | None:

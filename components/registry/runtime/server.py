@@ -15,8 +15,6 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-import msgspec
-
 from ....bus.machine import Address, Effect, Message, Notify, Persist, Persisted, Publish, Received, Send
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
@@ -31,7 +29,7 @@ from ..raft.peer_messages import DirectEndpoints, RebuildRequest, server_address
 from ..raft.replay import recover
 from ..raft.states import STALE_HINT
 from ..settings import Settings
-from ..state import records
+from ..state import records, snapshot_codec
 from ..storage.durable_files import NoSpaceError
 from ..storage.wal_writer import Writer
 from ..storage.write_ahead_log import Disk
@@ -341,16 +339,8 @@ class EmbeddedEngine:
         self._driver.feed(messages.SnapshotWritten(self._snapshot_index))
 
 
-class _ImagePrefix(msgspec.Struct, array_like=True, frozen=True):
-    """The leading fields of a snapshot image."""
-
-    cluster_id: str
-    generation: int
-
-
 def _generation_after(data: Sequence[bytes], current: int) -> int:
     """Return the replica's generation after a write, which changes only if the write installs a snapshot."""
     if len(data) < 2 or records.kind_of(data[1]) != records.SNAPSHOT:
         return current
-    payload = memoryview(records.decode_single(data[1], records.SNAPSHOT).payload)
-    return msgspec.msgpack.decode(payload[records.DIGEST_BYTES :], type=_ImagePrefix).generation
+    return snapshot_codec.read_generation(data[1])

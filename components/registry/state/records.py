@@ -21,6 +21,9 @@ MAX_COPIED_PAYLOAD_BYTES = 4096
 DIGEST_BYTES = 16
 INITIAL_DIGEST = bytes(DIGEST_BYTES)  # The first entry of a log is chained to this.
 
+Encoded = bytes | bytearray
+"""An encoded record. A snapshot stays in the buffer that it was built in, because a copy would block for too long."""
+
 # Kinds below 32 are log entries, which `entries.KINDS` lists. The others structure the files.
 SEGMENT, BATCH, SNAPSHOT, IDENTITY, HARD_STATE, SYNC_MARK, TRUNCATION, COMMIT_HINT = range(32, 40)
 SEEDS = {
@@ -92,17 +95,17 @@ def encode_commit_hint(index: int) -> bytes:
     return encode(COMMIT_HINT, 0, index, b"", SEEDS[COMMIT_HINT])
 
 
-def digest_of(record: bytes) -> bytes:
+def digest_of(record: Encoded) -> bytes:
     """Return the digest of an encoded record."""
-    return record[-DIGEST_BYTES:]
+    return bytes(record[-DIGEST_BYTES:])
 
 
-def kind_of(record: bytes) -> int:
+def kind_of(record: Encoded) -> int:
     """Return the kind of a trusted record, without verifying it."""
     return record[KIND_OFFSET]
 
 
-def index_of(record: bytes) -> int:
+def index_of(record: Encoded) -> int:
     """Return the index of a trusted record, without verifying it."""
     index: int = HEADER.unpack_from(record)[4]
     return index
@@ -152,6 +155,16 @@ def decode(data: bytes | memoryview, position: int, previous_digest: bytes, kind
     return Record(
         actual_kind, term, index, bytes(data[payload_start : payload_start + length]), stored_digest, position, end
     )
+
+
+def decode_parts(header: bytes, payload: bytes, digest: bytes, kind: int) -> Record | None:
+    """Like `decode_single` for a file that was read in three parts, but without copying. None means invalid."""
+    if len(header) != HEADER.size or compute_digest(SEEDS[kind], header, payload) != digest:
+        return None
+    magic, length, actual_kind, term, index = HEADER.unpack(header)
+    if (magic, length, actual_kind) != (MAGIC, len(payload), kind):
+        return None
+    return Record(kind, term, index, payload, digest, 0, HEADER.size + length + DIGEST_BYTES)
 
 
 def decode_single(data: bytes, kind: int) -> Record:

@@ -9,11 +9,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from functools import partial
 from hashlib import blake2b
-from itertools import repeat
-from operator import methodcaller
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -35,15 +32,15 @@ from .entries import (
     Transaction,
     WritesOpened,
 )
+from .jobs import ROW_COST_BYTES, Steps
 from .lease_table import Lease, LeaseRow, LeaseTable, lease_id_at
-from .sorted_keys import SortedKeys
+from .sorted_map import SortedMap
 from .watch_history import Event, History
 
-MAX_UNHASHED_KEYS = 2048
-"""Number of changed keys at which the state hash is updated, which takes a few milliseconds."""
+MAX_REHASHED_VALUE_BYTES = 2048
+"""A larger value's hash is cached, so that deleting many keys does not cost as much as writing them did."""
 
 _HASH_MASK = (1 << 128) - 1
-_digest_of = methodcaller("digest")
 _pack = msgspec.msgpack.Encoder().encode
 _unpack = msgspec.msgpack.Decoder().decode
 
@@ -105,6 +102,14 @@ class Image(msgspec.Struct, array_like=True, frozen=True):
     leases: list[LeaseRow] = []
 
 
+class View(NamedTuple):
+    """The state at one index, which later entries do not change. `image` lacks the items and the leases."""
+
+    image: Image
+    items: SortedMap[Item]
+    leases: LeaseTable
+
+
 def _hash_item(*parts: str | int | Item | RetainedEntry | Lease) -> int:
     return int.from_bytes(blake2b(_pack(parts), digest_size=16).digest())
 
@@ -127,10 +132,8 @@ class Store:
         self._hash = 0  # The sum of the hashes of all items.
         self._checked_index = -1
         self.evicted_index = 0  # The index of the newest outcome that is no longer retained.
-        self._items: dict[str, Item] = {}
-        self._item_hashes: dict[str, int] = {}
-        self._unhashed_keys: set[str] = set()  # The keys that changed since `_item_hashes` was updated.
-        self._keys = SortedKeys()
+        self._items: SortedMap[Item] = SortedMap()
+        self._large_item_hashes: SortedMap[int] = SortedMap()
         self._system: dict[tuple[str, str], list[RetainedEntry]] = {}
         self._outcomes: OrderedDict[str, Outcome] = OrderedDict()
         self._history = History(self.settings, 1)
@@ -144,8 +147,6 @@ class Store:
         self.index, self.epoch, self.time = entry.index, entry.term, max(self.time, entry.time)
         outcomes = self._apply_body(entry.body)
         self._history.trim()
-        if len(self._unhashed_keys) >= MAX_UNHASHED_KEYS:
-            self._hash_changed_keys()
         return outcomes
 
     def _apply_body(self, body: Body) -> tuple[Outcome, ...]:
@@ -276,18 +277,12 @@ class Store:
         events: list[Event] = []
         for key, value in operations:
             old = items.get(key)
+            if old is not None:
+                self._discount_item(key, old)
             if value is not None:
-                items[key] = Item(value, revision, revision if old is None else old.create_revision)
-                self.data_bytes += len(value) + (len(key) if old is None else -len(old.value))
-                if old is None:
-                    self._keys.add(key)
-            elif old is not None:
-                del items[key]
-                self.data_bytes -= len(key) + len(old.value)
-                self._keys.remove(key)
-            else:
+                self._put_item(key, Item(value, revision, revision if old is None else old.create_revision))
+            elif items.pop(key) is None:
                 continue
-            self._unhashed_keys.add(key)
             events.append(Event(key, value, leases.get(key) if leases else None))
         if leases or self.leases.attached:
             self._reattach_keys(events)
@@ -295,13 +290,20 @@ class Store:
             self.revision = revision
             self._history.add(revision, self.time, tuple(events))
 
-    def _hash_changed_keys(self) -> None:
-        keys, self._unhashed_keys = self._unhashed_keys, set()
-        for key in keys:  # The hash is a sum, so the iteration order does not matter.
-            self._hash -= self._item_hashes.pop(key, 0)
-            if (item := self._items.get(key)) is not None:
-                self._item_hashes[key] = item_hash = _hash_item("item", key, item)
-                self._hash += item_hash
+    def _put_item(self, key: str, item: Item) -> None:
+        """Store an item, and count it in the state hash and the size."""
+        self._items.put(key, item)
+        item_hash = _hash_item("item", key, item)
+        if len(item.value) > MAX_REHASHED_VALUE_BYTES:
+            self._large_item_hashes.put(key, item_hash)
+        self._hash += item_hash
+        self.data_bytes += len(key) + len(item.value)
+
+    def _discount_item(self, key: str, item: Item) -> None:
+        """Take an item that is about to be replaced or deleted out of the state hash and the size."""
+        cached_hash = self._large_item_hashes.pop(key) if len(item.value) > MAX_REHASHED_VALUE_BYTES else None
+        self._hash -= cached_hash or _hash_item("item", key, item)
+        self.data_bytes -= len(key) + len(item.value)
 
     def _retain_outcome(self, request_id: str, outcome: Outcome) -> Outcome:
         if request_id:
@@ -316,7 +318,6 @@ class Store:
     @property
     def state_hash(self) -> int:
         """A 128-bit hash of the state."""
-        self._hash_changed_keys()
         return self._hash & _HASH_MASK
 
     @property
@@ -338,11 +339,11 @@ class Store:
 
     def ls(self, prefix: str, after: str = "") -> Iterator[tuple[str, Item]]:
         """Yield the items under `prefix` in key order, starting after `after`."""
-        for key in self._keys.iterate_from(max(prefix, after)):
+        for key, item in self._items.items(max(prefix, after)):
             if not key.startswith(prefix):
                 return
             if key != after:
-                yield key, self._items[key]
+                yield key, item
 
     def outcome_of(self, request_id: str) -> Outcome | None:
         """Return the retained result for a request id, if any."""
@@ -375,9 +376,9 @@ class Store:
 
     # --- snapshots and checks ---
 
-    def to_image(self) -> Image:
-        """Return the full state in a deterministic order."""
-        return Image(
+    def view(self) -> View:
+        """Return the current state, without copying the keys."""
+        image = Image(
             self.cluster_id,
             self.generation,
             self.epoch,
@@ -386,47 +387,67 @@ class Store:
             self.writes_opened_index,
             self.revision,
             self.state_hash.to_bytes(16),
-            [(key, self._items[key]) for key in self._keys],
+            [],
             [(kind, slot, slot_entries) for (kind, slot), slot_entries in sorted(self._system.items())],
             list(self._outcomes.items()),
             self.evicted_index,
             self.format,
-            self.leases.rows(),
         )
+        return View(image, self._items.copy(), self.leases.copy())
+
+    def release(self) -> Steps[None]:
+        """Return steps that keep the keys alive after this store is dropped, and then free them gradually."""
+        maps = (self._items.copy(), self._large_item_hashes.copy(), self.leases.attached.copy())
+        return (ROW_COST_BYTES for sorted_map in maps for _ in sorted_map.drain())
+
+    def to_image(self) -> Image:
+        """Return the full state in a deterministic order. This handles all keys at once, so a server uses `view`."""
+        image, items, leases = self.view()
+        return msgspec.structs.replace(image, items=list(items.items()), leases=list(leases.rows()))
 
     @classmethod
     def from_image(cls, image: Image, settings: Settings | None = None) -> Store:
         """Build a store from a snapshot image. Raises ValueError on a state hash mismatch."""
         store = cls(settings)
-        store.cluster_id, store.generation, store.writes_opened_index = (
-            image.cluster_id,
-            image.generation,
-            image.writes_opened_index,
-        )
-        store.epoch, store.index, store.time, store.revision = image.epoch, image.index, image.time, image.revision
-        store._items = dict(image.items)
-        store._keys = SortedKeys(store._items)
-        store.data_bytes = store._count_data_bytes()
-        store._system = {(kind, slot): slot_entries for kind, slot, slot_entries in image.system}
-        store._outcomes, store.evicted_index = OrderedDict(image.requests), image.evicted_index
-        store.format, store.leases = image.format, LeaseTable(image.leases)
-        store._history = History(store.settings, image.revision + 1)
-        store._item_hashes = dict(zip(store._items, store._hash_all_items(), strict=True))
-        store._hash = store._sum_hashes(store._item_hashes.values())
-        if store.state_hash.to_bytes(16) != image.state_hash:
-            raise ValueError(f"the snapshot at index {image.index} does not match its state hash")
+        store.load_rows(image.items, image.system, image.requests, image.leases)
+        store.finish_loading(image)
         return store
 
-    def _count_data_bytes(self) -> int:
-        return sum(len(key) + len(item.value) for key, item in self._items.items())
+    def load_rows(
+        self,
+        items: Iterable[tuple[str, Item]] = (),
+        system: Iterable[tuple[str, str, list[RetainedEntry]]] = (),
+        requests: Iterable[tuple[str, Outcome]] = (),
+        leases: Iterable[LeaseRow] = (),
+    ) -> None:
+        """Add part of an image's lists to a new store."""
+        for key, item in items:
+            self._put_item(key, item)
+        for kind, slot, slot_entries in system:
+            self._system[kind, slot] = slot_entries
+            self._hash += sum(_hash_item("system", kind, slot, retained) for retained in slot_entries)
+        self._outcomes.update(requests)
+        for lease_id, lease, keys in leases:
+            self.leases.add(lease_id, lease)
+            self._hash += _hash_item("lease", lease_id, lease)
+            for key in keys:
+                self.leases.attach(key, lease_id)
+                self._hash += _hash_item("attached", key, lease_id)
+
+    def finish_loading(self, image: Image) -> None:
+        """Take everything except the lists from an image. Raises ValueError on a state hash mismatch."""
+        self.cluster_id, self.generation, self.format = image.cluster_id, image.generation, image.format
+        self.epoch, self.index, self.time, self.revision = image.epoch, image.index, image.time, image.revision
+        self.writes_opened_index, self.evicted_index = image.writes_opened_index, image.evicted_index
+        self._history = History(self.settings, image.revision + 1)
+        if self.format > BASE_FORMAT:
+            self._hash += _hash_item("format", self.format)
+        if self.state_hash.to_bytes(16) != image.state_hash:
+            raise ValueError(f"the snapshot at index {image.index} does not match its state hash")
 
     def compute_hash(self) -> int:
         """Compute the state hash from scratch."""
-        return self._sum_hashes(self._hash_all_items())
-
-    def _sum_hashes(self, item_hashes: Iterable[int]) -> int:
-        """Return the state hash, given the hashes of the keys."""
-        total = sum(item_hashes)
+        total = sum(_hash_item("item", key, item) for key, item in self._items.items())
         for slot_key, slot_entries in self._system.items():
             total += sum(_hash_item("system", *slot_key, retained) for retained in slot_entries)
         total += _hash_item("format", self.format) if self.format > BASE_FORMAT else 0
@@ -434,20 +455,17 @@ class Store:
         total += sum(_hash_item("attached", key, lease_id) for key, lease_id in self.leases.attached.items())
         return total & _HASH_MASK
 
-    def _hash_all_items(self) -> Iterator[int]:
-        """Compute the hash of each key, in the order of `_items`."""
-        # This equals `_hash_item` but runs entirely in C, because every start may hash a hundred thousand keys.
-        packed = map(_pack, zip(repeat("item"), self._items.keys(), self._items.values()))
-        return map(int.from_bytes, map(_digest_of, map(partial(blake2b, digest_size=16), packed)))
-
     def check_invariants(self) -> None:
         """Check INV-5, INV-15 and INV-32."""
         if self.index == self._checked_index:  # Only an entry changes the state, and the check is slow.
             return
         self._checked_index = self.index
         assert self.state_hash == self.compute_hash(), "INV-5: the state hash is not that of the state"
-        assert list(self._keys) == sorted(self._items), "INV-5: the order of keys is not that of the items"
-        assert self.data_bytes == self._count_data_bytes(), "INV-5: the size is not that of the items"
-        assert self.leases.attached.keys() <= self._items.keys(), "INV-5: a lease holds a key that does not exist"
+        assert self.data_bytes == sum(len(key) + len(item.value) for key, item in self._items.items()), (
+            "INV-5: the size is not that of the items"
+        )
+        assert all(key in self._items for key, _ in self.leases.attached.items()), (
+            "INV-5: a lease holds a key that does not exist"
+        )
         self._history.check_invariants(self.revision)
         assert len(self._outcomes) <= self.settings.max_request_ids, "INV-32: too many request ids"

@@ -57,7 +57,11 @@ def load(directory: Path, cluster_id: str) -> tuple[Loaded, Scan | None]:
 
 def _read_record_file(path: Path, kind: int, damaged: list[Damage]) -> records.Record | None:
     try:
-        return records.decode_single(path.read_bytes(), kind)
+        # Slicing the payload out of a large snapshot would hold the GIL for the whole copy.
+        with path.open("rb") as file:
+            length = max(path.stat().st_size - records.HEADER.size - records.DIGEST_BYTES, 0)
+            record = records.decode_parts(file.read(records.HEADER.size), file.read(length), file.read(), kind)
+        return record or records.decode_single(path.read_bytes(), kind)  # This raises an error that names the defect.
     except FileNotFoundError:
         damaged.append(Damage(str(path), 0, "the file is missing"))
     except records.BadRecord as error:

@@ -39,6 +39,8 @@ SETTINGS = Settings(
     snapshot_interval_bytes=6000,
     append_bytes=700,
     snapshot_chunk_bytes=900,
+    slice_bytes=2000,
+    slice_pause_seconds=0.01,
     max_promotion_lag=8,
 )
 
@@ -130,7 +132,7 @@ class RegistryCluster:
         assert occurrence.what != "distrusted", f"INV-6: {occurrence.node} was not rolled back, yet {occurrence.body}"
         if occurrence.what != "snapshot":
             return
-        node, snapshot = self.world.nodes[occurrence.node], occurrence.body
+        node, snapshot = self.world.nodes[occurrence.node], bytes(occurrence.body)
         disk, birth = self.disks[node.number], node.births[SERVICE]
         index, rebuilds = records.index_of(snapshot), disk.rebuilds
 

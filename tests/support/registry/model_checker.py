@@ -53,10 +53,12 @@ class _FixedRandom:
 class _NoStateMachine:
     """The model has no snapshots and no log time."""
 
-    def take_snapshot(self) -> bytes:
+    applied_index = 0
+
+    def take_snapshot(self) -> Any:
         raise AssertionError("the model has no snapshots")
 
-    def install_snapshot(self, record: bytes) -> Position | None:
+    def install_snapshot(self, store: Store, position: Position, size: int) -> None:
         raise AssertionError("the model has no snapshots")
 
     def log_time(self) -> int:

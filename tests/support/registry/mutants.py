@@ -21,7 +21,7 @@ from covey.components.registry.raft.node import Raft
 from covey.components.registry.raft.states import State, Trigger
 from covey.components.registry.requests.read_index import ReadIndex
 from covey.components.registry.state import entries, records
-from covey.components.registry.state.store import Store
+from covey.components.registry.state.store import Store, View
 
 Patch = pytest.MonkeyPatch
 Mutant = Callable[[Patch], None]
@@ -80,8 +80,8 @@ def acknowledge_a_snapshot_unsynced(patch: Patch) -> None:
     """An installed snapshot counts as durable before it is."""
     original = Raft._install_snapshot
 
-    def mutant(self: Raft, message: peer_messages.InstallSnapshot, record: bytes) -> bool:
-        installed = original(self, message, record)
+    def mutant(self: Raft, message: peer_messages.InstallSnapshot, incoming: Any) -> bool:
+        installed = original(self, message, incoming)
         self.unsynced.durable_index = self.log.last_index
         return installed
 
@@ -323,8 +323,13 @@ def retain_no_outcomes(patch: Patch) -> None:
 
 def snapshot_without_outcomes(patch: Patch) -> None:
     """A snapshot omits the outcomes of requests."""
-    original = Store.to_image
-    patch.setattr(Store, "to_image", lambda self: msgspec.structs.replace(original(self), requests=[]))
+    original = Store.view
+
+    def mutant(self: Store) -> View:
+        image, items, leases = original(self)
+        return View(msgspec.structs.replace(image, requests=[]), items, leases)
+
+    patch.setattr(Store, "view", mutant)
 
 
 def ignore_evicted_outcomes(patch: Patch) -> None:

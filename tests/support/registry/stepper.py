@@ -182,7 +182,7 @@ class Stepper:
                 assert effect.request not in self.responses, f"request {effect.request} was answered twice"
                 self.responses[effect.request] = effect.result
             elif isinstance(effect, Notify) and effect.what == "snapshot":
-                snapshots.append(effect.body)
+                snapshots.append(bytes(effect.body))
         if number not in self.manual_sync:
             self.sync(number)
         for snapshot in snapshots:

@@ -145,8 +145,10 @@ class MachineDriver:
                 case Reply():
                     assert effect.request not in self.replies, "a request got two responses"
                     self.replies[effect.request] = effect.result
+                case Notify(what="snapshot"):
+                    self.snapshots.append(bytes(effect.body))
                 case Notify():
-                    self.snapshots.append(effect.body)
+                    pass
                 case _:
                     (self.published if hasattr(effect, "topic") else self.sent).append(effect)
         return effects

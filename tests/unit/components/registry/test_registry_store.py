@@ -10,7 +10,7 @@ from covey.components.registry.messages import Get, List, ListSystem
 from covey.components.registry.raft.replay import encode_snapshot, recover
 from covey.components.registry.requests import queries
 from covey.components.registry.settings import Settings
-from covey.components.registry.state import entries, sorted_keys
+from covey.components.registry.state import entries, sorted_map
 from covey.components.registry.state.records import SNAPSHOT, decode_single
 from covey.components.registry.state.store import Image, Item, Store
 from covey.components.registry.storage.contents import Loaded
@@ -184,34 +184,49 @@ def _put(store: Store, key: str, value: bytes, time: int = 0) -> None:
     store.apply(entries.Entry(1, store.index + 1, time, entries.Transaction("", (), ((key, value),), ())))
 
 
-class SortedKeysModel(RuleBasedStateMachine):
-    """Compares `SortedKeys` with a sorted list, using blocks small enough to split and vanish."""
+class SortedMapModel(RuleBasedStateMachine):
+    """Compares a `SortedMap` and its copies with dicts, using blocks small enough to split and vanish."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.keys, self.expected = sorted_keys.SortedKeys(), set[str]()
+        self.pairs: list[tuple[sorted_map.SortedMap[int], dict[str, int]]] = [(sorted_map.SortedMap(), {})]
 
-    @rule(key=st.text("ab", max_size=4))
-    def add_or_remove(self, key: str) -> None:
-        if key in self.expected:
-            self.keys.remove(key)
-            self.expected.remove(key)
-        else:
-            self.keys.add(key)
-            self.expected.add(key)
+    @rule(number=st.integers(0, 2), keys=st.lists(st.text("ab", max_size=4)), value=st.integers(0, 3))
+    def put_or_remove(self, number: int, keys: list[str], value: int) -> None:
+        actual, expected = self.pairs[number % len(self.pairs)]
+        for key in keys:
+            assert actual.get(key) == expected.get(key)
+            if value:
+                actual.put(key, value)
+                expected[key] = value
+            else:
+                assert actual.pop(key) == expected.pop(key, None)
+
+    @rule()
+    def copy(self) -> None:
+        actual, expected = self.pairs[0]
+        self.pairs[1:] = [(actual.copy(), expected.copy()), *self.pairs[1:2]]
+
+    @rule()
+    def drain(self) -> None:
+        actual, expected = self.pairs[-1]
+        assert list(actual.drain()) == sorted(expected.items())
+        expected.clear()
 
     @rule(start=st.text("abc", max_size=3))
     def iterate_from(self, start: str) -> None:
-        assert list(self.keys.iterate_from(start)) == [key for key in sorted(self.expected) if key >= start]
+        actual, expected = self.pairs[0]
+        assert list(actual.items(start)) == [item for item in sorted(expected.items()) if item[0] >= start]
 
     @invariant()
-    def keys_match_the_set(self) -> None:
-        assert list(self.keys) == sorted(self.expected) == list(sorted_keys.SortedKeys(self.expected))
+    def maps_match_the_dicts(self) -> None:
+        for actual, expected in self.pairs:
+            assert list(actual.items()) == sorted(expected.items()) and len(actual) == len(expected)
 
 
-def test_sorted_keys_match_a_sorted_list(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sorted_keys, "BLOCK_SIZE", 2)
-    run_state_machine_as_test(SortedKeysModel, settings=settings(StoreModel.TestCase.settings, stateful_step_count=60))
+def test_a_sorted_map_and_its_copies_match_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sorted_map, "BLOCK_SIZE", 2)
+    run_state_machine_as_test(SortedMapModel, settings=settings(StoreModel.TestCase.settings, stateful_step_count=30))
 
 
 def test_an_entry_out_of_order_is_refused() -> None:
