@@ -30,7 +30,7 @@ def call_gateway(port: int, path: str, body: dict[str, Any]) -> dict[str, Any]:
         return result
 
 
-def start_etcd_members(stack: ExitStack, directory: Path, count: int) -> tuple[dict[str, Any], list[int]]:
+def start_etcd_members(stack: ExitStack, directory: Path, count: int, *flags: str) -> tuple[dict[str, Any], list[int]]:
     """Start etcd members and wait for a leader. Return the options for a client of the leader, and the process ids.
 
     The members sync every commit, which is etcd's default, and use no encryption.
@@ -53,7 +53,7 @@ def start_etcd_members(stack: ExitStack, directory: Path, count: int) -> tuple[d
             "log-level": "error",
         }
         argv = [f"--{option}={value}" for option, value in options.items()]
-        pids.append(start_server(stack, client, "etcd", *argv))
+        pids.append(start_server(stack, client, "etcd", *argv, *flags))
     deadline = time.monotonic() + ELECTION_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         for client, _ in ports.values():

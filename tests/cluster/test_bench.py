@@ -114,6 +114,14 @@ def test_size_benchmark_finds_all_keys_after_a_restart(run: Bench) -> None:
 
 
 @pytest.mark.cluster
+def test_pauses_benchmark_reads_during_every_phase(run: Bench, forked: None) -> None:
+    report = run("registry_pauses.py", "--keys", "1500", "--systems", "covey", "--json")
+    phases = report["results"]["covey"]
+    assert list(phases) == ["load", "backup", "rebuild", "list", "delete"]
+    assert all(result["reads"] > 0 and result["slowest"] >= result["p50"] > 0 for result in phases.values())
+
+
+@pytest.mark.cluster
 def test_liveness_benchmark_measures_detection_time(run: Bench) -> None:
     report = run(
         "liveness.py",
