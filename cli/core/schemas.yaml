@@ -174,7 +174,7 @@ answers:
     (discover_every): number, (poll_every): number, (depends): [text], (format): int,
     attributes: [{<<: &field {name: text, type: text, (many): bool, (unit): text, (has_default): bool, (default): any,
       (sensitive): bool, (summary): text, (optional): bool, (enum): [any], (min): any, (max): any,
-      (fields): [{<key>: any}], (values): {<key>: any}}, kind: text, (required): bool, (writable): bool,
+      (counter): bool, (fields): [{<key>: any}], (values): {<key>: any}}, kind: text, (required): bool, (writable): bool,
       (deprecated_since): text, (deprecated_use): text, (renamed_from): [text]}],
     (actions): [{name: text, (summary): text, (arguments): [*field], (result): [*field], (deadline): number,
       (effects): [text]}]}

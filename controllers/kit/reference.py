@@ -82,7 +82,7 @@ def _attribute_rows(cls: ClassDescription, attribute: Attribute) -> Iterator[tup
 
 def _flags(field: Field) -> list[str]:
     default = [f"default {_as_code(_display_value(field.default, field))}"] if field.has_default else []
-    return ["sensitive"] * field.sensitive + default
+    return ["sensitive"] * field.sensitive + ["counter"] * field.counter + default
 
 
 def _iter_parts(name: str, field: Field) -> Iterator[tuple[str, Field]]:

@@ -56,6 +56,8 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The fields of a record."""
     values: Field | None = None
     """The type of a map's values."""
+    counter: bool = False
+    """Whether the value only grows, except for restarts. It affects nothing but metrics, so older nodes may drop it."""
 
     @property
     def type_text(self) -> str:
@@ -118,7 +120,7 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     poll_every: float = 0.0
     depends: tuple[str, ...] = ()
     format: int = 1
-    """The format of the description file, its `covey` key."""
+    """The format whose rules apply: the class's `format` key, or else the file's `covey` key."""
 
     def attribute(self, name: str) -> Attribute | None:
         """Return the attribute of that name."""
@@ -134,7 +136,7 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
     @property
     def fingerprint(self) -> str:
-        """A hash of the parts that nodes must agree on. It excludes summaries and intervals."""
+        """A hash of the parts that nodes must agree on. It excludes summaries, intervals and counter marks."""
         shape = {
             "name": self.name,
             "version": self.version,

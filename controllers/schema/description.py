@@ -96,12 +96,16 @@ def json_schema() -> dict[str, Any]:
 
 def check_description(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
     """Run the cross-field checks on data of any shape."""
-    file_format = 1 if as_mapping(data).get("covey") == 1 else 2
-    reader = FieldReader(file_format)
+    declared = as_mapping(data).get("covey")
+    file_format = declared if declared in (1, 2) else 3
     for name, section in iter_sections(as_mapping(data).get("classes")):
         path: KeyPath = ("classes", name)
+        class_format = 1 if section.get("format") == 1 else file_format
+        reader = FieldReader(class_format, allows_counters=file_format >= 3)
+        if "format" in section and file_format < 3:
+            yield Problem((*path, "format"), "needs_format_3", "'format' needs format 3", "write covey: 3", at_key=True)
         attributes = dict(iter_sections(section.get("attributes")))
-        yield from _check_key(path, section.get("key"), attributes, file_format)
+        yield from _check_key(path, section.get("key"), attributes, class_format)
         yield from _check_renames(path, attributes)
         for attribute, body in attributes.items():
             reader.read((*path, "attributes", attribute), attribute, body)
@@ -120,7 +124,7 @@ def check_description(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
                 item_path = (*path, "depends", position)
                 text, repair = f"{quoted(name)} depends on itself", Repair(how="drop", sure=True)
                 yield Problem(item_path, "bad_depends", text, "remove it", repair=repair)
-    yield from reader.problems
+        yield from reader.problems
 
 
 def _check_key(
@@ -144,7 +148,7 @@ def _check_key(
             text = f"{quoted(name)} is part of the key and cannot be dynamic"
             repair = Repair("persistent")
             yield Problem((*attribute_path, "kind"), "bad_key_attribute", text, "write persistent", repair=repair)
-        for flag in ("writable", "sensitive", "optional"):
+        for flag in ("writable", "sensitive", "optional", "counter"):
             if body.get(flag) is True:
                 text = f"{quoted(name)} is part of the key and cannot be {flag}"
                 hint, repair = "write false, or remove it", Repair("false")
@@ -195,7 +199,8 @@ def _check_names(path: KeyPath, named: Mapping[Any, Any], attributes: Mapping[st
 
 def _build_description(model: DescriptionFile, path: Path) -> Description:
     descriptions = tuple(
-        _build_class(name, section, model.controller, model.covey) for name, section in model.classes.items()
+        _build_class(name, section, model.controller, section.format or model.covey)
+        for name, section in model.classes.items()
     )
     return Description(model.controller, descriptions, os.fspath(path))
 

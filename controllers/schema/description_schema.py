@@ -139,6 +139,9 @@ class ValueSection(Section):
         default=False,
         description="Hidden in listings, logs, errors and taps, and never stored. A result reaches only its caller.",
     )
+    counter: bool = Setting(
+        default=False, description="Format 3. The number or duration only grows, except when its source restarts."
+    )
     optional: bool = Setting(default=False, description="Format 2. The value may be null or omitted.")
     enum: list[Any] = Setting(
         default=[], min_length=1, description="Format 2. The allowed values of a string or an integer."
@@ -213,12 +216,15 @@ class ClassSection(Section):
     discover: EverySection | None = Setting(default=None, description="Discovery interval after the join: {every: 5m}.")
     poll: EverySection | None = Setting(default=None, description="Polling interval: {every: 30s}.")
     depends: list[str] = Setting(default=[], description="Classes that must be discovered first.")
+    format: Literal[1] | None = Setting(
+        default=None, description="Format 3. With 1, the class keeps the rules of format 1, but may mark counters."
+    )
 
 
 class DescriptionFile(Section):
     """A resource description file."""
 
-    covey: Literal[1, 2] = Setting(description="Version of this format, 1 or 2.", examples=["1"])
+    covey: Literal[1, 2, 3] = Setting(description="Version of this format, 1 to 3.", examples=["1"])
     controller: str = Setting(
         pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$",
         description="Controller name. Must match its entry point.",

@@ -26,6 +26,7 @@ _APPLIES_TO = {
     "enum": (("string", "int32", "uint32", "int64", "uint64"), "strings and integers"),
     "min": (_ORDERED, "numbers, durations and timestamps"),
     "max": (_ORDERED, "numbers, durations and timestamps"),
+    "counter": ((*NUMERIC, "duration"), "numbers and durations"),
     "fields": (("record",), "records"),
     "values": (("map",), "maps"),
 }
@@ -40,10 +41,11 @@ _EXAMPLES = {
 
 
 class FieldReader:
-    """Reads the fields of one file, and collects `problems`. The data may have any shape."""
+    """Reads the fields of one class, and collects `problems`. The data may have any shape."""
 
-    def __init__(self, file_format: int) -> None:
+    def __init__(self, file_format: int, allows_counters: bool = True) -> None:
         self.problems: list[Problem] = []
+        self._allows_counters = allows_counters
         self._format = file_format
 
     def read(self, path: KeyPath, name: str, body: Mapping[str, Any], depth: int = 0) -> Field | None:
@@ -64,6 +66,7 @@ class FieldReader:
             sensitive=body.get("sensitive") is True,
             summary=_as_text(body.get("summary")),
             optional=body.get("optional") is True,
+            counter=body.get("counter") is True,
         )
         field = (
             self._with_parts(path, base_field, body, depth)
@@ -82,6 +85,9 @@ class FieldReader:
         return not keys and type_name not in STRUCTURED
 
     def _check_keys(self, path: KeyPath, type_name: str, body: Mapping[str, Any]) -> None:
+        if "counter" in body and not self._allows_counters:
+            hint = "write covey: 3" + (", and format: 1 in the class to keep its code" if self._format < 2 else "")
+            self._report((*path, "counter"), "needs_format_3", "'counter' needs format 3", hint, at_key=True)
         if body.get("unit") and type_name not in NUMERIC:
             text = f"a {type_name} has no unit"
             hint = "durations are always in seconds: remove the unit" if type_name == "duration" else "remove it"

@@ -40,7 +40,7 @@ class ExecOptions(CommandOptions):
     )
     classes: dict[str, Any] = Field(
         default={},
-        description="Classes by name, as under `classes` in a description file of format 2. Their commands run in the "
+        description="Classes by name, as under `classes` in a description file of format 3. Their commands run in the "
         "node file's directory. Default: none.",
     )
     _directory: Path = PrivateAttr(default_factory=Path.cwd)

@@ -22,7 +22,7 @@ from ...schema.description_schema import ClassSection, DescriptionFile, Name, Se
 from ...schema.field_reader import as_list, as_mapping, iter_sections
 from . import placeholders
 
-INLINE_FORMAT = 2
+INLINE_FORMAT = 3
 """The description format of the option `classes`."""
 
 

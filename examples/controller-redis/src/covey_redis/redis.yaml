@@ -1,4 +1,4 @@
-covey: 2
+covey: 3
 controller: redis
 classes:
   RedisServer:
@@ -11,7 +11,7 @@ classes:
         type: string
         kind: dynamic
         enum: [running, loading, unreachable, stopped]
-        summary: It is stopped only if none of its processes exists.
+        summary: The server's state. It is stopped only if none of its processes exists.
       Port:           {type: uint32, kind: persistent, summary: TCP port for clients.}
       MaxMemory:
         type: uint64
@@ -20,16 +20,21 @@ classes:
         writable: true
         optional: true
         summary: Overrides the option max_memory on this node. Lowering the limit can evict keys.
-      MemoryLimit:    {type: uint64, unit: By, kind: dynamic, optional: true, summary: The limit in effect; 0 is none.}
+      MemoryLimit:    {type: uint64, unit: By, kind: dynamic, optional: true, summary: The memory limit in effect; 0 is none.}
       UsedMemory:     {type: uint64, unit: By, kind: dynamic, optional: true, summary: Allocated memory.}
       Clients:        {type: uint32, kind: dynamic, optional: true, summary: Open client connections.}
-      Commands:       {type: uint64, kind: dynamic, optional: true, summary: Commands processed.}
-      Hits:           {type: uint64, kind: dynamic, optional: true, summary: Lookups that found their key.}
-      Misses:         {type: uint64, kind: dynamic, optional: true, summary: Lookups that did not find their key.}
-      Evictions:      {type: uint64, kind: dynamic, optional: true, summary: Keys evicted at the memory limit.}
+      Commands:       {type: uint64, kind: dynamic, optional: true, counter: true, summary: Commands processed.}
+      Hits:           {type: uint64, kind: dynamic, optional: true, counter: true, summary: Lookups that found their key.}
+      Misses:         {type: uint64, kind: dynamic, optional: true, counter: true, summary: Lookups that did not find their key.}
+      Evictions:      {type: uint64, kind: dynamic, optional: true, counter: true, summary: Keys evicted at the memory limit.}
+      Expirations:    {type: uint64, kind: dynamic, optional: true, counter: true, summary: Keys whose time to live ended.}
+      Rejections:     {type: uint64, kind: dynamic, optional: true, counter: true, summary: Connections over maxclients.}
+      Received:       {type: uint64, unit: By, kind: dynamic, optional: true, counter: true, summary: Network input.}
+      Sent:           {type: uint64, unit: By, kind: dynamic, optional: true, counter: true, summary: Network output.}
+      CpuTime:        {type: duration, kind: dynamic, optional: true, counter: true, summary: User and system CPU time.}
       UnsavedChanges: {type: uint64, kind: dynamic, optional: true, summary: Changes since the last snapshot.}
       SaveFailed:     {type: bool, kind: dynamic, optional: true, summary: Whether the last snapshot failed.}
-      Uptime:         {type: duration, kind: dynamic, optional: true, summary: Time since its start.}
+      Uptime:         {type: duration, kind: dynamic, optional: true, summary: Time since the server started.}
       Problem:        {type: string, kind: dynamic, optional: true, summary: Why it is unreachable.}
     actions:
       Start:
