@@ -49,7 +49,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "tap": ("tap.commands", "Capture, record and replay bus traffic."),
     "top": ("top.commands", "Monitor nodes, requests and resources live."),
     "web": ("web.commands", "Serve a live console for the browser."),
-    "metrics": ("diagnostics.metrics", "Serve this node's metrics to Prometheus."),
+    "metrics": ("metrics.commands", "Serve this node's metrics to Prometheus."),
     "reload": ("config.reload", "Reload this node's configuration file."),
     "doctor": ("diagnostics.doctor", "Diagnose problems in this node and its cluster."),
     "explain": ("diagnostics.explain", "Explain an error code, exit code or JSON output schema."),

@@ -1,0 +1,1 @@
+"""`covey metrics`: the Prometheus exporter."""
