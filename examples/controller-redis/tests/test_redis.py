@@ -112,7 +112,8 @@ def site() -> Iterator[Site]:
 @pytest.fixture(scope="module")
 def servers(site: Site) -> dict[str, Any]:
     """The options of the servers, each for one test."""
-    servers = {name: site.add_server(name) for name in ("plain", "limit", "push", "save", "hung", "healthy", "invalid")}
+    names = ("plain", "metrics", "limit", "push", "save", "hung", "healthy", "invalid")
+    servers = {name: site.add_server(name) for name in names}
     servers["limit"]["max_memory"] = "16MiB"
     servers["invalid"]["settings"] = ["no-such-directive 1"]
     return servers
@@ -165,6 +166,19 @@ def test_a_server_needs_its_password_and_outlives_the_controller(host: Node, sit
             site.command("plain", "PING")
     run(host, "plain", "Start")
     assert site.command("plain", "GET", "kept") == b"1"
+
+
+def test_metrics_count_what_clients_do(host: Node, site: Site) -> None:
+    run(host, "metrics", "Start")
+    for _ in range(3):
+        site.command("metrics", "GET", "absent")
+    show(host, "metrics", fresh=True)
+    lines = host.covey("metrics", "--once", "--class", "RedisServer", "--timeout", "60s").out.splitlines()
+    assert "# TYPE covey_resource_redis_server_misses_total counter" in lines
+    assert 'covey_resource_redis_server_misses_total{name="metrics"} 3.0' in lines
+    assert 'covey_resource_redis_server_state{name="metrics",state="running"} 1.0' in lines
+    unknown = [line for line in lines if line.startswith('covey_resource_redis_server_unknown{name="metrics"')]
+    assert unknown == ['covey_resource_redis_server_unknown{name="metrics",attribute="MaxMemory"} 1.0']
 
 
 def test_a_failed_start_quotes_the_server(host: Node) -> None:
