@@ -1,1 +1,1 @@
-"""Commands for health checks, logs, metrics and reference information."""
+"""Commands for health checks, logs and reference information."""

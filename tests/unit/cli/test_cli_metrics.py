@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import gzip
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -12,42 +13,69 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.errors import Timeout
-from prometheus_client.parser import text_string_to_metric_families
+from covey.cli.metrics.series import CLUSTER_METRICS, NODE_METRICS
+from covey.controllers.schema.classes import Attribute, ClassDescription, to_wire
+from covey.errors import NoService, Timeout
+from support.metrics import assert_promtool_accepts, parse_samples
 
+SERVERS = [
+    {"number": 1, "voter": True, "state": "primary", "lag": 0},
+    {"number": 2, "voter": True, "state": "follower", "lag": 7},
+    {"number": 3, "voter": True, "state": "offline", "lag": None},
+]
 STATUS = {
     "node_state": "online",
     "quorate": True,
-    "registry": {"writable": False},
-    "nodes": [{"state": "online"}, {"state": "online"}, {"state": "offline"}],
+    "registry": {
+        "writable": False,
+        "primary": 1,
+        "servers": SERVERS,
+        "tolerates": 1,
+        "size_bytes": 5,
+        "quota_bytes": 9,
+    },
+    "nodes": [{"number": n, "name": f"n{n}", "state": "online" if n < 3 else "offline"} for n in (1, 2, 3)],
 }
 
 
-def parse_metrics(text: str) -> dict[Any, float]:
-    """Return the sample values, keyed by metric name and sorted label values."""
-    return {
-        (sample.name, *sorted(sample.labels.values())): sample.value
-        for family in text_string_to_metric_families(text)
-        for sample in family.samples
-    }
+def describe(cls: str, here: bool) -> dict[str, Any]:
+    attributes = (
+        Attribute(name="Name", type="string", kind="persistent"),
+        Attribute(name="Up", type="bool", kind="dynamic"),
+    )
+    return to_wire(ClassDescription(name=cls, version=1, controller="disks", key=("Name",), attributes=attributes))
 
 
 @pytest.fixture
-def node(bus: Any) -> Any:
+def node(bus: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, covey: Any) -> Any:
+    monkeypatch.setenv("COVEY_STATE", str(tmp_path))
     row = {"network": "fast", "service": "bulk", "messages_out": 1, "messages_in": 2, "bytes_out": 30, "bytes_in": 40}
+    plugin = {"group": "covey.controllers", "name": "disks"}
+    condition = {"name": "hot", "fired": [{}, {}], "gone": [], "evaluable": True, "responses": ["chat", "mail"]}
     bus.responses |= {
         ("dcm", "cluster_status"): STATUS,
         ("bus", "status"): {"losses": {"no_target": 3}},
         ("bus", "latencies"): {"app.get": {"errors": 1, "unanswered": 2, "steps": [(40, 5)]}},
         ("dcm", "network_traffic"): [row],
+        ("dcm", "plugins"): [plugin | {"state": "failed"}, plugin | {"state": "shadowed"}],
+        ("resources", "controllers"): [{"classes": ["Disk", "Tape"]}],
+        ("resources", "class"): describe,
+        ("resources", "select_local"): {"items": [{"key": {"Name": "a"}, "attributes": {"Up": True}, "age_s": 1}]},
+        ("resources", "ls"): {"items": [{"key": {"Name": "n3"}, "attributes": {"State": "down"}}]},
+        ("resources", "condition_ls"): [condition | {"pending": 3, "failing": [{"response": "chat", "alerts": 2}]}],
+        ("failover", "ls"): [{"name": "db", "state": "blocked", "node": "n2", "enabled": True}],
     }
     return bus
+
+
+def failed_collectors(samples: dict[Any, float]) -> set[str]:
+    return {key[1] for key, value in samples.items() if key[0] == "covey_collector_success" and not value}
 
 
 def test_once_prints_the_metrics_of_the_node(node: Any, covey: Any) -> None:
     result = covey("metrics", "--once")
     assert result.exit_code == 0, result.output
-    samples = parse_metrics(result.stdout)
+    samples = parse_samples(result.stdout)
     assert samples["covey_up",] == samples["covey_online",] == samples["covey_quorate",] == 1
     assert samples["covey_registry_writable",] == 0
     assert (samples["covey_nodes", "online"], samples["covey_nodes", "offline"]) == (2, 1)
@@ -56,27 +84,79 @@ def test_once_prints_the_metrics_of_the_node(node: Any, covey: Any) -> None:
     assert samples["covey_network_bytes_total", "bulk", "fast", "in"] == 40
 
 
-@pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool")
-def test_promtool_accepts_the_output(node: Any, covey: Any) -> None:
+def test_the_cluster_is_exported(node: Any, covey: Any) -> None:
+    samples = parse_samples(covey("metrics", "--once").stdout)
+    assert [samples["covey_node_online", name] for name in ("n1", "n3")] == [1, 0]
+    assert samples["covey_node_down", "n3"] == samples["covey_registry_primary", "n1"] == 1
+    assert samples["covey_registry_failures_tolerated",] == 0
+    assert samples["covey_registry_replica_lag_entries", "n2"] == 7
+    assert ("covey_registry_replica_lag_entries", "n3") not in samples
+    assert [samples["covey_failover_service_state", *key] for key in (("blocked", "db"), ("db", "running"))] == [1, 0]
+    assert samples["covey_alerts", "fired", "hot", "warning"] == 2
+    assert [samples["covey_notifications_failing", *key] for key in (("chat", "hot"), ("hot", "mail"))] == [2, 0]
+    assert samples["covey_plugin_state", "covey.controllers", "disks", "failed"] == 1
+
+
+def test_every_listed_metric_is_exported_and_promtool_accepts_it(node: Any, covey: Any) -> None:
     printed = covey("metrics", "--once").stdout
     assert 'covey_request_seconds{quantile="0.5",verb="app.get"}' in printed
-    result = subprocess.run(
-        ["promtool", "check", "metrics"], input=printed, capture_output=True, text=True, check=False
-    )
-    assert (result.returncode, result.stderr) == (0, "")
+    assert {key[0] for key in parse_samples(printed)} >= {each.exposed_name for each in NODE_METRICS + CLUSTER_METRICS}
+    assert_promtool_accepts(printed)
+
+
+def test_classes_can_be_chosen(node: Any, covey: Any) -> None:
+    def listed(*words: str) -> dict[str, float]:
+        samples = parse_samples(covey("metrics", "--once", *words).stdout)
+        classes = {key[1]: value for key, value in samples.items() if key[0] == "covey_class_listed"}
+        assert (("covey_resource_tape_up", "a") in samples) == ("Tape" in classes)
+        return classes
+
+    assert listed() == {"Disk": 1, "Tape": 1}
+    assert listed("--exclude-class", "Tape") == {"Disk": 1}
+    assert listed("--class", "Disk", "--class", "Dsik") == {"Disk": 1, "Dsik": 0}
+
+
+@pytest.mark.parametrize(("words", "quorate", "failed"), [(["--node-only"], True, 0), ([], False, 5)])
+def test_the_cluster_is_not_queried_without_quorum_or_on_request(
+    node: Any, covey: Any, words: list[str], quorate: bool, failed: int
+) -> None:
+    node.responses["dcm", "cluster_status"] = STATUS | {"quorate": quorate}
+    samples = parse_samples(covey("metrics", "--once", *words).stdout)
+    assert not {key[0] for key in samples} & {metric.name for metric in CLUSTER_METRICS}
+    assert not {method for _, method, _ in node.calls} & {"ls", "condition_ls"}
+    assert len(failed_collectors(samples)) == failed and samples["covey_resource_disk_up", "a"] == 1
+
+
+def test_a_hung_component_fails_only_its_collectors(node: Any, covey: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    respond = node.call
+
+    async def call(service: str, method: str, /, **arguments: Any) -> Any:
+        await (asyncio.Event().wait() if service == "resources" else asyncio.sleep(0))
+        return await respond(service, method, **arguments)
+
+    monkeypatch.setattr(node, "call", call)
+    samples = parse_samples(covey("metrics", "--once").stdout)
+    assert failed_collectors(samples) == {"resources", "node_health", "alerts"}
+    assert samples["covey_up",] == samples["covey_node_online", "n1"] == 1
+
+
+@pytest.mark.parametrize(("defined", "failed"), [([], set()), ([{"key": "/failover/services/db"}], {"failover"})])
+def test_failover_may_be_absent_only_without_services(node: Any, covey: Any, defined: Any, failed: set[str]) -> None:
+    node.responses |= {("failover", "ls"): NoService("no service failover"), ("registry", "ls"): {"items": defined}}
+    assert failed_collectors(parse_samples(covey("metrics", "--once").stdout)) == failed
 
 
 def test_unknown_state_is_not_exported_as_healthy(node: Any, covey: Any) -> None:
     node.responses["dcm", "cluster_status"] = STATUS | {"quorate": False}
     node.responses["dcm", "network_traffic"] = Timeout("liveness did not respond")
-    samples = parse_metrics(covey("metrics", "--once").stdout)
+    samples = parse_samples(covey("metrics", "--once").stdout)
     assert [samples["covey_nodes", state] for state in ("online", "unknown", "offline")] == [0, 2, 1]
     assert samples["covey_up",] == 1 and not [name for name in samples if name[0].startswith("covey_network")]
 
 
 def test_bad_listen_address_is_rejected_and_missing_daemon_is_down(covey: Any, tmp_path: Path) -> None:
     assert covey("metrics", "--listen", "9464").exit_code == 2
-    assert parse_metrics(covey("--state", str(tmp_path), "metrics", "--once").stdout) == {("covey_up",): 0}
+    assert parse_samples(covey("--state", str(tmp_path), "metrics", "--once").stdout) == {("covey_up",): 0}
 
 
 def test_metrics_are_served_until_interrupted(tmp_path: Path) -> None:
@@ -85,6 +165,9 @@ def test_metrics_are_served_until_interrupted(tmp_path: Path) -> None:
         assert process.stderr is not None
         address = process.stderr.readline().split()[3].rstrip(";")
         with urllib.request.urlopen(address, timeout=20) as response:
-            assert parse_metrics(response.read().decode()) == {("covey_up",): 0}
+            assert parse_samples(response.read().decode()) == {("covey_up",): 0}
+        request = urllib.request.Request(address, headers={"Accept-Encoding": "gzip"})
+        with urllib.request.urlopen(request, timeout=20) as response:
+            assert parse_samples(gzip.decompress(response.read()).decode()) == {("covey_up",): 0}
         os.kill(process.pid, signal.SIGINT)
         assert process.wait(20) == 130

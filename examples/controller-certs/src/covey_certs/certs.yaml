@@ -19,7 +19,7 @@ classes:
         summary: The subject's key.
         fields:
           Algorithm: {type: string, enum: [rsa, ec, ed25519, other], summary: Key algorithm.}
-          Bits:      {type: uint32, optional: true, summary: Size of an RSA or elliptic-curve key.}
+          Bits:      {type: uint32, unit: bit, optional: true, summary: Size of an RSA or elliptic-curve key.}
       RenewBefore:
         type: duration
         kind: persistent

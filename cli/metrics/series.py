@@ -1,0 +1,136 @@
+"""The fixed metrics, from which the manual's list is generated, and the text format of all metrics."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from typing import Literal, NamedTuple
+
+Kind = Literal["gauge", "counter", "summary"]
+
+
+class Metric(NamedTuple):
+    """A metric family. The name of a counter lacks `_total`."""
+
+    name: str
+    help: str
+    labels: tuple[str, ...] = ()
+    kind: Kind = "gauge"
+
+    @property
+    def exposed_name(self) -> str:
+        """The name in the output."""
+        return f"{self.name}_total" if self.kind == "counter" else self.name
+
+
+def _metric(name: str, labels: str, text: str, kind: Kind = "gauge") -> Metric:
+    return Metric(f"covey_{name}", text, tuple(labels.split()), kind)
+
+
+NODE_METRICS = (
+    _metric("up", "", "Whether the node's daemon is responding."),
+    _metric("collector_success", "collector", "Whether a collector got its data. If not, its series are absent."),
+    _metric("online", "", "Whether this node is online."),
+    _metric("quorate", "", "Whether this node is in contact with a quorum."),
+    _metric("registry_writable", "", "Whether the registry accepts writes."),
+    _metric("nodes", "state", "Defined nodes, by state. Without a quorum, the last known members are unknown."),
+    _metric("state_directory_available_bytes", "", "Free space on the file system of the state directory."),
+    _metric("state_directory_capacity_bytes", "", "Size of the file system of the state directory."),
+    _metric("plugin_state", "group plugin state", "1 for the current state of each plugin, and 0 for the others."),
+    _metric("requests", "verb", "Completed requests, by RPC method.", "counter"),
+    _metric("request_errors", "verb", "Requests that returned an error.", "counter"),
+    _metric("requests_unanswered", "verb", "Requests that received no response.", "counter"),
+    _metric("request_seconds", "verb quantile", "Request latency in seconds, since the broker started.", "summary"),
+    _metric("bus_lost", "kind", "Messages dropped or rejected by the broker.", "counter"),
+    _metric("network_messages", "network service direction", "Messages exchanged with other nodes.", "counter"),
+    _metric("network_bytes", "network service direction", "Bytes exchanged with other nodes.", "counter"),
+    _metric("class_listed", "class", "Whether the resources of a class could be listed."),
+    _metric("class_resources", "class", "Resources of a class on this node."),
+    _metric("class_resources_unreadable", "class", "Resources whose last read failed, or whose controller is down."),
+    _metric("class_resources_omitted", "class", "Resources that are not exported because of --max-series."),
+    _metric("class_oldest_value_age_seconds", "class", "Age of the oldest values among the readable resources."),
+)
+"""What a node reports about itself."""
+
+CLUSTER_METRICS = (
+    _metric("node_online", "name", "Whether a node is online."),
+    _metric("node_down", "name", "Whether a node is down, as opposed to online or taken offline on purpose."),
+    _metric("registry_primary", "name", "Whether a registry server is the primary."),
+    _metric("registry_voters", "", "Registry servers that have a vote."),
+    _metric("registry_failures_tolerated", "", "Further servers that can fail without a loss of quorum."),
+    _metric("registry_replica_lag_entries", "name", "Log entries that a server is behind the primary, if known."),
+    _metric("registry_size_bytes", "", "Estimated size of the registry's data."),
+    _metric("registry_quota_bytes", "", "Size at which the registry refuses to grow. Absent on etcd."),
+    _metric(
+        "failover_service_state", "service state", "1 for the current state of each service, and 0 for the others."
+    ),
+    _metric("failover_service_enabled", "service", "Whether a service should run. 0 after an operator stopped it."),
+    _metric("failover_service_node", "service name", "1 for the node that a service is on."),
+    _metric("alerts", "condition severity state", "A condition's alerts that are fired, or whose resource is gone."),
+    _metric("condition_evaluable", "condition", "Whether a condition is evaluated on all of its resources."),
+    _metric("notifications_pending", "condition", "Responses of a condition that are not yet delivered."),
+    _metric("notifications_failing", "condition response", "Alerts whose last delivery to a response failed."),
+)
+"""What every node with a quorum reports about the cluster."""
+
+_FIXED_METRICS = {metric.name: metric for metric in (*NODE_METRICS, *CLUSTER_METRICS)}
+
+
+def format_label(name: str, value: str) -> str:
+    """Return a label in the text format."""
+    escaped = _escape(value).replace('"', r"\"")
+    return f'{name}="{escaped}"'
+
+
+def _escape(text: str) -> str:
+    return text.replace("\\", r"\\").replace("\n", r"\n")
+
+
+def _format_value(value: float) -> str:
+    return repr(float(value)) if math.isfinite(value) else {math.inf: "+Inf", -math.inf: "-Inf"}.get(value, "NaN")
+
+
+class Samples:
+    """Samples in Prometheus's text format, grouped by metric.
+
+    The client library would format the labels of a resource again for each sample, which takes most of a large scrape.
+    """
+
+    def __init__(self) -> None:
+        self._lines: dict[Metric, list[str]] = {}
+
+    def add(self, name: str, value: float | None, *label_values: str) -> None:
+        """Add a sample of a fixed metric, unless the value is unknown."""
+        if value is not None:
+            metric = _FIXED_METRICS[name]
+            labels = sorted(zip(metric.labels, label_values, strict=True))
+            self.add_formatted(metric, ",".join(format_label(*label) for label in labels), value)
+
+    def add_states(self, name: str, states: Iterable[str], current: str, *label_values: str) -> None:
+        """Add a state set to a fixed metric whose last label is the state."""
+        for state in dict.fromkeys((*states, current)):
+            self.add(name, state == current, *label_values, state)
+
+    def add_count(self, name: str, count: int, label_value: str) -> None:
+        """Add the number of observations to a summary that has one label besides the quantile."""
+        metric = _FIXED_METRICS[name]
+        self.add_formatted(metric, format_label(metric.labels[0], label_value), count, "_count")
+
+    def add_formatted(self, metric: Metric, labels: str, value: float, suffix: str = "") -> None:
+        """Add a sample whose labels are already in the text format."""
+        selector = f"{{{labels}}}" if labels else ""
+        self._lines.setdefault(metric, []).append(f"{metric.exposed_name}{suffix}{selector} {_format_value(value)}\n")
+
+    def extend(self, other: Samples) -> None:
+        """Add all samples of `other`."""
+        for metric, lines in other._lines.items():
+            self._lines.setdefault(metric, []).extend(lines)
+
+    def text(self) -> str:
+        """Return the exposition."""
+        return "".join(self._iter_lines())
+
+    def _iter_lines(self) -> Iterator[str]:
+        for metric, lines in self._lines.items():
+            yield f"# HELP {metric.exposed_name} {_escape(metric.help)}\n# TYPE {metric.exposed_name} {metric.kind}\n"
+            yield from lines

@@ -1,0 +1,46 @@
+"""The exporter's HTTP server."""
+
+from __future__ import annotations
+
+import gzip
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+CLIENT_TIMEOUT_SECONDS = 30.0
+"""Time after which a client that neither sends nor receives is disconnected."""
+
+
+class MetricsServer(ThreadingHTTPServer):
+    """Responds to each GET with the result of `render`. Raises OSError if it cannot listen."""
+
+    def __init__(self, host: str, port: int, render: Callable[[], str]) -> None:
+        self.render = render
+        self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
+        super().__init__((host, port), _Handler)
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: MetricsServer
+    timeout = CLIENT_TIMEOUT_SECONDS
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):  # Prometheus disconnects at its own timeout.
+            super().handle()
+
+    def do_GET(self) -> None:
+        body = self.server.render().encode()
+        self.send_response(HTTPStatus.OK)
+        self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
+        if "gzip" in self.headers.get("Accept-Encoding", ""):
+            body = gzip.compress(body, compresslevel=1)
+            self.send_header("Content-Encoding", "gzip")
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Do not log each scrape."""

@@ -1,0 +1,227 @@
+# Each case lists every alert that fires at a given time, so a duplicate or an unexpected alert fails it.
+rule_files: [rules.yml]
+evaluation_interval: 1m
+
+tests:
+  - name: a dead node alerts once, stays firing without a quorum, and resolves
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", cluster="a", instance="1"}', values: '1x10'}
+      - {series: 'up{job="covey", cluster="a", instance="2"}', values: '1x10'}
+      - {series: 'covey_quorate{job="covey", cluster="a", instance="1"}', values: '1 1 1 1 0 0 0 1 1 1'}
+      - {series: 'covey_quorate{job="covey", cluster="a", instance="2"}', values: '1 1 1 1 0 0 0 1 1 1'}
+      - series: 'covey_collector_success{job="covey", cluster="a", instance="1", collector="membership"}'
+        values: '1 1 1 1 0 0 0 1 1 1'
+      - series: 'covey_collector_success{job="covey", cluster="a", instance="2", collector="membership"}'
+        values: '1 1 1 1 0 0 0 1 1 1'
+      - series: 'covey_node_online{job="covey", cluster="a", instance="1", name="n3"}'
+        values: '1 0 0 0 stale _ _ 1 1 1'
+      - series: 'covey_node_online{job="covey", cluster="a", instance="2", name="n3"}'
+        values: '1 0 0 0 stale _ _ 1 1 1'
+      - series: 'covey_node_down{job="covey", cluster="a", instance="1", name="n3"}'
+        values: '0 1 1 1 stale _ _ 0 0 0'
+      - series: 'covey_node_down{job="covey", cluster="a", instance="2", name="n3"}'
+        values: '0 1 1 1 stale _ _ 0 0 0'
+    promql_expr_test:
+      - expr: &firing count without (alertstate, job, cluster, severity) (ALERTS{alertstate="firing"})
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="CoveyNodeDown", name="n3"}', value: 1}
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="CoveyNodeDown", name="n3"}', value: 1}
+          - {labels: '{alertname="CoveyQuorumLost"}', value: 1}
+      - expr: *firing
+        eval_time: 8m
+        exp_samples: []
+
+  - name: a node that is offline on purpose does not alert, unless its reason is unknown
+    interval: 1m
+    input_series:
+      - {series: 'covey_node_online{job="covey", cluster="a", instance="1", name="n2"}', values: '0x5'}
+      - {series: 'covey_node_down{job="covey", cluster="a", instance="1", name="n2"}', values: '0x5'}
+      - {series: 'covey_node_online{job="covey", cluster="a", instance="1", name="n3"}', values: '0x5'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="CoveyNodeDown", name="n3"}', value: 1}
+
+  - name: an isolated node is not a loss of quorum
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", cluster="a", instance="1"}', values: '1x5'}
+      - {series: 'up{job="covey", cluster="a", instance="2"}', values: '1x5'}
+      - {series: 'covey_quorate{job="covey", cluster="a", instance="1"}', values: '1x5'}
+      - {series: 'covey_registry_writable{job="covey", cluster="a", instance="1"}', values: '1x5'}
+      - {series: 'covey_quorate{job="covey", cluster="a", instance="2"}', values: '0x5'}
+      - {series: 'covey_registry_writable{job="covey", cluster="a", instance="2"}', values: '0x5'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples: []
+
+  - name: a cluster whose daemons are all down alerts
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", cluster="a", instance="1"}', values: '1x5'}
+      - {series: 'up{job="covey", cluster="a", instance="2"}', values: '1x5'}
+      - {series: 'covey_up{job="covey", cluster="a", instance="1"}', values: '0x5'}
+      - {series: 'covey_up{job="covey", cluster="a", instance="2"}', values: '0x5'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="CoveyQuorumLost"}', value: 1}
+
+  - name: a cluster whose hosts are all down alerts
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", cluster="a", instance="1"}', values: '0x10'}
+      - {series: 'up{job="covey", cluster="a", instance="2"}', values: '0x10'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="CoveyQuorumLost"}', value: 1}
+          - {labels: '{alertname="CoveyExporterDown", instance="1"}', value: 1}
+          - {labels: '{alertname="CoveyExporterDown", instance="2"}', value: 1}
+
+  - name: registry problems alert once
+    interval: 1m
+    input_series:
+      - {series: 'covey_quorate{job="covey", cluster="a", instance="1"}', values: '1x10'}
+      - {series: 'covey_quorate{job="covey", cluster="a", instance="2"}', values: '1x10'}
+      - {series: 'covey_registry_writable{job="covey", cluster="a", instance="1"}', values: '0x10'}
+      - {series: 'covey_registry_writable{job="covey", cluster="a", instance="2"}', values: '0x10'}
+      - {series: 'covey_registry_voters{job="covey", cluster="a", instance="1"}', values: '3x10'}
+      - {series: 'covey_registry_voters{job="covey", cluster="a", instance="2"}', values: '3x10'}
+      - {series: 'covey_registry_failures_tolerated{job="covey", cluster="a", instance="1"}', values: '0x10'}
+      - {series: 'covey_registry_failures_tolerated{job="covey", cluster="a", instance="2"}', values: '0x10'}
+      - {series: 'covey_registry_size_bytes{job="covey", cluster="a", instance="1"}', values: '90x10'}
+      - {series: 'covey_registry_size_bytes{job="covey", cluster="a", instance="2"}', values: '90x10'}
+      - {series: 'covey_registry_quota_bytes{job="covey", cluster="a", instance="1"}', values: '100x10'}
+      - {series: 'covey_registry_quota_bytes{job="covey", cluster="a", instance="2"}', values: '100x10'}
+      - series: 'covey_registry_replica_lag_entries{job="covey", cluster="a", instance="1", name="n3"}'
+        values: '5000x10'
+      - series: 'covey_registry_replica_lag_entries{job="covey", cluster="a", instance="2", name="n3"}'
+        values: '5000x10'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="CoveyRegistryReadOnly"}', value: 1}
+          - {labels: '{alertname="CoveyRegistryAtRisk"}', value: 1}
+          - {labels: '{alertname="CoveyRegistryNearQuota"}', value: 1}
+          - {labels: '{alertname="CoveyRegistryReplicaLagging", name="n3"}', value: 1}
+
+  - name: a single registry server is not at risk
+    interval: 1m
+    input_series:
+      - {series: 'covey_registry_voters{job="covey", cluster="a", instance="1"}', values: '1x5'}
+      - {series: 'covey_registry_failures_tolerated{job="covey", cluster="a", instance="1"}', values: '0x5'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples: []
+
+  - name: a service is blocked, then down, then stopped by an operator
+    interval: 1m
+    input_series:
+      - series: 'covey_failover_service_enabled{job="covey", cluster="a", instance="1", service="db"}'
+        values: '1 1 1 1 1 1 1 0 0'
+      - series: 'covey_failover_service_enabled{job="covey", cluster="a", instance="2", service="db"}'
+        values: '1 1 1 1 1 1 1 0 0'
+      - series: 'covey_failover_service_state{job="covey", cluster="a", instance="1", service="db", state="running"}'
+        values: '1 0 0 0 0 0 0 0 0'
+      - series: 'covey_failover_service_state{job="covey", cluster="a", instance="2", service="db", state="running"}'
+        values: '1 0 0 0 0 0 0 0 0'
+      - series: 'covey_failover_service_state{job="covey", cluster="a", instance="1", service="db", state="blocked"}'
+        values: '0 1 1 1 0 0 0 0 0'
+      - series: 'covey_failover_service_state{job="covey", cluster="a", instance="2", service="db", state="blocked"}'
+        values: '0 1 1 1 0 0 0 0 0'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="CoveyServiceBlocked", service="db"}', value: 1}
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="CoveyServiceDown", service="db"}', value: 1}
+      - expr: *firing
+        eval_time: 8m
+        exp_samples: []
+
+  - name: an alert about a service survives a failed collector, and resolves when the service is undefined
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", cluster="a", instance="1"}', values: '1x10'}
+      - {series: 'covey_quorate{job="covey", cluster="a", instance="1"}', values: '1x10'}
+      - series: 'covey_collector_success{job="covey", cluster="a", instance="1", collector="failover"}'
+        values: '1 1 1 0 0 1 1'
+      - series: 'covey_failover_service_state{job="covey", cluster="a", instance="1", service="db", state="blocked"}'
+        values: '1 1 1 stale'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="CoveyServiceBlocked", service="db"}', value: 1}
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: []
+
+  - name: conditions are forwarded, except those that have a rule
+    interval: 1m
+    input_series:
+      - series: 'covey_alerts{job="covey", cluster="a", instance="1", condition="hot", severity="critical", state="fired"}'
+        values: '2x10'
+      - series: 'covey_alerts{job="covey", cluster="a", instance="2", condition="hot", severity="critical", state="fired"}'
+        values: '2x10'
+      - series: 'covey_alerts{job="covey", cluster="a", instance="1", condition="node-down", severity="critical", state="fired"}'
+        values: '1x10'
+      - series: 'covey_notifications_failing{job="covey", cluster="a", instance="1", condition="hot", response="chat"}'
+        values: '2x10'
+      - series: 'covey_notifications_failing{job="covey", cluster="a", instance="2", condition="hot", response="chat"}'
+        values: '2x10'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="CoveyConditionFired", condition="hot"}', value: 1}
+          - {labels: '{alertname="CoveyNotificationsFailing", response="chat"}', value: 1}
+
+  - name: the problems of a node name its instance
+    interval: 1m
+    input_series:
+      - {series: 'covey_state_directory_capacity_bytes{job="covey", cluster="a", instance="1"}', values: '100x10'}
+      - {series: 'covey_state_directory_capacity_bytes{job="covey", cluster="a", instance="2"}', values: '100x10'}
+      - {series: 'covey_state_directory_available_bytes{job="covey", cluster="a", instance="1"}', values: '1x10'}
+      - {series: 'covey_state_directory_available_bytes{job="covey", cluster="a", instance="2"}', values: '50x10'}
+      - series: 'covey_plugin_state{job="covey", cluster="a", instance="1", plugin="redis", state="failed"}'
+        values: '1x10'
+      - series: 'covey_plugin_state{job="covey", cluster="a", instance="2", plugin="redis", state="blocked"}'
+        values: '1x10'
+      - series: 'covey_class_resources_unreadable{job="covey", cluster="a", instance="1", class="Disk"}'
+        values: '3x10'
+      - {series: 'covey_class_resources_omitted{job="covey", cluster="a", instance="1", class="Disk"}', values: '3x10'}
+      - {series: 'covey_quorate{job="covey", cluster="a", instance="1"}', values: '1x10'}
+      - {series: 'covey_quorate{job="covey", cluster="a", instance="2"}', values: '0x10'}
+      - {series: 'covey_collector_success{job="covey", cluster="a", instance="1", collector="alerts"}', values: '0x10'}
+      - {series: 'covey_collector_success{job="covey", cluster="a", instance="2", collector="alerts"}', values: '0x10'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="CoveyStateDiskFull", instance="1"}', value: 1}
+          - {labels: '{alertname="CoveyPluginFailed", instance="1", plugin="redis"}', value: 1}
+          - {labels: '{alertname="CoveyResourcesUnreadable", instance="1", class="Disk"}', value: 1}
+          - {labels: '{alertname="CoveyResourcesOmitted", instance="1", class="Disk"}', value: 1}
+          - {labels: '{alertname="CoveyCollectorFailing", instance="1", collector="alerts"}', value: 1}
