@@ -139,8 +139,9 @@ class Raft:
             return
         elif not incoming.decoding.advance(self.settings.slice_bytes):
             self.has_snapshot_work = True
-        elif (self.leader, self.current_term) == (incoming.source, incoming.last_message.term):
+        elif self.leader == incoming.source and now < self.election.leader_seen_at + self.settings.min_election_seconds:
             # Much may have changed during the decoding, so the last chunk passes all checks again, like a duplicate.
+            # A silent leader must send it again itself, so that it is not mistaken for alive.
             self._handle_install_snapshot(now, incoming.source, incoming.last_message)
 
     def transition(self, trigger: Trigger) -> None:

@@ -11,7 +11,6 @@ import pytest
 from covey.components.registry import messages
 from covey.components.registry.machine import RegistryMachine
 from covey.components.registry.messages import Operation, Transact
-from covey.components.registry.raft.peer_messages import AppendEntries
 from covey.components.registry.raft.replay import encode_snapshot
 from covey.components.registry.raft.states import State
 from covey.components.registry.settings import Settings
@@ -205,16 +204,15 @@ def test_a_replica_is_rebuilt_in_slices_without_an_election(monkeypatch: pytest.
     counter.check(min_total=2 * KEYS)
 
 
-def test_a_snapshot_is_not_installed_if_its_sender_was_deposed_during_the_decoding() -> None:
+def test_a_snapshot_is_not_installed_while_its_sender_is_unreachable() -> None:
+    """Otherwise the end of the decoding would count as a sign of life, and delay the next election."""
     sim = _filled_cluster()
     _receive_whole_snapshot(sim, 3)
     raft = sim.raft(3)
-    sim.elect(2, 1)
-    sim.send_heartbeat(2)
-    sim.deliver(2, 3, AppendEntries)
+    sim.step(3, messages.PeerDown(1))
     for _ in range(50):
         sim.wait(3, 0.002)
-    assert not raft.has_snapshot_work and raft.state is State.DAMAGED and raft.leader == 2
+    assert not raft.has_snapshot_work and raft.state is State.DAMAGED
     sim.heal_and_settle()
     assert sim.machines[3].store.state_hash == sim.machines[1].store.state_hash
 
