@@ -2,7 +2,8 @@
 
 Requests in flight are tracked in `pending[source][id]`; those of one batch share an entry. A response is accepted only
 from the connection that got the request. A client's source name changes with its node number, so its table stays
-reachable under the old name too.
+reachable under the old name too. A name does not identify a caller: a clone of this node, or a node of another cluster,
+can have this node's number, and its callers then share the tables of local clients with the same names.
 """
 
 from __future__ import annotations
@@ -122,6 +123,7 @@ class Exchange:
         self._local_sources[client.source] = client
         if client.source not in client.sources:
             client.sources.append(client.source)
+        client.pending.update(self.pending.get(client.source, {}))
         self.pending[client.source] = client.pending
 
     def set_services(self, client: LocalClient, hello: Hello, now: float) -> list[Output]:
@@ -185,6 +187,9 @@ class Exchange:
                 if self._local_sources.get(source) is endpoint:
                     del self._local_sources[source]
                     self.pending.pop(source, None)
+            for number, pending in endpoint.pending.items():
+                if pending.origin is not endpoint:
+                    self.pending.setdefault(pending.source, {})[number] = pending
             endpoint.pending.clear()
             if not endpoint.served:
                 return []  # It cannot have pending requests. Skipping the search keeps a mass disconnect cheap.
@@ -281,7 +286,7 @@ class Exchange:
             return []
         try:
             # Cached routes serve only local callers, because a peer's request must never go on to another node.
-            target = self._routes.get(destination) if source in self._local_sources else None
+            target = self._routes.get(destination) if isinstance(origin, LocalClient) else None
             if assigned is not None:
                 target = assigned
             # A cached route is keyed by destination alone. It does not show that the topic is too long, or that a bulk

@@ -57,6 +57,34 @@ def test_a_peers_message_is_never_passed_on(router: Router) -> None:
     assert isinstance(errors_in(output)[0], errors.Unreachable)
 
 
+def test_a_peer_with_a_local_callers_name_does_not_get_its_routes(router: Router) -> None:
+    """A clone of this node, or a node of another cluster, can have this node's number."""
+    router.from_client("a", request("store@3", 1), b"", 0.0)
+    router.add_inbound_peer("p", LOCAL_NODE)
+    header = msgspec.structs.replace(request("store@3", 2), source=router.clients["a"].source)
+    (output,) = router.from_inbound_peer("p", header, b"", 0.0)
+    assert output.connection == ("peer", "p") and isinstance(errors_in(output)[0], errors.Unreachable)
+    router.check_invariants()
+
+
+@pytest.mark.parametrize("is_connected", [False, True], ids=["connects", "disconnects"])
+def test_a_peer_gets_its_reply_when_a_local_client_of_the_same_name_comes_or_goes(
+    router: Router, is_connected: bool
+) -> None:
+    router.add_inbound_peer("p", LOCAL_NODE)
+    if is_connected:
+        router.hello("x", Hello("twin"), Role.ADMIN, 0, 102)
+    router.from_inbound_peer("p", msgspec.structs.replace(request(), source="twin@1"), b"", 0.0)
+    if is_connected:
+        router.remove_client("x", "goodbye")
+    else:
+        router.hello("x", Hello("twin"), Role.ADMIN, 0, 102)
+    router.check_invariants()
+    (output,) = router.from_client("s", reply("twin@1", 7), b"yes", 0.0)
+    assert (output.connection, output.body) == (("peer", "p"), b"yes")
+    router.check_invariants()
+
+
 def test_a_request_over_an_outbound_link_is_dropped(router: Router) -> None:
     assert router.from_link(2, request(), b"", 0.0) == []
     assert router.counters["unexpected"] == 1
