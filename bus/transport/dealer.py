@@ -18,7 +18,7 @@ import zmq
 from .descriptor import Descriptor
 from .input_limit import FRAME_OVERHEAD_BYTES, InputLimit
 from .listener import MAX_QUEUED_BYTES
-from .sockets import LINGER_MS, MAX_FRAMES, Context, LoopSocket, SendMeter, frame_data, start_monitor, stop_monitor
+from .sockets import LINGER_MS, MAX_FRAMES, Context, LoopSocket, SendMeter, start_monitor, stop_monitor
 
 NEVER_RECONNECT_MS = 10**9
 """Reconnect interval in milliseconds. With -1, libzmq would discard unread messages when the peer disconnects."""
@@ -121,14 +121,13 @@ class Dealer:
         stop_monitor(self.socket, self._monitor)
         self.socket.close(linger if self.ready else 0)
 
-    def _receive(self, frames: list[zmq.Frame]) -> None:
-        data = list(map(frame_data, frames))
+    def _receive(self, frames: list[Any], _: zmq.Frame) -> None:
         if self._input_limit and self.descriptor:
-            self.descriptor.delivered += sum(map(len, data)) + FRAME_OVERHEAD_BYTES * len(data)
-        if len(data) > MAX_FRAMES:
+            self.descriptor.delivered += sum(map(len, frames)) + FRAME_OVERHEAD_BYTES * len(frames)
+        if len(frames) > MAX_FRAMES:
             self._fail(Failure.OVERSIZED)
         else:
-            self._on_message(data)
+            self._on_message(frames)
 
     def _on_monitor_event(self, event: int, value: int, _endpoint: bytes) -> None:
         if event == zmq.EVENT_CONNECTED:

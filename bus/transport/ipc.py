@@ -21,7 +21,7 @@ import zmq
 from .. import codec
 from ..messages import HELLO_WANTED, SYNC, Header, Kind
 from .dealer import NEVER_RECONNECT_MS, Dealer, Failure
-from .sockets import Context, LoopSocket, frame_data, ipc_endpoint, new_context
+from .sockets import Context, LoopSocket, ipc_endpoint, new_context
 
 log = logging.getLogger(__name__)
 
@@ -204,9 +204,9 @@ class IpcConnection:
         if self._closing and (self._confirmed_bytes == self._sent_bytes or frames[0] == _HELLO_WANTED_HEADER):
             self._finished.set()
 
-    def _on_feed_message(self, frames: list[zmq.Frame]) -> None:
+    def _on_feed_message(self, frames: list[Any], _: zmq.Frame) -> None:
         topic, header, body = frames
-        self._inbox[int.from_bytes(topic.bytes[-8:], "big")] = header.bytes, frame_data(body)
+        self._inbox[int.from_bytes(topic[-8:], "big")] = header, body
 
     def _deliver(self) -> None:
         # `full` is reading confirmations in the middle of a send, where no message handler may run.

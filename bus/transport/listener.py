@@ -28,7 +28,6 @@ from .sockets import (
     Context,
     LoopSocket,
     SendMeter,
-    frame_data,
     ipc_endpoint,
     start_monitor,
     stop_monitor,
@@ -313,13 +312,12 @@ class Listener:
 
     # --- messages ---------------------------------------------------------------------------------------------
 
-    def _receive(self, frames: list[zmq.Frame]) -> None:
+    def _receive(self, frames: list[Any], last_frame: Any) -> None:
         """Find the connection that a message came from, account for its bytes, and pass it to `on_message`."""
-        last_frame: Any = frames[-1]
         too_long = len(frames) > MAX_FRAMES
         try:
             sender = (
-                frames.pop(0).bytes if self._is_router else last_frame.get(zmq.SRCFD),
+                frames.pop(0) if self._is_router else last_frame.get(zmq.SRCFD),
                 last_frame.get(self._credentials_property),
             )
         except zmq.ZMQError:
@@ -336,11 +334,10 @@ class Listener:
             self.disconnect(connection, "huge")
         if connection.ended:
             return
-        data = list(map(frame_data, frames))
         # Subscriptions stay in memory, so they keep counting as backlog.
         if connection.descriptor and not self._is_publisher:
-            connection.descriptor.delivered += sum(map(len, data)) + FRAME_OVERHEAD_BYTES * len(data)
-        self._on_message(connection, data)
+            connection.descriptor.delivered += sum(map(len, frames)) + FRAME_OVERHEAD_BYTES * len(frames)
+        self._on_message(connection, frames)
 
     def _is_superseded(self, connection: Incoming, sender: tuple[Any, str]) -> bool:
         """Without routing ids, a process's new connection looks like its old one if it gets the same descriptor."""

@@ -3,7 +3,10 @@
 Messages are passed to a callback. There is no future per message, so a cancelled task cannot lose one.
 
 A ZeroMQ socket's file descriptor is edge-triggered, and any operation on the socket may consume the edge. Every
-operation is therefore followed by a check of `zmq.EVENTS`.
+operation is therefore followed by a check of `zmq.EVENTS`: at once, or at the end of the current run of messages.
+
+That check takes two system calls. An idle socket therefore makes only the last one: it receives one message and lets
+its owner respond. If more is waiting then, the socket is busy, and reads ahead so that its owner can batch.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ TCP_OPTIONS = {
 
 # Plain integers: operations on pyzmq's flag enums cost more than the calls that take them.
 _NOBLOCK, _MORE, _POLLIN = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE), int(zmq.POLLIN)
+_EVENTS = zmq.EVENTS
 _EVENT = struct.Struct("=HI")
 _monitors = itertools.count()
 
@@ -67,7 +71,8 @@ def new_context() -> Context:
 class LoopSocket:
     """A non-blocking socket that is read by the running loop.
 
-    `on_message` receives the frames of each message; one with more than `MAX_FRAMES` is cut off after one extra frame.
+    `on_message(frames, last_frame)` receives each message. The frames are bytes, or memoryviews if they are large, and
+    `last_frame` has the metadata. A message with more than `MAX_FRAMES` is cut off after one extra frame.
     `on_drained` is called after each run of messages. `options` are ZeroMQ socket options in lower case.
     """
 
@@ -75,7 +80,7 @@ class LoopSocket:
         self,
         context: Context,
         kind: int,
-        on_message: Callable[[list[zmq.Frame]], None],
+        on_message: Callable[[list[Any], zmq.Frame], None],
         on_drained: Callable[[], None] = lambda: None,
         **options: Any,
     ) -> None:
@@ -88,54 +93,42 @@ class LoopSocket:
         self._on_message = on_message
         self._on_drained = on_drained
         self._get: Callable[[int], Any] = self.raw.get
-        self._scheduled = self._discarding = self._needs_recheck = False
+        self._recv: Callable[..., zmq.Frame] = self.raw.recv
+        self._send = self.raw.send
+        self._scheduled = self._discarding = self._is_busy = False
         self._loop = asyncio.get_running_loop()
         self._fd = self.raw.fileno()
-        self._loop.add_reader(self._fd, self.drain)
+        self._loop.add_reader(self._fd, self._handle_run)
         self._schedule()  # This also covers a bind or connect in this loop iteration.
 
     @property
     def readable(self) -> bool:
-        """Whether a message is waiting."""
-        self._needs_recheck = True
-        return not self.closed and bool(self._get(zmq.EVENTS) & _POLLIN)
+        """Whether a message is waiting. Outside a callback of this socket, follow this with `recheck`."""
+        return not self.closed and self._get(_EVENTS) & _POLLIN != 0
 
     def send(self, frames: Sequence[Any]) -> None:
         """Queue one message; raises zmq.ZMQError. A large last frame is not copied and must not change."""
         if self.closed:
             return
-        send = self.raw.send
+        send = self._send
         try:
             for frame in frames[:-1]:
                 send(frame, _MORE)
             send(frames[-1], _NOBLOCK, len(frames[-1]) < ZERO_COPY_BYTES)
         finally:
-            self.recheck()
+            if not self.draining:
+                self.recheck()
 
     def recheck(self) -> None:
         """Make up for a consumed wake-up. Call this after any direct use of `raw`."""
-        self._needs_recheck = True
         if not (self.draining or self._scheduled) and self.readable:
             self._schedule()
 
     def drain(self, at_least: int = 0) -> None:
         """Handle waiting messages for one time slice, or until `at_least` were handled if that takes longer."""
-        if self.draining or not self.readable:
-            return
-        self.draining = more = True
-        try:
-            deadline = monotonic() + TIME_SLICE_SECONDS
-            while more and (at_least > 0 or monotonic() < deadline):
-                at_least -= 1
-                self._receive()
-                more = self.readable
-            self._needs_recheck = more
-            if not self.closed:
-                self._on_drained()
-        finally:
-            self.draining = False
-            if self._needs_recheck:
-                self.recheck()
+        if not self.draining and self.readable:
+            self._is_busy = True
+            self._handle_run(at_least)
 
     def close(self, linger: int = 0) -> None:
         """Close the socket. Queued messages have `linger` milliseconds to leave."""
@@ -152,21 +145,44 @@ class LoopSocket:
         self._scheduled = False
         self.drain()
 
-    def _receive(self) -> None:
-        frames: list[zmq.Frame] = []
-        receive: Callable[..., zmq.Frame] = self.raw.recv
+    def _handle_run(self, at_least: int = 0) -> None:
+        """Handle one run of messages, which is a single message unless the socket is busy."""
+        self.draining = True
+        try:
+            deadline = monotonic() + TIME_SLICE_SECONDS if self._is_busy else 0.0
+            if not self._receive():
+                return
+            if self._is_busy:
+                count = 1
+                while (count < at_least or monotonic() < deadline) and self.readable:
+                    self._receive()
+                    count += 1
+                self._is_busy = count > 1
+            if not self.closed:
+                self._on_drained()
+        finally:
+            self.draining = False
+            self.recheck()
+
+    def _receive(self) -> bool:
+        """Handle the next message, or return False if there is none."""
+        frames: list[Any] = []
         more = True
         while more and len(frames) <= MAX_FRAMES:
-            frame = receive(_NOBLOCK, False)
-            frames.append(frame)
+            try:
+                frame = self._recv(_NOBLOCK, False)
+            except zmq.Again:  # The descriptor also signals libzmq's own commands. A message is never partly there.
+                return False
+            frames.append(frame.bytes if len(frame) < ZERO_COPY_BYTES else frame.buffer)
             more = frame.more
         # A message that was cut off is passed on once. The calls that follow read its remaining frames and drop them.
         discard, self._discarding = self._discarding, more
         if not discard:
             try:
-                self._on_message(frames)
+                self._on_message(frames, frame)
             except Exception as error:
                 self._loop.call_exception_handler({"message": "failed to handle a message", "exception": error})
+        return True
 
 
 def start_monitor(
@@ -181,9 +197,9 @@ def start_monitor(
     stay open until `stop_monitor` was called or `EVENT_MONITOR_STOPPED` has arrived.
     """
 
-    def receive(frames: list[zmq.Frame]) -> None:
-        event, value = _EVENT.unpack(frames[0].bytes)
-        on_event(event, value, frames[1].bytes)
+    def receive(frames: list[Any], _: zmq.Frame) -> None:
+        event, value = _EVENT.unpack(frames[0])
+        on_event(event, value, frames[1])
 
     address = f"inproc://covey-monitor-{next(_monitors)}"
     reader = LoopSocket(watched.raw.context, zmq.PAIR, receive, on_drained, rcvhwm=0)
@@ -235,11 +251,6 @@ def make_tracked_frame(data: Any) -> tuple[zmq.Frame, zmq.MessageTracker]:
     """Return a frame, and a tracker that is done when neither libzmq nor the caller holds the frame."""
     frame = zmq.Frame(data, track=True, copy=False)
     return frame, zmq.MessageTracker(frame)
-
-
-def frame_data(frame: zmq.Frame) -> Any:
-    """Return a frame's data: bytes, or a memoryview if it is large."""
-    return frame.bytes if len(frame) < ZERO_COPY_BYTES else frame.buffer
 
 
 @contextmanager

@@ -44,8 +44,8 @@ class ZapHandler:
         """Stop answering. Close the server socket first."""
         self._socket.close()
 
-    def _handle_request(self, frames: list[zmq.Frame]) -> None:
-        route, _, version, request, _, address, _, _, key = (frame.bytes for frame in frames)
+    def _handle_request(self, frames: list[Any], _last_frame: zmq.Frame) -> None:
+        route, _, version, request, _, address, _, _, key = map(bytes, frames)
         status = b"500"
         try:
             reason = self._authorize(key.hex(), address.decode())

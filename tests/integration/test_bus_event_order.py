@@ -22,7 +22,7 @@ async def test_updates_use_the_sub_socket_and_state_uses_the_dealer(local, monke
     monkeypatch.setattr(
         ipc.IpcConnection,
         "_on_feed_message",
-        lambda self, frames: (over_sub.append(frames[2].bytes), original(self, frames)),
+        lambda self, frames, last: (over_sub.append(frames[2]), original(self, frames, last)),
     )
     await local.bus.publish("app.x", 1)
     async with local.bus.subscribe("app.x") as events:
