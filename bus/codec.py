@@ -15,7 +15,7 @@ import msgspec
 from ..config.known_secrets import scrub, scrub_data
 from ..errors import CoveyError, Malformed, TooLarge, UsageError, from_wire
 from . import models
-from .messages import MAX_NAME_LENGTH, PROTOCOL, ErrorBody, Header, Kind
+from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, ErrorBody, Header, Kind
 
 MAX_HEADER_BYTES = 16 * 1024
 """Maximum header size in bytes."""
@@ -32,7 +32,7 @@ MAX_BODY_BYTES = 16 * 1024 * 1024
 MAX_COUNTER = 1 << 53
 """Largest counter accepted from a sender, so that sums remain encodable."""
 
-_RESPONSE_KINDS = frozenset({Kind.REPLY, Kind.ERROR})
+_EVENT, _CONTROL = Kind.EVENT, Kind.CONTROL  # Looking up an enum member costs as much as a function call.
 _VERSION = bytes([PROTOCOL])
 encode = msgspec.msgpack.Encoder(enc_hook=models.encode).encode
 """Like `encode_item`, but without the size check and with msgspec's exceptions."""
@@ -78,10 +78,10 @@ def is_valid_header(header: Header) -> bool:
     count, ids, kind = header.count, header.ids, header.kind
     if header.abouts or header.which:
         return _is_valid_mixed_batch(header)
-    if kind is Kind.CONTROL:
+    if kind is _CONTROL:
         # A control message carries numbers in `ids`. The longest is an acknowledgement, with five totals.
         return count == 1 and len(ids) <= 5 and (not ids or (min(ids) >= 0 and max(ids) <= MAX_COUNTER))
-    if kind is Kind.EVENT:
+    if kind is _EVENT:
         counters = header.sequence, header.lost, header.run, header.earlier, header.at
         if min(counters) < 0 or max(counters) > MAX_COUNTER:
             return False
@@ -110,7 +110,7 @@ def _is_valid_mixed_batch(header: Header) -> bool:
         and max(len(topic) for _kind, topic, _cluster, _timeout in header.abouts) <= MAX_NAME_LENGTH
         and (
             (header.kind is Kind.REQUEST and kinds == {Kind.REQUEST})
-            or (header.kind in _RESPONSE_KINDS and kinds <= _RESPONSE_KINDS and len(ids) in (0, count))
+            or (header.kind in RESPONSE_KINDS and kinds <= RESPONSE_KINDS and len(ids) in (0, count))
         )
     )
 

@@ -50,6 +50,9 @@ class Kind(enum.IntEnum):
     CONTROL = 5
 
 
+RESPONSE_KINDS = frozenset({Kind.REPLY, Kind.ERROR})
+
+
 class Role(enum.IntEnum):
     """The sender's permissions. The broker derives them from the connection's uid; senders cannot set them."""
 
@@ -120,7 +123,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
         request_id = self.ids[index] if self.ids else 0
         if explicit or not request_id:
             return explicit
-        return f"{self.destination if self.kind in (Kind.REPLY, Kind.ERROR) else self.source}#{request_id}"
+        return f"{self.destination if self.kind in RESPONSE_KINDS else self.source}#{request_id}"
 
     def item_variant(self, index: int) -> ItemVariant:
         """Return the kind, topic, cluster and timeout of an item of a mixed batch."""

@@ -2,6 +2,9 @@
 
 A message costs about ten times as much as an item in it. A batch is sent at the end of the iteration or when it is
 full, never by a timer. Requests keep their order per destination, and events across all topics.
+
+Waiting for the end of the iteration only pays under load. If the previous flush had nothing to combine, the first
+request or response after it is sent at once, and those that follow it are batched.
 """
 
 from __future__ import annotations
@@ -160,6 +163,8 @@ class Outbox:
         # In sending order, each with the table that holds it.
         self._open_batches: dict[Batch | ControlMessage, dict[str, Batch]] = {}
         self._flush_scheduled = False
+        self._is_busy = False  # Whether the last flush that sent anything had several items.
+        self._is_idle = False  # Whether it is not busy, and nothing was added since the last flush.
         self._validated_names: set[tuple[str, str, str]] = set()
         # The last event of each topic, oldest first, within the broker's limits.
         self._retained: dict[str, tuple[Header, bytes]] = {}
@@ -178,6 +183,30 @@ class Outbox:
         timeout: float = 0.0,
     ) -> None:
         """Add an item; `number` is 0 if no reply is wanted. Raises TooLarge, UsageError, Overloaded."""
+        if self._is_idle and kind is not EVENT:
+            self._is_idle = False
+            if kind is REQUEST:
+                self._validate(destination, topic, cluster)
+                if cause or request_id:
+                    _checked_text_size(topic, cause, request_id)
+            header = Header(
+                kind,
+                (number,) if number else (),
+                "",
+                destination,
+                topic,
+                cluster=cluster,
+                budget=timeout,
+                causes=(cause,) if cause else (),
+                request_ids=(request_id,) if request_id else (),
+            )
+            try:
+                frame = codec.encode_header(header)
+            except (TooLarge, UsageError):
+                pass  # `_send` deals with a response whose header cannot be encoded.
+            else:
+                self.connection.put(frame, item)
+                return
         batches = (
             self._request_batches
             if kind is REQUEST
@@ -240,6 +269,7 @@ class Outbox:
 
     def _schedule_flush(self) -> None:
         """Flush at the end of this loop iteration, or of the current run of received messages."""
+        self._is_idle = False
         if not (self._flush_scheduled or self.connection.draining):
             self._flush_scheduled = True
             self._loop.call_soon(self.flush)
@@ -248,11 +278,15 @@ class Outbox:
         """Send all open batches now."""
         self._flush_scheduled = False
         if self._open_batches:
-            for entry in self._take_open_batches():
+            entries = self._take_open_batches()
+            self._is_busy = len(entries) > 1
+            for entry in entries:
                 if isinstance(entry, Batch):
+                    self._is_busy |= len(entry.items) > 1
                     self._send(entry)
                 else:
                     self.connection.put(*entry.encode())
+        self._is_idle = not self._is_busy
 
     def add_control(self, topic: str, body: bytes, ids: tuple[int, ...] = ()) -> None:
         """Queue a control message after everything queued so far."""

@@ -1,7 +1,7 @@
 """The bus client: RPC calls, events and services over one connection to the local broker.
 
 The client reconnects after a broker restart. Calls in flight then raise `ConnectionLost`, because their outcome is
-unknown. Everything sent to one destination in one loop iteration is batched into one message.
+unknown. Under load, what is sent to one destination in one loop iteration is batched into one message.
 """
 
 from __future__ import annotations
@@ -95,6 +95,7 @@ NESTED_TIMEOUT_MARGIN_SECONDS = 0.05
 quota: RateLimit | None = None
 """Message rate limit for this process, except for components. Set in processes that run plugin code."""
 
+REQUEST, REPLY, ERROR, EVENT, *_ = Kind  # Looking up an enum member costs as much as a function call.
 encode, encode_item = codec.encode, codec.encode_item
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 _subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
@@ -263,7 +264,7 @@ class Client:
             item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
             call_id, future = self._calls.begin(timeout)
             self._outbox.add(
-                Kind.REQUEST,
+                REQUEST,
                 destination,
                 topic,
                 item,
@@ -322,9 +323,7 @@ class Client:
         topic = f"{service}.{verb}.{about}" if about else f"{service}.{verb}"
         try:
             item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
-            self._outbox.add(
-                Kind.REQUEST, self._destination(service, node), topic, item, 0, cause or current_cause.get()
-            )
+            self._outbox.add(REQUEST, self._destination(service, node), topic, item, 0, cause or current_cause.get())
         except CoveyError as error:
             error.failed_call = topic
             raise
@@ -352,7 +351,7 @@ class Client:
                     batch.size = size
                     return
         try:
-            self._outbox.add(Kind.EVENT, "", topic, self._encode(topic, body), 0, cause)
+            self._outbox.add(EVENT, "", topic, self._encode(topic, body), 0, cause)
         except CoveyError as error:
             error.failed_call = topic
             raise
@@ -572,13 +571,13 @@ class Client:
         kind = header.kind
         if header.abouts:
             self._handle_mixed_batch(header, body)
-        elif kind is Kind.REPLY:
+        elif kind is REPLY:
             self._calls.handle_replies(header, body)
-        elif kind is Kind.REQUEST:
+        elif kind is REQUEST:
             self._dispatcher.dispatch(header, body)
-        elif kind is Kind.EVENT:
+        elif kind is EVENT:
             self._subscriptions.deliver(header, body)
-        elif kind is Kind.ERROR:
+        elif kind is ERROR:
             if header.ids:
                 self._calls.handle_errors(header, body)
             else:
@@ -592,7 +591,7 @@ class Client:
             for item_header, item in codec.split_message(header, body):
                 self._handle(item_header, item)
         except Malformed as error:  # No item was handled, so fail every request or call in the message.
-            if header.kind is Kind.REQUEST:
+            if header.kind is REQUEST:
                 self._dispatcher.reject(header, error)
             else:
                 self._calls.fail(header.ids, error)

@@ -12,13 +12,13 @@ import math
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import msgspec
 
-@dataclass(slots=True)
-class Execution:
+
+class Execution(msgspec.Struct):
     """One run of a handler. `deadline` is on the loop's clock. `thread_job` is set for a blocking handler."""
 
     deadline: float

@@ -13,9 +13,12 @@ import itertools
 import logging
 import math
 import traceback
-from collections.abc import Awaitable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
+from types import CoroutineType
 from typing import Any
+
+import msgspec
 
 from ...errors import (
     BadArguments,
@@ -68,7 +71,7 @@ NOT_EXECUTED_ERRORS = (
 )
 """The errors with which the bus rejects a request. They invite a retry, so those of a nested call are not passed on."""
 
-REPLY = Kind.REPLY  # Looking up an enum member costs as much as a function call.
+REPLY, LOOK = Kind.REPLY, Role.LOOK  # Looking up an enum member costs as much as a function call.
 
 _PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
 """Result types that are known not to be awaitable."""
@@ -76,6 +79,15 @@ _PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, dict, list, 
 
 Position = int | Sequence[int]
 """The index of a request in its message, or the indexes passed to a batch handler."""
+
+
+class _Running(msgspec.Struct, frozen=True):
+    """A handler that has not finished. `on_done` is the callback that was added to its future."""
+
+    future: asyncio.Future[Any]
+    header: Header
+    position: Position
+    on_done: Callable[[asyncio.Future[Any]], None]
 
 
 class RequestDispatcher:
@@ -92,7 +104,7 @@ class RequestDispatcher:
         self._outbox = outbox
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count(1)
-        self._running: dict[int, tuple[asyncio.Future[Any], Header, Position]] = {}
+        self._running: dict[int, _Running] = {}
         self._running_count = 0  # The number of requests in `_running`; a batch handler has several.
         self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
 
@@ -105,7 +117,7 @@ class RequestDispatcher:
                 raise NoService(f"service '{name}' has stopped")
             verb = service.find(header, self.cluster_id)
             if (
-                header.role <= Role.LOOK
+                header.role <= LOOK
                 and (size := codec.uncompressed_size(body, header.compressed)) > MAX_READ_ONLY_REQUEST_BYTES
             ):
                 raise TooLarge(
@@ -144,32 +156,33 @@ class RequestDispatcher:
 
     def cancel(self, source: str, call_id: int) -> None:
         """Cancel the handler of one request, unless it handles a whole batch."""
-        for number, (_, header, position) in self._running.items():
+        for number, running in self._running.items():
+            header, position = running.header, running.position
             if isinstance(position, int) and header.ids and (header.source, header.ids[position]) == (source, call_id):
                 self._abort(number, Cancelled("the caller cancelled the request", "it may have taken effect"))
                 return
 
     async def wait_until_idle(self, name: str) -> None:
         """Wait until no handler of a service is running."""
-        while futures := [future for future, header, _ in self._running.values() if _service_of(header) == name]:
+        while futures := [running.future for running in self._running.values() if _service_of(running.header) == name]:
             await asyncio.wait(futures)
 
     def remove_service(self, name: str) -> None:
         """Remove a service, cancel its running handlers and fail their requests."""
         del self.services[name]
-        for number, (future, header, position) in list(self._running.items()):
-            if _service_of(header) == name:
+        for number, running in list(self._running.items()):
+            if _service_of(running.header) == name:
                 self._stop_tracking(number)
-                future.cancel()
+                running.future.cancel()
                 error = ServiceDied(
                     f"the service '{name}' stopped before responding", "the request may have taken effect"
                 )
-                self._respond(header, position, error)
+                self._respond(running.header, running.position, error)
 
     async def close(self) -> None:
         """Cancel the running handlers and wait for them, without responding."""
         self._deadlines.close()
-        futures = [future for future, _, _ in self._running.values()]
+        futures = [running.future for running in self._running.values()]
         self._running.clear()
         for future in futures:
             executions.pop(future, None)
@@ -214,61 +227,79 @@ class RequestDispatcher:
             elif isinstance(result, asyncio.Future):
                 # This handler has already begun its work. From now on, `dispatch` checks the limit before calling it.
                 verb.is_async = True
-                self._respond_when_done(header, position, result)
-            elif not isinstance(result, Awaitable):
+                self._respond_when_done(next(self._numbers), header, position, result)
+            elif type(result) is not CoroutineType and not isinstance(result, Awaitable):
                 self._respond(header, position, result)
             elif self._running_count < limit:
-                task = asyncio.ensure_future(result)
+                number = next(self._numbers)
+                task = self._loop.create_task(self._await_handler(number, result))
                 if not self._is_component:
                     executions[task] = Execution(self._loop.time() + header.budget if header.budget > 0 else math.inf)
-                self._respond_when_done(header, position, task)
+                self._respond_when_done(number, header, position, task, result)
             else:  # The handler has not started, so the caller can retry safely.
                 self._respond(header, position, _overloaded_error(header, limit))
                 if isinstance(result, Coroutine):
                     result.close()
 
-    def _stop_tracking(self, number: int) -> tuple[asyncio.Future[Any], Header, Position] | None:
-        """Stop tracking a running handler, and return its entry unless that was done before."""
-        entry = self._running.pop(number, None)
-        if entry:
-            executions.pop(entry[0], None)  # The calls with which a cancelled handler cleans up have no deadline.
-            self._running_count -= 1 if isinstance(entry[2], int) else len(entry[2])
-        return entry
+    async def _await_handler(self, number: int, awaitable: Awaitable[Any]) -> Any:
+        """Respond with a handler's result, one loop iteration before `_on_done` could. That handles all other ends."""
+        result = await awaitable
+        if running := self._stop_tracking(number):
+            running.future.remove_done_callback(running.on_done)
+            self._finish(running, result)
+        return result
 
-    def _respond_when_done(self, header: Header, position: Position, future: asyncio.Future[Any]) -> None:
-        """Respond with a future's result, now or when it completes."""
+    def _stop_tracking(self, number: int) -> _Running | None:
+        """Stop tracking a running handler, and return its entry unless that was done before."""
+        running = self._running.pop(number, None)
+        if running:
+            executions.pop(running.future, None)  # The calls with which a cancelled handler cleans up have no deadline.
+            self._running_count -= 1 if isinstance(running.position, int) else len(running.position)
+        return running
+
+    def _respond_when_done(
+        self, number: int, header: Header, position: Position, future: asyncio.Future[Any], awaited: object = None
+    ) -> None:
+        """Respond with a future's result, now or when it completes. `awaited` is what a task is going to await."""
         if future.done():
             executions.pop(future, None)  # A task can start eagerly.
             self._respond(header, position, _result_or_error(header, future))
             return
-        number = self._track(header, position, future)
+        self._track(number, header, position, future, awaited)
         if header.budget > 0:
             self._deadlines.add(number, header.budget)
 
-    def _track(self, header: Header, position: Position, future: asyncio.Future[Any]) -> int:
-        number = next(self._numbers)
-        self._running[number] = future, header, position
+    def _track(
+        self, number: int, header: Header, position: Position, future: asyncio.Future[Any], awaited: object = None
+    ) -> None:
+        on_done = partial(self._on_done, number, header, awaited)
+        self._running[number] = _Running(future, header, position, on_done)
         self._running_count += 1 if isinstance(position, int) else len(position)
-        future.add_done_callback(partial(self._on_done, number, header, position))
-        return number
+        future.add_done_callback(on_done)
 
-    def _on_done(self, number: int, header: Header, position: Position, future: asyncio.Future[Any]) -> None:
-        if self._stop_tracking(number):
-            self._respond(header, position, _result_or_error(header, future))
-            if not self._running:  # No other reply can join this batch.
-                self._outbox.flush()
+    def _on_done(self, number: int, header: Header, awaited: object, future: asyncio.Future[Any]) -> None:
+        if future.cancelled() and isinstance(awaited, Coroutine):
+            awaited.close()  # A task that is cancelled before its first step has not started the handler.
+        if running := self._stop_tracking(number):
+            self._finish(running, _result_or_error(header, future))
         elif not future.cancelled():
             # The request was already answered, but a bug in the handler is still logged.
             _result_or_error(header, future)
 
+    def _finish(self, running: _Running, result: Any) -> None:
+        self._respond(running.header, running.position, result)
+        if not self._running:  # No other reply can join this batch.
+            self._outbox.flush()
+
     def _on_expired(self, number: int) -> None:
-        header = self._running[number][1]
+        header = self._running[number].header
         message = f"'{header.topic}' did not finish within {header.budget:.3g} s"
         self._abort(number, Timeout(message, "the request may still take effect"))
 
     def _abort(self, number: int, error: CoveyError) -> None:
         """Cancel a running handler whose caller has given up, and respond with an error."""
-        future, header, position = self._running[number]
+        running = self._running[number]
+        future, header, position = running.future, running.header, running.position
         execution = executions.get(future)
         self._stop_tracking(number)
         future.cancel()
@@ -276,7 +307,7 @@ class RequestDispatcher:
             execution.deadline = -math.inf  # A thread cannot be interrupted, but its further calls fail.
             if not (job.cancel() or job.done()) and self.services[_service_of(header)].shared:
                 # The response frees a slot in the broker, so it has to wait for the thread.
-                self._track(header, position, asyncio.wrap_future(job))
+                self._track(next(self._numbers), header, position, asyncio.wrap_future(job))
                 return
         self._respond(header, position, error)
 

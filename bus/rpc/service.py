@@ -216,11 +216,7 @@ class Verb:
             try:
                 decoded = [signature.item_decoder.decode(body)] if count == 1 else signature.batch_decoder.decode(body)
                 if len(decoded) == count:
-                    return (
-                        decoded
-                        if self.handles_batches
-                        else [msgspec.structs.asdict(arguments) for arguments in decoded]
-                    )
+                    return decoded if self.handles_batches else list(map(msgspec.structs.asdict, decoded))
             except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, CoveyError):
                 pass
         # Decoding item by item is slower, but keeps unknown keywords, and lets an invalid request fail alone.
@@ -413,7 +409,8 @@ _ROLES = tuple(Role)
 
 def role_of(header: Header) -> Role:
     """Return the sender's role, clamped to the valid range."""
-    return _ROLES[min(max(header.role, 0), len(_ROLES) - 1)]
+    role = header.role
+    return _ROLES[0 if role < 0 else role if role < len(_ROLES) else -1]
 
 
 def request_factory(header: Header) -> Callable[[int, str], Request]:

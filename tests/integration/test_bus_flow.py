@@ -62,7 +62,7 @@ async def test_each_of_many_concurrent_calls_gets_its_own_response(folder: Path)
         assert not bus._calls
 
 
-async def test_requests_of_one_iteration_and_their_responses_are_one_message_each(
+async def test_under_load_requests_of_one_iteration_and_their_responses_are_one_message_each(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with run_broker(settings(folder)) as (broker, _), connect(folder) as provider, connect(folder) as bus:
@@ -76,6 +76,8 @@ async def test_requests_of_one_iteration_and_their_responses_are_one_message_eac
 
         monkeypatch.setattr(broker.router, "from_client", from_client)
         async with provider.serve("store", Store()):
+            await asyncio.gather(*(bus.call("store", "ping") for _ in range(12)))  # Both ends are now busy.
+            sent.clear()
             calls = (
                 bus.call(
                     "store",

@@ -71,6 +71,6 @@ async def test_calls_with_undecodable_requests_or_responses_fail(folder: Path) -
                 bad._outbox.connection.put(codec.encode_header(response_header), body)
                 results = await asyncio.gather(*calls, return_exceptions=True)
                 assert [getattr(outcome, "code", outcome) for outcome in results] == [code] * 2
-                for future, _, _ in list(bad._dispatcher._running.values()):
-                    future.cancel()
+                for running in list(bad._dispatcher._running.values()):
+                    running.future.cancel()
                 await wait_until(lambda: not bad._dispatcher._running)

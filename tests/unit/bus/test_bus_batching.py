@@ -232,3 +232,83 @@ async def test_the_fast_path_of_publish_keeps_order_trace_ids_and_limits(
         "caused",
         "plain",
     ]
+
+
+async def test_an_idle_outbox_sends_the_first_request_at_once_and_a_busy_one_batches_all(
+    outbox: Outbox, connection: FakeConnection
+) -> None:
+    async def send(count: int) -> tuple[int, list[list[int]]]:
+        """Return the number of messages that were sent without waiting, and the items of all."""
+        connection.sent.clear()
+        for number in range(1, count + 1):
+            outbox.add(Kind.REQUEST, "s", "s.get", encode(number), number)
+        sent_at_once = len(connection.sent)
+        await run_loop_once()
+        outbox.flush()  # The responses have arrived.
+        return sent_at_once, [items for _, items in connection.sent]
+
+    outbox.flush()
+    assert [await send(count) for count in (1, 1, 3, 3, 1, 1)] == [
+        (1, [[1]]),
+        (1, [[1]]),
+        (1, [[1], [2, 3]]),
+        (0, [[1, 2, 3]]),
+        (0, [[1]]),
+        (1, [[1]]),
+    ]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        (Kind.REQUEST, "s@2", "s.get", encode(1), 7, "why", "request-1", "c1", 2.5),
+        (Kind.REQUEST, "s", "s.note", encode(1)),
+        (Kind.REPLY, "asker@1", "s.get", encode(1), 7, "why"),
+        (Kind.REPLY, "asker@1", "s.get", encode(1), 7, "x" * codec.MAX_HEADER_BYTES),
+        (Kind.ERROR, "", "s.note", encode(1)),
+    ],
+)
+async def test_an_item_is_the_same_message_whether_it_is_sent_at_once_or_at_the_flush(
+    outbox: Outbox, connection: FakeConnection, arguments: tuple[Any, ...]
+) -> None:
+    for _ in range(2):  # The first flush makes the outbox idle.
+        outbox.add(*arguments)
+        outbox.flush()
+    batched, direct = connection.sent
+    assert direct == batched
+
+
+async def test_a_request_of_an_idle_outbox_overtakes_no_event_or_control_message(
+    outbox: Outbox, connection: FakeConnection
+) -> None:
+    outbox.flush()
+    outbox.add_control("subscribe", encode(0))
+    outbox.add(Kind.REQUEST, "s", "s.get", encode(0), 1)
+    outbox.flush()
+    outbox.add(Kind.REQUEST, "s", "s.alone", encode(0), 2)
+    outbox.flush()
+    outbox.add(Kind.EVENT, "", "app.x", encode(0))
+    outbox.add(Kind.REPLY, "asker@1", "s.put", encode(0), 3)
+    outbox.flush()
+    assert [header.topic for header, _ in connection.sent] == ["subscribe", "s.get", "s.alone", "app.x", "s.put"]
+
+
+@pytest.mark.parametrize(
+    ("is_full", "topic", "cause", "error"),
+    [
+        (True, "s.get", "", errors.Overloaded),
+        (False, "s." + "x" * MAX_HEADER_TEXT_BYTES, "", errors.TooLarge),
+        (False, "s.get", "x" * (MAX_HEADER_TEXT_BYTES + 1), errors.TooLarge),
+        (False, "s.get", "\udc80", errors.UsageError),
+    ],
+    ids=["full", "long topic", "long trace id", "not Unicode"],
+)
+async def test_an_idle_outbox_refuses_what_a_busy_one_does(
+    outbox: Outbox, connection: FakeConnection, is_full: bool, topic: str, cause: str, error: type[Exception]
+) -> None:
+    outbox.flush()
+    connection.full = is_full
+    with pytest.raises(error):
+        outbox.add(Kind.REQUEST, "s", topic, encode(0), 1, cause)
+    outbox.flush()
+    assert not connection.sent

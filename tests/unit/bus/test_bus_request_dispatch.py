@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -269,6 +270,31 @@ async def test_a_handler_past_its_timeout_is_cancelled_and_answered_once(server:
     await asyncio.sleep(0.001)
     assert server.store.seen == [("a", "asker@2#1", "asker@2#1")]
     assert len(server.responses) == 1 and not server.dispatcher._running
+
+
+async def test_an_async_handler_is_answered_once_in_the_iteration_in_which_it_returns(server: Server) -> None:
+    server.store.gate.set()
+    server.call("wait", {"key": "a"})
+    await asyncio.sleep(0)
+    assert server.results() == ["a"]
+    await asyncio.sleep(0)
+    assert server.results() == ["a"] and not server.dispatcher._running
+
+
+@pytest.mark.parametrize(("by_caller", "error"), [(True, errors.Cancelled), (False, errors.InternalError)])
+async def test_a_handler_that_is_cancelled_before_it_starts_is_answered_and_closed(
+    server: Server, by_caller: bool, error: type[errors.CoveyError]
+) -> None:
+    handler, tasks = server.store.gated([]), asyncio.all_tasks()
+    server.dispatcher.services["store"] = Service("store", {"run": lambda: handler})
+    server.call("run", {}, role=Role.ADMIN)
+    (task,) = asyncio.all_tasks() - tasks
+    if by_caller:
+        server.dispatcher.cancel("asker@2", 1)
+    else:
+        task.cancel()
+    await asyncio.wait([task])
+    assert server.errors() == [error] and inspect.getcoroutinestate(handler) == inspect.CORO_CLOSED
 
 
 async def test_a_handler_that_returns_futures_needs_no_task(server: Server) -> None:
