@@ -50,7 +50,7 @@ def resolve(text: str) -> ScalarValue:
     """Convert an unquoted scalar according to the YAML 1.2 core schema."""
     if text in _KEYWORDS:
         return _KEYWORDS[text]
-    if len(text) <= _MAX_DIGITS:
+    if len(text) <= _MAX_DIGITS and not text[:1].isalpha():  # No number starts with a letter.
         for pattern, convert in _NUMBERS:
             if pattern.fullmatch(text):
                 return convert(text)

@@ -323,12 +323,12 @@ class _Builder:
             if key_node.value == "<<" and not key_node.style:
                 merged += self._merge_sources(key_node, value_node, repeated=bool(merged))
                 continue
-            key = self._build_key(key_node)
+            key_position = self._position_of(key_node)
+            key = self._build_key(key_node, key_position)
             value = self._build_tree(value_node)
             if key is None:
                 incomplete = True
             elif key in keys:
-                key_position = self._position_of(key_node)
                 first, second = (self.source.origin(position.line)[1] for position in (keys[key], key_position))
                 message = f"duplicate key {quoted(key)} in lines {first} and {second}"
                 self._report(
@@ -340,7 +340,7 @@ class _Builder:
                     entry_span(key_position, value.position),
                 )
             else:
-                keys[key] = self._position_of(key_node)
+                keys[key] = key_position
                 items[key] = value
         for section in merged:  # The mapping's own keys take precedence, then those of earlier sources.
             incomplete |= section.incomplete
@@ -371,8 +371,7 @@ class _Builder:
                 mark = Mark(key.name, colon.end(), key.line, key.column + distance, None, 0)
                 node.start_mark = node.end_mark = mark
 
-    def _build_key(self, node: Node) -> str | None:
-        position = self._position_of(node)
+    def _build_key(self, node: Node, position: Position) -> str | None:
         if not isinstance(node, ScalarNode):
             self._report("bad_key", position, "a key must be a string", "write KEY: VALUE")
             return None
