@@ -157,6 +157,13 @@ def test_boot_benchmark_times_a_restart(run: Bench, forked: None) -> None:
 
 
 @pytest.mark.cluster
+def test_commands_benchmark_times_each_command_and_the_baseline(run: Bench) -> None:
+    milliseconds = run("commands.py", "--rounds", "1", "--json")["ms"]
+    assert {"import asyncio, zmq, click, msgspec", "registry get /app/a"} <= milliseconds.keys()
+    assert min(milliseconds.values()) > 0
+
+
+@pytest.mark.cluster
 def test_dcm_benchmark_reports_move_time_and_idle_cost(run: Bench, forked: None) -> None:
     short_run = ("--moves", "1", "--settle", "0", "--idle", "1.2", "--starts", "1")
     report = run("dcm.py", "--isolation", "inline", *short_run, "--json")
