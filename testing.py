@@ -127,16 +127,36 @@ _START = "import ctypes; ctypes.CDLL(None).prctl(1, 9); from covey.cli import ru
 
 @cache
 def preloaded() -> ForkServer:
-    """The parent of the daemons and commands of this process's tests."""
+    """The parent of the daemons of this process's tests."""
     modules = (
         "covey.cli.root",
         "covey.cli.node.commands",
         "covey.cli.lab.commands",
-        "covey.components.dcm.node.config_file",
+        "covey.cli.config.commands",
     )
     parent = ForkServer("covey.cli:run", *modules)
     atexit.register(parent.close)
     return parent
+
+
+@cache
+def _preloaded_client() -> ForkServer:
+    """A smaller parent for commands that only call a daemon. A process takes longer to exit the more it inherits."""
+    commands = [f"covey.cli.{name}.commands" for name in ("cluster", "failover", "node", "plugin", "resource", "tap")]
+    parent = ForkServer("covey.cli:run", "covey.cli.root", "covey.components.connection", *commands, nodes=False)
+    atexit.register(parent.close)
+    return parent
+
+
+_LOCAL_WORK_WORDS = frozenset(
+    {"lab", "config", "check", "start", "init", "install", "restore", "force", "txn", "import", "export", "balance"}
+)
+"""Words of the commands that run a node or validate a file themselves."""
+
+
+def fork_server_for(words: Sequence[str]) -> ForkServer:
+    """Return the parent from which `covey WORDS…` runs fastest. Either parent can run any command."""
+    return _preloaded_client() if _LOCAL_WORK_WORDS.isdisjoint(words) else preloaded()
 
 
 @dataclass(frozen=True)
@@ -165,7 +185,7 @@ class Answer:
 def run_covey(words: Sequence[str], environment: Mapping[str, str], timeout: float = 90.0) -> Answer:
     """Run `covey WORDS…` for at most `timeout` seconds. A traceback in the output fails the test."""
     with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
-        process = preloaded().start(["covey", *words], environment, out, err)
+        process = fork_server_for(words).start(["covey", *words], environment, out, err)
         try:
             code = process.wait(timeout)
         finally:

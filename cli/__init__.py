@@ -10,13 +10,16 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from .core.imports import permanent_imports
+
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `covey ARGUMENTS` (default: `sys.argv`) and exit with the command's exit code."""
     if sys.stdin is None:  # The caller closed standard input, so treat it as empty.
         sys.stdin = Path(os.devnull).open(encoding="utf-8")  # noqa: SIM115 (it stays open)
     try:
-        from .root import root
+        with permanent_imports():
+            from .root import root
     except KeyboardInterrupt:
         raise SystemExit(130) from None
 

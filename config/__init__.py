@@ -1,6 +1,6 @@
 """Configuration files: YAML parsing with source positions, validation, and JSON Schema.
 
-pydantic and PyYAML are imported only when a function is called, to keep `covey --help` fast.
+Every command imports this package, so its modules are imported only when a function is called.
 """
 
 from __future__ import annotations
@@ -9,13 +9,11 @@ import os
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
-from .fields.names import id_problem, name_problem
-from .loading.findings import Finding, render_findings
-
 if TYPE_CHECKING:
+    from .loading.findings import Finding
     from .node import ClusterControllers, ComponentModels, HostCheck, KeyCheck, NodeConfig, OptionsOf
 
-__all__ = ["Finding", "check_node", "id_problem", "load_node", "name_problem", "node_schema", "render_findings"]
+__all__ = ["check_node", "load_node", "node_schema"]
 
 
 def load_node(

@@ -12,7 +12,7 @@ from ..errors import BadExpression, InvalidFile
 from .expressions.expression import parse
 from .expressions.predicate import FieldType, compile_predicate
 from .fields.field_types import Days, Hours, Name
-from .fields.quantities import Duration, between, format_seconds, validate_duration
+from .fields.quantities import Duration, between
 from .loading.error_locator import Problem
 from .loading.error_messages import suggestion_hint, validation_error
 from .loading.findings import Finding, quoted, render_findings
@@ -115,17 +115,6 @@ class ConditionsFile(_Section):
 def stored_form(definition: BaseModel) -> dict[str, Any]:
     """Return a condition or response as the registry stores it."""
     return definition.model_dump(mode="json", by_alias=True, exclude_defaults=True)
-
-
-def written_form(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored condition or response as it is written in a file."""
-    written = dict(stored)
-    for key in stored.keys() & {"for", "deadline"}:
-        short = format_seconds(stored[key])
-        written[key] = short if validate_duration(short) == stored[key] else f"{stored[key]}s"
-    if "samples" in stored:
-        written["samples"] = "{} of {}".format(*stored["samples"])
-    return written
 
 
 def classes_in(data: bytes) -> list[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from difflib import SequenceMatcher
 
 MIN_SIMILARITY = 0.6
 """The `difflib` ratio from which a candidate is suggested."""
@@ -22,6 +21,8 @@ def closest_match(name: str, candidates: Iterable[str]) -> str | None:
 
 def ranked_matches(name: str, candidates: Iterable[str]) -> list[tuple[float, str]]:
     """Return the similarity and the text of each similar candidate, best first."""
+    from difflib import SequenceMatcher  # Every command loads this module, but only an error needs it.
+
     if len(name) > MAX_NAME_LENGTH:
         return []
     matcher = SequenceMatcher(None, "", _normalize(name))

@@ -22,9 +22,11 @@ _overrides: dict[str, tuple[int, int]] = {}  # By logger: the level that an oper
 
 def install(*handlers: logging.Handler) -> None:
     """Make these the root logger's handlers, at the level `info`."""
-    logging.basicConfig(level=logging.INFO, handlers=handlers, force=True)
-    for name in OWN_LOGGERS:
-        logging.getLogger(name).setLevel(logging.INFO)
+    logging.basicConfig(handlers=handlers, force=True)
+    for logger in map(logging.getLogger, (None, *OWN_LOGGERS)):
+        # Setting a level writes to every logger, which makes a forked process copy the pages that they are on.
+        if logger.level != logging.INFO:
+            logger.setLevel(logging.INFO)
     _installed[:] = handlers
 
 

@@ -37,7 +37,8 @@ def installed_plugins() -> dict[str, Any]:
 
 def load_or_fail(file: str) -> Any:
     """Load a node configuration and print its warnings; raises InvalidFile with all findings."""
-    from ...config import check_node, load_node, render_findings
+    from ...config import check_node, load_node
+    from ...config.loading.findings import render_findings
 
     installed = installed_plugins()
     settings = load_node(file, **installed)
@@ -76,8 +77,9 @@ def check(file: str, deep: bool, fix: bool) -> int:
 
 
 def _check(file: str, deep: bool, fix: bool) -> int:
-    from ...config import check_node, render_findings
+    from ...config import check_node
     from ...config.loading.drop_ins import list_drop_ins
+    from ...config.loading.findings import render_findings
     from ...config.loading.loader import apply_safe_fixes
 
     if fix and file == "-":

@@ -11,7 +11,8 @@ from typing import Any
 from ...components.dcm.hosting.inspector import run_on_daemon_thread
 from ...components.dcm.hosting.loading import load_options_model, read_declaration
 from ...components.dcm.settings import INSPECT_TIMEOUT_SECONDS
-from ...config import Finding, check_node
+from ...config import check_node
+from ...config.loading.findings import Finding
 from ...errors import PluginError
 from ...plugins.tracebacks import format_error
 from ..core.output import print_note

@@ -9,12 +9,11 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-
-from ...config.fields.quantity_text import MAX_QUANTITY_LENGTH, NUMBER, parse_seconds
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -54,6 +53,8 @@ class Duration(Converter):
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        from ...config.fields.quantity_text import MAX_QUANTITY_LENGTH, NUMBER, parse_seconds
+
         if isinstance(value, float):
             return value
         text = str(value).strip()
@@ -80,9 +81,10 @@ def _complete_directory(_: click.Context, __: click.Parameter, incomplete: str) 
     return [CompletionItem(incomplete, type="dir")]  # The shell lists the directories.
 
 
-def global_options() -> list[click.Parameter]:
-    """Return new instances of the global options."""
-    return [
+@cache
+def global_options() -> tuple[click.Parameter, ...]:
+    """Return the global options. All commands share them, because click is slow to create an option."""
+    return (
         GlobalOption(
             ["-o", "--output", "output"],
             type=click.Choice(OUTPUT_FORMATS),
@@ -96,7 +98,7 @@ def global_options() -> list[click.Parameter]:
         ),
         GlobalOption(["--timeout"], type=DURATION, metavar="TIME", help="How long to wait for a result, e.g. 10s."),
         GlobalOption(["--cluster"], metavar="ID", help="Fail unless the node is in this cluster (name or id)."),
-    ]
+    )
 
 
 class GlobalOption(click.Option):

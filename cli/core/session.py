@@ -23,6 +23,7 @@ from ...errors import (
     WrongCluster,
     from_wire,
 )
+from .imports import permanent_imports
 from .options import Settings, settings
 from .output import Block, Envelope, print_result
 
@@ -200,9 +201,11 @@ def _check_cluster(bus: Client, expected: str | None) -> None:
 
 def run_in_session(work: Callable[[Session], Awaitable[T]], *, timeout: float = 10.0, endless: bool = False) -> T:
     """Run a coroutine in a session. `timeout` is the default for --timeout; it is not enforced if `endless`."""
-    import asyncio
+    with permanent_imports():
+        import asyncio
 
-    from .closed_pipe import until_stdout_closes
+        from ...bus.rpc import client  # noqa: F401 (`connect_to_node` needs it)
+        from .closed_pipe import until_stdout_closes
 
     global_settings = settings()
     seconds = global_settings.timeout_or(timeout)

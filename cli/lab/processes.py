@@ -112,7 +112,7 @@ def fork_server() -> ForkServer:
         "covey.cli:run",
         "covey.cli.root",
         "covey.cli.node.commands",
-        "covey.components.dcm.node.config_file",
+        "covey.cli.config.commands",
         outlive=True,
     )
 

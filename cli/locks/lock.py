@@ -9,6 +9,7 @@ import click
 
 from ...errors import CoveyError, LockBusy, Timeout
 from ..core.command_types import standalone_command
+from ..core.imports import permanent_imports
 from ..core.options import DURATION, settings
 from ..core.output import Block, Table, print_error
 from ..core.session import Session, run_in_session, run_query
@@ -62,8 +63,9 @@ def command(
     If the lock cannot be renewed, the group gets SIGTERM and then SIGKILL before anybody else can acquire the lock, and
     the exit code is 6. The group is also terminated if this process is killed or stopped.
     """
-    from ...components.connection import connect
-    from .run_locked import LockedCommand
+    with permanent_imports():
+        from ...components.connection import connect
+        from .run_locked import LockedCommand
 
     timeout, as_json = settings().timeout, settings().output == "json"
     wait = False if no_wait else True if timeout is None else timeout

@@ -12,6 +12,7 @@ import click
 from ...errors import BadArguments, IdentityClone, NotOnline, from_wire
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
+from ..core.imports import permanent_imports
 from ..core.node_names import NODE, node_number
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Table, format_cell, print_note
@@ -107,12 +108,12 @@ def start(file: str) -> int:
     an operator took it offline. SIGTERM or Ctrl-C shuts it down gracefully. To run it as a service, see `covey node
     install`.
     """
-    from ..config.commands import load_or_fail
+    with permanent_imports():
+        from ...components.dcm.process import supervisor
+        from ..config.commands import load_or_fail
 
-    config = load_or_fail(file)
-    from ...components.dcm.process import supervisor
-
-    return int(supervisor.run(config))
+        supervisor.import_components()
+    return int(supervisor.run(load_or_fail(file)))
 
 
 @command.subcommand(

@@ -6,7 +6,6 @@ from typing import Any
 
 import click
 
-from ...config.fields.quantity_text import parse_bytes
 from ...errors import UsageError
 from ..core.command_types import standalone_command
 from ..core.output import Block
@@ -43,6 +42,8 @@ def quota(size: str | None) -> int:
 
 
 def _parse_size(text: str) -> int:
+    from ...config.fields.quantity_text import parse_bytes
+
     size = parse_bytes(text)
     if size is None or size >= 2**63:
         raise UsageError(f"{text[:40]!r} is not a valid size", "write a number and a unit, such as 512MiB or 2GiB")

@@ -49,27 +49,6 @@ def read_networks(text: str, file: str) -> Sections:
     return Sections(text, file, {"networks": NetworkEntry, "subnets": SubnetEntry}, key=str)
 
 
-def table_as_sections(table: NetworkTable) -> dict[str, dict[str, Any]]:
-    """Return a table as the two sections. The network `default` always exists, so it appears only with priorities."""
-    names = {subnet.prefix: subnet.name for subnet in table.subnets.values()}
-    return {
-        "networks": {
-            name: {"priorities": dict(sorted(network.priorities.items()))} if network.priorities else {}
-            for name, network in sorted(table.networks.items())
-            if name != DEFAULT_NETWORK or network.priorities
-        },
-        "subnets": {
-            subnet.name: {"prefix": subnet.prefix, "network": subnet.network}
-            | (
-                {"hops": {names.get(prefix, prefix): count for prefix, count in subnet.hops.items()}}
-                if subnet.hops
-                else {}
-            )
-            for subnet in sorted(table.subnets.values(), key=lambda subnet: subnet.name)
-        },
-    }
-
-
 class NetworkDraft:
     """The `table` that results from a file, and its `problems`.
 

@@ -17,10 +17,29 @@ from ..node.cluster_queries import read_global, read_value
 from ..node.state import LocalNode, new_id
 
 
+def table_as_sections(table: NetworkTable) -> dict[str, dict[str, Any]]:
+    """Return a table as the two sections. The network `default` always exists, so it appears only with priorities."""
+    names = {subnet.prefix: subnet.name for subnet in table.subnets.values()}
+    return {
+        "networks": {
+            name: {"priorities": dict(sorted(network.priorities.items()))} if network.priorities else {}
+            for name, network in sorted(table.networks.items())
+            if name != DEFAULT_NETWORK or network.priorities
+        },
+        "subnets": {
+            subnet.name: {"prefix": subnet.prefix, "network": subnet.network}
+            | (
+                {"hops": {names.get(prefix, prefix): count for prefix, count in subnet.hops.items()}}
+                if subnet.hops
+                else {}
+            )
+            for subnet in sorted(table.subnets.values(), key=lambda subnet: subnet.name)
+        },
+    }
+
+
 def table_changes(old: NetworkTable, new: NetworkTable) -> list[Change]:
     """Return the differences between two tables, as changes of the two sections."""
-    from .network_file import table_as_sections
-
     plan, before = Plan(), table_as_sections(old)
     for section, after in table_as_sections(new).items():
         plan.describe(section, before[section], after, None)
@@ -40,7 +59,7 @@ class NetworkSections:
         self._services = services
 
     async def plan(self, file: ClusterFile) -> Plan:
-        from .network_file import NetworkDraft, read_networks, table_as_sections
+        from .network_file import NetworkDraft, read_networks
 
         sections = await asyncio.to_thread(read_networks, file.text, file.name)
         # The guard is read before the table, so that any change after the table was read fails the comparison.
@@ -81,8 +100,6 @@ class NetworkSections:
         await self._watcher.catch_up()
 
     async def dump(self) -> dict[str, dict[str, Any]]:
-        from .network_file import table_as_sections
-
         return table_as_sections((await self._read_topology()).table)
 
     async def _read_topology(self) -> Networks:

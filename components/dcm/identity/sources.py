@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ....config import id_problem
+from ....config.fields.names import id_problem
 from ....controllers.commands.subprocesses import run_command
 from ....errors import Failed, IdentityUnreadable, InvalidFile
 from ....plugins.hookspecs import IdentitySource, hookimpl

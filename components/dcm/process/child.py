@@ -44,11 +44,10 @@ from ..node.config_file import roles_by_uid
 from ..settings import JOIN_TOPICS, STOP_TIMEOUT_SECONDS
 from ..storage.node_log import JournalFormatter, LogFile, ScrubbingFormatter
 from . import printed_output
-from .signal_state import ignore_signal
+from .signal_state import die_with_parent, ignore_signal
 
 log = logging.getLogger(__name__)
 
-_PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 
 MAX_REASON_BYTES = 2000
@@ -64,13 +63,6 @@ def sighup_reloads() -> bool:
         return not os.isatty(0)
     except OSError:
         return True
-
-
-def die_with_parent(parent: int) -> bool:
-    """Have the kernel kill this process when its parent exits. Return whether the parent is still alive."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    # No signal comes if the parent exited before that call.
-    return os.getppid() == parent
 
 
 def run_child(name: str, parent: int, work: Callable[[], None], reason_pipe: int, log_file: Path) -> int:
@@ -171,7 +163,7 @@ def broker_main(config: Any, plugins: PluginManager, ready_socket: socket.socket
     run_until_terminated(main())
 
 
-def dcm_main(config: Any, plugins: PluginManager, link: socket.socket, running: list[str]) -> None:
+def dcm_main(config: Any, plugins: PluginManager, link: socket.socket, running: list[str], restarted: bool) -> None:
     """Run the DCM, which requests processes from the supervisor over `link`."""
     from .control_channel import ForkSpawner
 
@@ -180,8 +172,8 @@ def dcm_main(config: Any, plugins: PluginManager, link: socket.socket, running: 
         async with connect(endpoint=bus_endpoint_of(config), name="dcm", component=True) as bus:
             await run_dcm(config, bus, plugins, spawner, spawner.shutdown)
 
-    # The supervisor's list dates from its start, and this may be a restart after a reload.
-    plugins.update(rescan())
+    if restarted:  # The supervisor's list dates from its start, and there may have been a reload since.
+        plugins.update(rescan())
     # The shutdown request comes over the link instead.
     ignore_signal(signal.SIGTERM)
     loop.run(main())

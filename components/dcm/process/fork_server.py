@@ -6,6 +6,7 @@ hooks. The server must not start a thread or create a ZeroMQ context.
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import select
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from ....controllers.commands.pidfd import pidfd_open
+from .signal_state import die_with_parent
 
 _MAX_REQUEST_BYTES = 1 << 17  # for the command line and the environment
 
@@ -79,19 +81,20 @@ _origin: _Origin | None = None
 class ForkServer:
     """Starts a fork server that lasts until `close` or this process exits. Children die with it unless `outlive`.
 
-    Each child calls `main` ("module:function") in a new session. The server first imports the `prepared` modules. With
-    `outlive`, a caller that was itself forked for the same `main` reuses its server.
+    Each child calls `main` ("module:function") in a new session. The server first imports the `prepared` modules, and
+    with `nodes` all that a node needs. With `outlive`, a caller that was itself forked for the same `main` reuses its
+    server.
     """
 
-    def __init__(self, main: str, *prepared: str, outlive: bool = False) -> None:
+    def __init__(self, main: str, *prepared: str, outlive: bool = False, nodes: bool = True) -> None:
         self._parent: subprocess.Popen[bytes] | None = None
         if outlive and _origin and _origin.main == main:
             self._connection = _origin.connection
             return
         self._connection, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with server_end:
-            lifetime = "outlive" if outlive else "end"
-            argv = [sys.executable, "-P", "-m", __name__, str(server_end.fileno()), lifetime, main, *prepared]
+            modes = ["outlive" if outlive else "end", "nodes" if nodes else "clients"]
+            argv = [sys.executable, "-P", "-m", __name__, str(server_end.fileno()), *modes, main, *prepared]
             self._parent = subprocess.Popen(
                 argv, stdin=subprocess.DEVNULL, pass_fds=[server_end.fileno()], start_new_session=True
             )
@@ -189,8 +192,6 @@ class _Server:
             self._running[pidfd] = (pid, report)
             self._selector.register(pidfd, selectors.EVENT_READ)
             return False
-        from .child import die_with_parent
-
         os.setsid()
         if not outlive and not die_with_parent(parent):
             # Nothing has run yet, so there is nothing to clean up.
@@ -234,14 +235,18 @@ def _set_command_line(argv: Sequence[str]) -> None:
 
 
 def _main() -> None:
-    _, descriptor, lifetime, main, *prepared = sys.argv
+    _, descriptor, lifetime, children, main, *prepared = sys.argv
     module, _, function = main.partition(":")
-    from ....plugins.manager import PluginManager
-    from .supervisor import preload_shared
-
+    gc.disable()  # Importing leaves little garbage.
     for name in (module, *prepared):
         import_module(name)
-    preload_shared(PluginManager(), {})
+    if children == "nodes":
+        from ....plugins.manager import PluginManager
+        from .supervisor import preload_shared
+
+        preload_shared(PluginManager(), {})
+    gc.freeze()
+    gc.enable()
     argv = _Server(socket.socket(fileno=int(descriptor)), lifetime == "outlive", main).serve()
     if argv is None:
         return

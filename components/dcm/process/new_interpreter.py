@@ -13,6 +13,7 @@ from pathlib import Path
 
 from ....plugins.manager import PluginManager
 from . import child
+from .signal_state import die_with_parent
 
 
 def is_needed(name: str, plugins: PluginManager) -> bool:
@@ -34,7 +35,7 @@ def replace_process(name: str, parent: int, endpoint: str, reason_pipe: int, log
     """Continue as the process `name` in a new interpreter. Does not return."""
     os.setpgid(0, 0)
     os.set_inheritable(reason_pipe, True)
-    if child.die_with_parent(parent):
+    if die_with_parent(parent):
         arguments = json.dumps([parent, endpoint, reason_pipe, str(log_file), sys.path])
         os.execv(sys.executable, [sys.executable, "-P", "-m", __name__, name, arguments])
     sys.exit(1)

@@ -6,8 +6,11 @@ therefore blocks none, and catches those that it wants to ignore.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
+
+_PR_SET_PDEATHSIG = 1
 
 _RESTORED = (signal.SIGPIPE, signal.SIGXFSZ)
 """Ignored by Python itself, and restored by `subprocess`."""
@@ -19,6 +22,13 @@ _NOT_CAUGHT = (signal.SIGCHLD, signal.SIGTTIN, signal.SIGTTOU)
 def ignore_signal(number: int) -> None:
     """Make a signal have no effect on this process, without affecting the programs that it runs."""
     signal.signal(number, lambda *_: None)
+
+
+def die_with_parent(parent: int) -> bool:
+    """Have the kernel kill this process when its parent exits. Return whether the parent is still alive."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    # No signal comes if the parent exited before that call.
+    return os.getppid() == parent
 
 
 def fork() -> int:

@@ -52,6 +52,7 @@ PRELOADED_MODULES = (
     "covey.components.dcm.service",
     "concurrent.futures.thread",
     "encodings.idna",
+    "zmq.utils.z85",
 )
 """Modules imported before forking."""
 
@@ -268,7 +269,8 @@ class Supervisor:
         parent_end, child_end = socket.socketpair()
         with child_end:
             running = sorted(set(self._pids) - {"broker", "dcm"})
-            self._fork("dcm", lambda: child.dcm_main(self._config, self._plugins, child_end, running))
+            restarted = "dcm" in self._crashes
+            self._fork("dcm", lambda: child.dcm_main(self._config, self._plugins, child_end, running, restarted))
         self._dcm_link = parent_end
         lines = read_lines(parent_end)
         self._selector.register(parent_end, selectors.EVENT_READ, lambda _: self._handle_requests(next(lines)))
@@ -342,10 +344,15 @@ class Supervisor:
         self._reason_pipes.clear()
 
 
-def preload_shared(plugins: PluginManager, controllers: Mapping[str, Any]) -> None:
-    """Import what forked children need, then freeze it so that garbage collection leaves those pages shared."""
+def import_components() -> None:
+    """Import the modules that every node runs. This runs no plugin's code."""
     for name in PRELOADED_MODULES:
         import_module(name)
+
+
+def preload_shared(plugins: PluginManager, controllers: Mapping[str, Any]) -> None:
+    """Import what forked children need, then freeze it so that garbage collection leaves those pages shared."""
+    import_components()
     child.load_core_components(plugins)
     preload(plugins, controllers)
     # The result is not needed. The call imports `importlib.metadata`, so that the children share it.

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
+from ....config.fields.quantities import format_seconds, validate_duration
 from ....controllers.schema.classes import from_wire
 from ....controllers.schema.selection import field_types
 from ...registry.client import read_all
@@ -108,15 +109,22 @@ class ConditionSections:
 
 def definition_changes(operations: Sequence[Mapping[str, Any]]) -> list[Change]:
     """Return what registry operations do to the conditions and responses."""
-    from ....config.conditions import written_form
-
     return [
         *changes_in(operations, "conditions", CONDITIONS_PREFIX, written_form),
         *changes_in(operations, "responses", RESPONSES_PREFIX, written_form),
     ]
 
 
-def _to_written_form(values: Mapping[str, Any]) -> dict[str, Any]:
-    from ....config.conditions import written_form
+def written_form(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stored condition or response as it is written in a file."""
+    written = dict(stored)
+    for key in stored.keys() & {"for", "deadline"}:
+        short = format_seconds(stored[key])
+        written[key] = short if validate_duration(short) == stored[key] else f"{stored[key]}s"
+    if "samples" in stored:
+        written["samples"] = "{} of {}".format(*stored["samples"])
+    return written
 
+
+def _to_written_form(values: Mapping[str, Any]) -> dict[str, Any]:
     return {name: written_form(value) for name, value in values.items()}

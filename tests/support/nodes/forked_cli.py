@@ -19,7 +19,7 @@ from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
 
-from covey.testing import preloaded
+from covey.testing import fork_server_for
 
 COMMAND = """\
 #!{python} -IS
@@ -73,7 +73,8 @@ def _run_command(client: socket.socket) -> None:
         fields = _receive_exactly(client, int.from_bytes(header, "little")).split(b"\0")
         directory, count, *rest = [os.fsdecode(field) for field in fields]
         environment = dict(pair.split("=", 1) for pair in rest[int(count) :])
-        process = preloaded().start(rest[: int(count)], environment, output, errors, Path(directory), input=stdin)
+        argv = rest[: int(count)]
+        process = fork_server_for(argv).start(argv, environment, output, errors, Path(directory), input=stdin)
         stack.close()  # A reader of the output waits until every copy of these descriptors is closed.
         client.sendall(struct.pack("<I", process.pid))
         if process not in select.select([process, client], [], [])[0]:

@@ -1,12 +1,14 @@
-"""Help must start quickly. The tests check which modules are imported, since timing would be flaky."""
+"""Commands must start quickly. The tests check which modules are imported, since timing would be flaky."""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+from covey.errors import NoDaemon
 
 HEAVY_MODULES = {
     "zmq",
@@ -51,3 +53,31 @@ def test_root_imports_only_the_requested_command_group() -> None:
     modules = {name for name in json.loads(process.stdout.rpartition("LOADED ")[2]) if name.startswith("covey.cli.")}
     assert "covey.cli.cluster.group" in modules
     assert not modules & {"covey.cli.tap", "covey.cli.registry.commands", "covey.cli.lab.commands"}
+
+
+@pytest.mark.parametrize(
+    "command", ["registry get /app/a", "registry put /app/a 1", "cluster status", "node ls", "resource ls Host"]
+)
+def test_a_query_loads_only_the_bus_client(command: str, tmp_path: Path) -> None:
+    """Without a daemon, a command still loads all that it needs to connect and to print."""
+    program = PROGRAM.replace("(0, None)", f"({NoDaemon.exit_code},)")
+    words = ["--state", str(tmp_path), *command.split()]
+    output = subprocess.check_output([sys.executable, "-P", "-c", program, *words], text=True)
+    loaded = set(json.loads(output.rpartition("LOADED ")[2]))
+    assert loaded & HEAVY_MODULES == {"asyncio", "ssl", "zmq", "msgspec", "lz4"}
+    assert not loaded & {"difflib", "fractions"}
+    assert not {name for name in loaded if name.startswith(("covey.components", "covey.config.loading"))}
+
+
+@pytest.mark.parametrize(("before", "frozen"), [("pass", True), ("import covey.plugins.manager", False)])
+def test_imports_are_frozen_only_before_plugins_can_be_loaded(before: str, frozen: bool) -> None:
+    program = f"""
+import gc
+from covey.cli.core.imports import permanent_imports
+{before}
+initial = gc.get_freeze_count()
+with permanent_imports():
+    import colorsys
+print(gc.isenabled(), gc.get_freeze_count() > initial)
+"""
+    assert subprocess.check_output([sys.executable, "-P", "-c", program], text=True) == f"True {frozen}\n"

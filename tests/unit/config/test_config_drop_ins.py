@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from covey.config import Finding, check_node, load_node
+from covey.config import check_node, load_node
+from covey.config.loading.findings import Finding
 from covey.config.loading.loader import apply_safe_fixes
 from covey.config.loading.origins import origin_of, origins
 from covey.errors import InvalidFile
