@@ -9,9 +9,10 @@ from typing import NamedTuple
 
 
 class ThreadPolicy(NamedTuple):
-    """`waiting()` wraps a wait for a thread."""
+    """`waiting()` wraps a wait for a thread. An executor job that expects more work waits for `linger_seconds`."""
 
     waiting: Callable[[], AbstractContextManager[None]] = nullcontext
+    linger_seconds: float = 0.25
 
 
 _DEFAULT = ThreadPolicy()

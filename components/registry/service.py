@@ -62,6 +62,8 @@ async def _gather_results(calls: Sequence[Awaitable[Any]]) -> list[Any]:
         except CoveyError as error:
             return error
 
+    if len(calls) == 1:  # A task would add several turns of the event loop to the latency of a lone write.
+        return [await result_of(calls[0])]
     return await asyncio.gather(*map(result_of, calls))
 
 

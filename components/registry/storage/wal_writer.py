@@ -18,14 +18,12 @@ from functools import partial
 
 import msgspec
 
+from ....bus.threads import thread_policy
 from .durable_files import NoSpaceError
 from .write_ahead_log import Disk
 
 MAX_BATCH_RECORDS = 1024
 """Number of records at which a batch is closed, which bounds the latency of its first record."""
-
-LINGER_SECONDS = 0.002
-"""Seconds an executor job waits for more work. Queueing to a running job costs far less than starting a new one."""
 
 
 class _Write(msgspec.Struct, frozen=True):
@@ -60,6 +58,8 @@ class Writer:
         self._last_buffered_number = 0
         self._queue: queue.SimpleQueue[_Operation] = queue.SimpleQueue()
         self._executor = ThreadPoolExecutor(1, "registry-log")
+        # Queueing to a running job costs far less than starting a new one, so a job waits for more work.
+        self._linger_seconds = thread_policy.get().linger_seconds
         self._job: asyncio.Future[None] | None = None
         self._discarding = False  # The disk was full, and the event loop does not know yet.
         self._stopped = False  # The disk is closed or has failed.
@@ -126,7 +126,7 @@ class Writer:
     def _run(self) -> None:
         try:
             while not self._stopped:
-                self._perform(self._queue.get(timeout=LINGER_SECONDS))
+                self._perform(self._queue.get(timeout=self._linger_seconds))
         except queue.Empty:
             return
         except Exception:
