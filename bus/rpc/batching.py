@@ -3,8 +3,8 @@
 A message costs about ten times as much as an item in it. A batch is sent at the end of the iteration or when it is
 full, never by a timer. Requests keep their order per destination, and events across all topics.
 
-Waiting for the end of the iteration only pays under load. If the previous flush had nothing to combine, the first
-request or response after it is sent at once, and those that follow it are batched.
+Waiting for the end of the iteration pays only under load. While recent messages had nothing to combine, the first
+request or response after a flush is sent at once, and only those that follow it are batched.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ MAX_TOPICS = 10_000
 MAX_OPEN_BATCHES = 500
 """Open batches. Beyond this, all are sent at once."""
 
+IDLE_AFTER_SINGLES = 4
+"""Consecutive batches of one item that show that the load has ended. Fewer also occur under load."""
 
 REQUEST, EVENT = Kind.REQUEST, Kind.EVENT  # Looking up an enum member costs as much as a function call.
 
@@ -163,8 +165,8 @@ class Outbox:
         # In sending order, each with the table that holds it.
         self._open_batches: dict[Batch | ControlMessage, dict[str, Batch]] = {}
         self._flush_scheduled = False
-        self._is_busy = False  # Whether the last flush that sent anything had several items.
-        self._is_idle = False  # Whether it is not busy, and nothing was added since the last flush.
+        self._singles_in_a_row = IDLE_AFTER_SINGLES
+        self._is_idle = False  # Whether there is no load, and nothing was added since the last flush.
         self._validated_names: set[tuple[str, str, str]] = set()
         # The last event of each topic, oldest first, within the broker's limits.
         self._retained: dict[str, tuple[Header, bytes]] = {}
@@ -278,15 +280,12 @@ class Outbox:
         """Send all open batches now."""
         self._flush_scheduled = False
         if self._open_batches:
-            entries = self._take_open_batches()
-            self._is_busy = len(entries) > 1
-            for entry in entries:
+            for entry in self._take_open_batches():
                 if isinstance(entry, Batch):
-                    self._is_busy |= len(entry.items) > 1
                     self._send(entry)
                 else:
                     self.connection.put(*entry.encode())
-        self._is_idle = not self._is_busy
+        self._is_idle = self._singles_in_a_row >= IDLE_AFTER_SINGLES
 
     def add_control(self, topic: str, body: bytes, ids: tuple[int, ...] = ()) -> None:
         """Queue a control message after everything queued so far."""
@@ -362,6 +361,7 @@ class Outbox:
             self._retained_bytes -= len(self._retained.pop(next(iter(self._retained)))[1])
 
     def _send(self, batch: Batch) -> None:
+        self._singles_in_a_row = self._singles_in_a_row + 1 if len(batch.items) == 1 else 0
         self._consume_sequence(batch)
         try:
             message = batch.encode()

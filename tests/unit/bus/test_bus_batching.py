@@ -9,7 +9,7 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Header, Kind
-from covey.bus.rpc.batching import MAX_HEADER_TEXT_BYTES, Outbox
+from covey.bus.rpc.batching import IDLE_AFTER_SINGLES, MAX_HEADER_TEXT_BYTES, Outbox
 from covey.bus.rpc.client import Client
 
 
@@ -248,12 +248,12 @@ async def test_an_idle_outbox_sends_the_first_request_at_once_and_a_busy_one_bat
         return sent_at_once, [items for _, items in connection.sent]
 
     outbox.flush()
-    assert [await send(count) for count in (1, 1, 3, 3, 1, 1)] == [
+    assert [await send(count) for count in (1, 1, 3, 3, *[1] * IDLE_AFTER_SINGLES, 1)] == [
         (1, [[1]]),
         (1, [[1]]),
         (1, [[1], [2, 3]]),
         (0, [[1, 2, 3]]),
-        (0, [[1]]),
+        *[(0, [[1]])] * IDLE_AFTER_SINGLES,
         (1, [[1]]),
     ]
 
@@ -285,12 +285,10 @@ async def test_a_request_of_an_idle_outbox_overtakes_no_event_or_control_message
     outbox.add_control("subscribe", encode(0))
     outbox.add(Kind.REQUEST, "s", "s.get", encode(0), 1)
     outbox.flush()
-    outbox.add(Kind.REQUEST, "s", "s.alone", encode(0), 2)
-    outbox.flush()
     outbox.add(Kind.EVENT, "", "app.x", encode(0))
     outbox.add(Kind.REPLY, "asker@1", "s.put", encode(0), 3)
     outbox.flush()
-    assert [header.topic for header, _ in connection.sent] == ["subscribe", "s.get", "s.alone", "app.x", "s.put"]
+    assert [header.topic for header, _ in connection.sent] == ["subscribe", "s.get", "app.x", "s.put"]
 
 
 @pytest.mark.parametrize(
