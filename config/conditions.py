@@ -18,6 +18,7 @@ from .loading.error_messages import suggestion_hint, validation_error
 from .loading.findings import Finding, quoted, render_findings
 from .loading.loader import read_bytes
 from .loading.verbatim import Verbatim
+from .webhooks import WebhookSection
 
 Fields = Mapping[str, FieldType]
 Attributes = Mapping[str, Fields | Sequence[Fields]]
@@ -41,6 +42,10 @@ def _validate_topic(text: str) -> str:
         hint = "write app.NAME, such as app.alarm; other topics are reserved"
         raise validation_error("bad_value", f"{quoted(text)} is not a valid topic", hint)
     return text
+
+
+def _expand_url(value: Any) -> Any:
+    return {"url": value} if isinstance(value, str) else value
 
 
 class _Section(BaseModel):
@@ -68,10 +73,13 @@ class ConditionSection(_Section):
 
 
 class ResponseSection(_Section):
-    """A response: run a command, publish an event or write a log line."""
+    """A response: run a command, call a webhook, publish an event or write a log line."""
 
     command: Annotated[tuple[Verbatim, ...], Field(min_length=1)] | None = Field(
         default=None, description="A program and its arguments, run without a shell as the daemon's user."
+    )
+    webhook: Annotated[WebhookSection, BeforeValidator(_expand_url, WebhookSection | str)] | None = Field(
+        default=None, description="An HTTP POST request. A URL alone stands for `{url: URL}`."
     )
     event: Annotated[str, AfterValidator(_validate_topic)] | None = Field(
         default=None, description="Event topic to publish."
@@ -83,19 +91,38 @@ class ResponseSection(_Section):
     days: Days | None = Field(default=None, description="Only on these days: `mon-fri`, `sat,sun`.")
     hours: Hours | None = Field(default=None, description="Only during these hours, node local time: `08:00-18:00`.")
     deadline: Annotated[Duration, between("1s", "1h")] = Field(
-        default=30.0, description="Timeout after which the command and its children are killed. Default 30s."
+        default=30.0, description="Timeout of one attempt. A command and its children are then killed. Default 30s."
+    )
+    retry_for: Annotated[Duration, between("0s", "7d")] | None = Field(
+        default=None, description="How long failures are retried; `0s` for never. Default: 10m for a command, else 1d."
+    )
+    repeat: Annotated[Duration, between("1s", "30d")] | None = Field(
+        default=None, description="Run it again at this interval while the alert is unresolved. Default: never."
     )
     summary: str = Field(default="", description="One-line description.")
 
     @model_validator(mode="after")
     def _require_one_action(self) -> ResponseSection:
-        actions = [name for name in ("command", "event", "log") if getattr(self, name) is not None]
+        actions = [name for name in ("command", "webhook", "event", "log") if getattr(self, name) is not None]
         if len(actions) != 1:
             listed = " and ".join(f"'{name}'" for name in actions) or "none"
-            hint = "write one of command, event, log; a condition may have several responses"
+            hint = "write one of command, webhook, event, log; a condition may have several responses"
             raise validation_error(
                 "not_one_way", f"a response needs exactly one action, found {listed}", hint, at_key=True
             )
+        return self
+
+    @model_validator(mode="after")
+    def _check_reminders(self) -> ResponseSection:
+        if self.repeat and self.on == "rearmed":
+            message = "'repeat' applies to unresolved alerts, which `on: rearmed` excludes"
+            raise validation_error("bad_value", message, "write on: both", at=("repeat",), at_key=True)
+        if self.webhook and self.webhook.format == "alertmanager" and not (self.repeat and self.on == "both"):
+            message, hint = (
+                "Alertmanager needs reminders and resolutions",
+                "add `repeat: 1m` and `on: both` to the response",
+            )
+            raise validation_error("bad_value", message, hint, at=("webhook", "format"))
         return self
 
 

@@ -102,6 +102,6 @@ conditions:
     responses: [say]
 responses:
   say:
-    summary: 'Log on the node that owns the resource. Alternatives: `command: [PROGRAM, …]`, `event: app.TOPIC`.'
+    summary: 'Log on the resource''s node. Alternatives: `webhook: URL`, `command: [PROGRAM, …]`, `event: app.TOPIC`.'
     log: warning
     on: both

@@ -217,7 +217,7 @@ answers:
   response.define: *defined
   response.undefine: {name: text}
   response.ls: [&response {name: text, (command): [text], (event): text, (log): text, (on): text, (days): text,
-    (hours): text, (deadline): number, (summary): text}]
+    (hours): text, (deadline): number, (summary): text, (webhook): *values, (repeat): number, (retry_for): number}]
   response.show: {<<: *response, conditions: [text],
     last: [{at: time, condition: text, what: *alert_state, node: int, key: *values, outcome: text}]}
   response.test: {name: text, ended: text, (failed): bool}

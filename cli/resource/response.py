@@ -7,16 +7,20 @@ from typing import Any
 import click
 
 from ..core.command_types import CommandGroup
+from ..core.node_names import NODE, node_number
 from ..core.output import Block, Table
-from ..core.session import run_query
+from ..core.session import Session, run_query
 from ..core.waiting import confirm, yes_option
 from .condition import define_file, definition_fields
+
+TEST_TIMEOUT_SECONDS = 45.0
+"""The default timeout of `covey response test`, which exceeds the default `deadline` of a response."""
 
 command = CommandGroup(
     "response",
     help="Manage the actions that conditions trigger.\n\n"
-    "A response runs a command, publishes an event or writes a log entry when a condition fires or re-arms. "
-    "It runs on the node that owns the resource.",
+    "A response runs a command, calls a webhook, publishes an event or writes a log entry when a condition fires or "
+    "re-arms. It runs on the node that evaluates the condition, and is retried if it fails.",
 )
 
 
@@ -51,17 +55,21 @@ def ls() -> int:
             (
                 response["name"],
                 kind,
-                response[kind],
+                _format_url(response[kind]["url"]) if kind == "webhook" else response[kind],
                 response.get("on", "fired"),
                 f"{response.get('days', '')} {response.get('hours', '')}".strip(),
             )
             for response in data
-            for kind in ("command", "event", "log")
+            for kind in ("command", "webhook", "event", "log")
             if kind in response
         ]
         return [Table(("name", "type", "action", "on", "schedule"), rows, "no responses are defined")]
 
     return run_query(lambda session: session.call("resources", "response_ls"), render)
+
+
+def _format_url(url: str | dict[str, str]) -> str:
+    return url if isinstance(url, str) else f"the URL in {url['file']}"
 
 
 @command.subcommand("show", examples=["covey response show mail-admin"])
@@ -77,11 +85,22 @@ def show(name: str) -> int:
     return run_query(lambda session: session.call("resources", "response_show", name=name), render)
 
 
-@command.subcommand("test", examples=["covey response test mail-admin"])
+@command.subcommand("test", examples=["covey response test mail-admin", "covey response test chat --node n2"])
 @click.argument("name")
-def test(name: str) -> int:
-    """Run a response once on this node with a dummy condition, ignoring its schedule."""
+@click.option("--node", type=NODE, metavar="NODE", help="Run it on this node. Default: the local node.")
+def test(name: str, node: str | None) -> int:
+    """Run a response once with a dummy condition, ignoring its schedule.
+
+    A failure is not retried, and gives the exit code 1.
+    """
+
+    async def request(session: Session) -> Any:
+        number = await node_number(session, node) if node else None
+        return await session.call("resources", "response_test", node=number, name=name)
+
     return run_query(
-        lambda session: session.call("resources", "response_test", name=name),
+        request,
         lambda data: [f"response {data['name']}: {data['ended']}"],
+        timeout=TEST_TIMEOUT_SECONDS,
+        code=lambda data: int(data.get("failed", False)),
     )

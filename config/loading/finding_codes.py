@@ -119,8 +119,8 @@ FINDINGS: dict[str, str] = {
     "resource class CLASS` lists the attributes and their units.",
     "condition.unknown_class": "No node has this class, so the condition cannot fire. See `covey resource classes`.",
     "condition.unknown_response": "The response is not defined in this file or the cluster. See `covey response ls`.",
-    "condition.not_one_way": "A response needs exactly one of `command`, `event` and `log`. A condition can have "
-    "several responses.",
+    "condition.not_one_way": "A response needs exactly one of `command`, `webhook`, `event` and `log`. A "
+    "condition can have several responses.",
     "condition.for_and_samples": "A condition can use `for` or `samples`, but not both.",
     "doctor.state_dir": "The state directory is not writable by the user that starts the node.",
     "doctor.not_here": "An entry of `node.adapters` matches no address of this host. A node starts if another entry "
@@ -211,7 +211,7 @@ FINDINGS: dict[str, str] = {
     "because systemd starts it at boot, or the node's watchdog does not protect it.",
     "doctor.plugin": "A plugin is not running on a node. Run `covey plugin why NAME` on that node for details.",
     "doctor.condition": "A condition cannot be evaluated, so it would not fire. `covey condition show NAME` says why.",
-    "doctor.delivery": "A response to an alert fails, so the alert may have reached nobody. See `covey response show`.",
+    "doctor.delivery": "A response fails or lacks a file, so alerts may reach nobody. See `covey response show`.",
     "doctor.gone": "A resource disappeared while its alert was active. See `covey condition clear --help`.",
     "doctor.unreadable": "Resources have been unreadable for some time, so their values are unknown. See "
     "`covey condition show resource-unreadable`.",

@@ -20,6 +20,7 @@ from covey.components.registry.etcd.faults import Fault
 from covey.components.registry.etcd.options import Options, PasswordFile
 from covey.components.registry.etcd.seeding import connect
 from covey.components.registry.settings import Settings
+from support.certificates import write_certificate
 from support.registry.etcd import FAST_ELECTION_FLAGS, Etcd, needs_etcd, running_etcd
 from support.registry.real_nodes import CLUSTER, Servers, three_nodes
 
@@ -240,27 +241,6 @@ async def test_a_changed_password_file_is_used_without_a_restart(folder: Path) -
             await ctl(etcd, "--user=root:root", "role", "grant-permission", "covey", "--prefix", "read", "/read/")
             with pytest.raises(errors.NoQuorum, match="permission denied"):
                 await asyncio.to_thread(check_install, {**section, "prefix": "/read"}, "another")
-
-
-def write_certificate(directory: Path, name: str, address: str, days: int = 1) -> None:
-    """Write NAME.pem and NAME.key, signed by ca.pem unless they are the authority's."""
-    import datetime
-    import ipaddress
-
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-
-    key = ec.generate_private_key(ec.SECP256R1())
-    signer = key if name == "ca" else serialization.load_pem_private_key((directory / "ca.key").read_bytes(), None)
-    subject, issuer = (x509.Name.from_rfc4514_string(f"CN={element}") for element in (name, "ca"))
-    now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
-    builder = x509.CertificateBuilder(issuer, subject, key.public_key(), 1, now - 9 * day, now + days * day)
-    builder = builder.add_extension(x509.BasicConstraints(name == "ca", None), True)
-    builder = builder.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(address))]), False)
-    pem, plain = serialization.Encoding.PEM, serialization.NoEncryption()
-    (directory / f"{name}.pem").write_bytes(builder.sign(signer, hashes.SHA256()).public_bytes(pem))
-    (directory / f"{name}.key").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))
 
 
 async def test_a_renewed_client_certificate_is_used_without_a_restart(folder: Path) -> None:

@@ -221,7 +221,7 @@ class ClusterFileHandlers:
             if not plan.changes:
                 return None, plan
             if request.role < plan.role:
-                hint = "controllers, networks, subnets and responses with a command need an admin; see --plan"
+                hint = "controllers, networks, subnets and command or webhook responses need an admin; see --plan"
                 raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
             return cast(Transaction, plan.transaction()), plan
 

@@ -11,10 +11,12 @@ from ....bus.rpc.client import Client
 from ....config.fields.quantities import format_seconds, validate_duration
 from ....controllers.schema.classes import from_wire
 from ....controllers.schema.selection import field_types
+from ....errors import Refused
 from ...registry.client import read_all
 from ...sections.plan import Change, ClusterFile, Plan, Stored, changes_in
 from ...sections.service import revision_of
 from ..model.condition_definitions import CONDITIONS_PREFIX, DEFINITIONS_GUARD_KEY, RESPONSES_PREFIX
+from .response_checks import exposure_warnings, find_unusable_files, needs_admin, require_support
 
 if TYPE_CHECKING:
     from ....config.conditions import Attributes
@@ -83,15 +85,23 @@ class ConditionSections:
             used = "; ".join(f"'{response}' is used by {', '.join(names)}" for response, names in users.items())
             hint = "list the response here, or remove it from those conditions"
             problems.append(Problem(("responses",), "cluster.in_use", f"cannot prune: {used}", hint, at_key=True))
+        changed = {name: value for name, value in after["responses"].items() if RESPONSES_PREFIX + name in plan.put}
+        try:
+            await require_support(self._bus, changed)
+        except Refused as error:
+            problems.append(Problem(("responses",), "cluster.refused", error.message, error.hint, at_key=True))
         plan.findings = await asyncio.to_thread(parsed.findings, problems)
 
-        if any(change.section == "responses" and "command" in (change.after or ()) for change in plan.changes):
+        if any(change.section == "responses" and needs_admin(change.before, change.after) for change in plan.changes):
             plan.role = Role.ADMIN
         if not plan.findings:
             conditions = {name: after["conditions"][name] for name in checked}
             plan.warnings = await self._find_incompatibilities(
                 {name: value for name, value in conditions.items() if value["class"] not in file.classes}
             )
+            plan.warnings += exposure_warnings(changed)
+            if file.role >= Role.ADMIN:  # Otherwise a plan would reveal which files exist.
+                plan.warnings += [message for _, message in await find_unusable_files(self._bus, changed)]
         return plan
 
     async def applied(self, changes: list[Change]) -> None:
@@ -118,7 +128,7 @@ def definition_changes(operations: Sequence[Mapping[str, Any]]) -> list[Change]:
 def written_form(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored condition or response as it is written in a file."""
     written = dict(stored)
-    for key in stored.keys() & {"for", "deadline"}:
+    for key in stored.keys() & {"for", "deadline", "retry_for", "repeat"}:
         short = format_seconds(stored[key])
         written[key] = short if validate_duration(short) == stored[key] else f"{stored[key]}s"
     if "samples" in stored:

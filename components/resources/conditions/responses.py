@@ -1,4 +1,4 @@
-"""Run the responses to a condition: commands, bus events and log lines.
+"""Run the responses to a condition: commands, webhooks, bus events and log lines.
 
 Commands run as the daemon's user, without a shell. They receive the transition in environment variables and as JSON on
 standard input.
@@ -12,19 +12,20 @@ from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
+from ....bus import wall_clock
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background
 from ....config.fields.time_windows import is_in_window
 from ....controllers.api.base import Node, Resource
 from ....controllers.commands import subprocesses
 from ....controllers.runtime.executor import Executor
-from ....controllers.schema.key_notation import key_text
-from ....errors import CoveyError, Failed
+from ....errors import CoveyError, Failed, Timeout
 from ....plugins.tracebacks import PluginRoot
 from ..messages import ResponsesFinished
-from ..model.condition_definitions import Condition, Record, Response, Transition
+from ..model.condition_definitions import Response, Webhook
 from .alert_store import RecordedTransition
 from .delivery import Attempt
+from .payloads import build_payload, format_transition, webhook_body
 
 log = logging.getLogger(__name__)
 
@@ -33,8 +34,6 @@ KILL_MARGIN_SECONDS = 5.0
 
 MAX_OUTCOME_CHARACTERS = 500
 """Outcomes are stored in the alert's record, and are cut to this length."""
-
-_STATUS_EXPLANATIONS = {"gone": "it disappeared while the alert was active"}
 
 
 class Responder:
@@ -88,6 +87,9 @@ class Responder:
         payload["sender"] = self.node.name
         if response.command:
             return await self._run_command(attempt.name, response, payload)
+        if response.webhook:
+            body = webhook_body(response.webhook, payload, response.repeat, wall_clock.now())
+            return await self._post(attempt.name, response.webhook, body, response.deadline)
         if response.event:
             await self._bus.publish(response.event, payload)
             return "published"
@@ -109,6 +111,16 @@ class Responder:
             raise Failed(result.reason)
         return result.reason
 
+    async def _post(self, name: str, webhook: Webhook, body: bytes, timeout: float) -> str:
+        from .webhook import post  # Most nodes never need an HTTP client.
+
+        try:
+            return str(
+                await self._executor(name).call(post, webhook, body, timeout, deadline=timeout + KILL_MARGIN_SECONDS)
+            )
+        except Timeout:  # Only the steps before the request can outlast its timeout.
+            raise Failed(f"no connection within {timeout:g} s") from None
+
     async def _node_name(self, number: int) -> str:
         """Return the name of the node that an alert is about, or "" if it is no longer defined."""
         if number == self.node.number:
@@ -122,25 +134,6 @@ class Responder:
         return self._executors[name]
 
 
-def build_payload(condition: Condition, record: Record, transition: Transition, reminder: int = 0) -> dict[str, Any]:
-    """Build the payload for a response. `id` is stable across retries."""
-    return {
-        "id": f"{record.condition}/{record.id}/{transition.number}" + (f"/{reminder}" if reminder else ""),
-        "condition": record.condition,
-        "state": transition.status,
-        "what": transition.status,
-        "severity": condition.severity,
-        "summary": condition.summary,
-        "class": record.cls,
-        "key": record.key,
-        "node": record.node,
-        "values": transition.values,
-        "at": transition.at,
-        "reminder": reminder,
-        **({"reason": transition.reason} if transition.reason else {}),
-    }
-
-
 def command_environment(node: Node, payload: Mapping[str, Any]) -> dict[str, str]:
     """Return the standard command environment extended with the payload."""
     variables = subprocesses.environment(node, Resource(payload["class"], payload["key"], ""))
@@ -152,18 +145,6 @@ def command_environment(node: Node, payload: Mapping[str, Any]) -> dict[str, str
         if "@" not in name:  # A shell cannot read a variable with this character in its name.
             variables[f"COVEY_VALUE_{name}"] = subprocesses.as_text(value)
     return variables
-
-
-def format_transition(payload: Mapping[str, Any]) -> str:
-    """Format a transition as a log line."""
-    values = ", ".join(
-        f"{name} {subprocesses.as_text(value) or 'unknown'}" for name, value in payload["values"].items()
-    )
-    resource = f"{payload['class']} {key_text(payload['key'])} on node {payload['node']}"
-    details = [
-        text for text in (resource, values, _STATUS_EXPLANATIONS.get(payload["what"]), payload.get("reason")) if text
-    ]
-    return f"{payload['severity']}: {payload['condition']} {payload['what']}: {': '.join(details)}"
 
 
 def log_transition(recorded: RecordedTransition) -> None:

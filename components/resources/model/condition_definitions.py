@@ -85,8 +85,26 @@ BUILT_IN_CONDITIONS = {
 """Conditions that apply unless one of the same name is defined. They are not stored, so their revision is 0."""
 
 
+class SecretFile(msgspec.Struct, frozen=True):
+    """A value that each node reads from a private file, and that is therefore not in the registry."""
+
+    file: str
+
+
+class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An HTTP request. `body` is a template, or None for the JSON of `format`."""
+
+    url: str | SecretFile
+    headers: dict[str, str | SecretFile] = {}
+    body: Any = None
+    content_type: Literal["application/json", "application/x-www-form-urlencoded", "text/plain"] = "application/json"
+    escape: Literal["", "html"] = ""
+    format: Literal["covey", "alertmanager"] = "covey"
+    ca_file: str = ""
+
+
 class Response(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A response definition with one of `command`, `event` and `log`. Durations are in seconds."""
+    """A response definition with one of `command`, `webhook`, `event` and `log`. Durations are in seconds."""
 
     command: tuple[str, ...] = ()
     event: str = ""
@@ -96,6 +114,7 @@ class Response(msgspec.Struct, frozen=True, omit_defaults=True):
     hours: str = ""
     deadline: float = 30.0
     summary: str = ""
+    webhook: Webhook | None = None
     repeat: float = 0.0
     retry_for: float | None = None
 

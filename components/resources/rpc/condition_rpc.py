@@ -1,6 +1,6 @@
 """RPC handlers for `covey condition` and `covey response`.
 
-Files are applied atomically. Command responses run as the daemon's user, so defining one requires the admin role.
+Files are applied atomically. Commands and webhooks have the daemon's rights, so defining one requires the admin role.
 """
 
 from __future__ import annotations
@@ -29,6 +29,13 @@ from ..conditions.definition_watch import decode_response
 from ..conditions.delivery import Attempt
 from ..conditions.dry_run import Sample, evaluate_rows, replay_recording
 from ..conditions.evaluation import Rule
+from ..conditions.response_checks import (
+    check_local_files,
+    exposure_warnings,
+    find_unusable_files,
+    needs_admin,
+    require_support,
+)
 from ..conditions.responses import Responder
 from ..conditions.transitions import AlertTracker
 from ..model.class_table import format_nodes
@@ -43,12 +50,13 @@ from ..model.condition_definitions import (
     Condition,
     Record,
     Transition,
+    Webhook,
 )
 from ..timestamps import current_timestamp
 from .change_router import audit
 from .cluster_queries import ClusterQueries
 from .condition_status import ConditionStatus, find_incompatibilities
-from .findings import class_findings, condition_findings, orphan_findings
+from .findings import class_findings, condition_findings, orphan_findings, webhook_findings
 from .orphans import defined_nodes, delete_all
 
 MAX_CLEARS_PER_TRANSACTION = 100
@@ -72,27 +80,33 @@ class ConditionHandlers:
         """Define the conditions and responses in a file, and return their names as `{conditions, responses}`.
 
         Replaces existing definitions with the same names. Raises InvalidFile with all findings. `warnings` is present
-        if a condition does not fit every node's version of its class.
+        if a condition does not fit every node's class, or a webhook's secret is exposed or missing.
         """
         from ....config.conditions import classes_in, load_conditions
 
         data = text.encode()
-        response_revisions = Stored(RESPONSES_PREFIX, await read_all(self._bus, RESPONSES_PREFIX)).revisions
-        parsed = load_conditions(data, file, await self._class_attributes(classes_in(data)), response_revisions)
-        if request.role < Role.ADMIN and any(response.command for response in parsed.responses.values()):
-            raise Denied("a response with a command runs as the daemon's user", "defining it requires the admin role")
+        stored = await self._read_responses()
+        parsed = load_conditions(data, file, await self._class_attributes(classes_in(data)), stored.values)
+        responses = parsed.plain("responses")
+        for name, response in responses.items():
+            _require_role(request, stored.values.get(name), response)
+        await require_support(self._bus, responses)
         new = {f"{CONDITIONS_PREFIX}{name}": value for name, value in parsed.plain("conditions").items()}
-        new |= {f"{RESPONSES_PREFIX}{name}": value for name, value in parsed.plain("responses").items()}
+        new |= {f"{RESPONSES_PREFIX}{name}": value for name, value in responses.items()}
         then = [{"op": "put", "key": key, "value": value} for key, value in new.items()]
         names = {"conditions": sorted(parsed.conditions), "responses": sorted(parsed.responses)}
-        used = {
-            name for condition in parsed.conditions.values() for name in condition.responses
-        } - parsed.responses.keys()
-        compare = [{"key": RESPONSES_PREFIX + name, "mod_revision": response_revisions[name]} for name in sorted(used)]
+        checked = {name for condition in parsed.conditions.values() for name in condition.responses} - responses.keys()
+        if request.role < Role.ADMIN:  # An admin may have made one of them a webhook since it was read.
+            checked |= responses.keys()
+        compare = [
+            {"key": RESPONSES_PREFIX + name, "mod_revision": stored.revisions.get(name, 0)} for name in sorted(checked)
+        ]
         await self._commit(
             request, "condition_define", [*then, TOUCH_GUARD_KEY], names, compare, "a response that the file uses"
         )
         warnings = await self._find_incompatibilities(parsed.plain("conditions"))
+        warnings += exposure_warnings(responses)
+        warnings += [message for _, message in await find_unusable_files(self._bus, responses)]
         return {**names, "warnings": warnings} if warnings else names
 
     @verb(Role.OPERATOR)
@@ -184,14 +198,17 @@ class ConditionHandlers:
 
     @verb()
     async def findings(self) -> list[dict[str, Any]]:
-        """Check conditions, orphans and class versions for `covey doctor`."""
+        """Check conditions, responses, orphans and class versions for `covey doctor`."""
         orphans, table = self._cluster.orphans, self._cluster.variants.table
-        reports, plugins = await asyncio.gather(
-            self._status.reports(await self._status.definitions()), orphans.plugins(await defined_nodes(self._bus))
+        definitions, responses = await self._status.definitions(), await self._read_responses()
+        nodes = await defined_nodes(self._bus)
+        reports, plugins, unusable = await asyncio.gather(
+            self._status.reports(definitions), orphans.plugins(nodes), find_unusable_files(self._bus, responses.values)
         )
         orphaned = await orphans.find(await orphans.stored_classes(), plugins)
         return [
             *(finding for report in reports for finding in condition_findings(report)),
+            *webhook_findings(unusable),
             *orphan_findings({orphan: await orphans.count(orphan.cls, orphan.node) for orphan in orphaned}),
             *class_findings([text for cls in table.variants() if (text := table.difference(cls))]),
         ]
@@ -223,11 +240,16 @@ class ConditionHandlers:
             return {"name": name, "ended": error.message, "failed": True}
         return {"name": name, "ended": outcome, "failed": False}
 
+    @verb(Role.COMPONENT)
+    async def check_webhooks(self, *, webhooks: dict[str, Webhook]) -> dict[str, str]:
+        """Return the reason for each webhook whose files this node cannot use. Called by other nodes."""
+        return await asyncio.to_thread(check_local_files, webhooks)
+
     @verb(Role.OPERATOR)
     async def response_undefine(self, request: Request, *, name: str) -> dict[str, Any]:
         """Remove a response. Fails if a condition uses it."""
         compare = [{"key": DEFINITIONS_GUARD_KEY, "mod_revision": await revision_of(self._bus, DEFINITIONS_GUARD_KEY)}]
-        await self._require_response(name)
+        _require_role(request, (await self._require_response(name))["value"], None)
         users = [_name_of(item, CONDITIONS_PREFIX) for item in await self._conditions_using(name)]
         if users:
             raise Refused(
@@ -331,6 +353,9 @@ class ConditionHandlers:
         items = await read_all(self._bus, CONDITIONS_PREFIX)
         return [item for item in items if response in item["value"].get("responses", ())]
 
+    async def _read_responses(self) -> Stored:
+        return Stored(RESPONSES_PREFIX, await read_all(self._bus, RESPONSES_PREFIX))
+
     async def _require_response(self, name: str) -> dict[str, Any]:
         items = await read_all(self._bus, RESPONSES_PREFIX)
         return _require_named("response", {_name_of(item, RESPONSES_PREFIX): item for item in items}, name)
@@ -358,6 +383,12 @@ class ConditionHandlers:
             raise
         finally:
             await audit(self._bus, request.source, request.uid, operation, outcome, details)
+
+
+def _require_role(request: Request, before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> None:
+    if request.role < Role.ADMIN and needs_admin(before, after):
+        message = "a response with a command or a webhook runs as the daemon's user"
+        raise Denied(message, "defining or changing it requires the admin role")
 
 
 def _require_named(kind: str, known: Mapping[str, dict[str, Any]], name: str) -> dict[str, Any]:

@@ -41,6 +41,12 @@ def condition_findings(report: ConditionReport) -> Iterator[dict[str, Any]]:
         )
 
 
+def webhook_findings(problems: Sequence[tuple[Sequence[int], str]]) -> Iterator[dict[str, Any]]:
+    """Report the webhooks whose files some nodes cannot use, before an alert needs them."""
+    for nodes, message in problems:
+        yield _warning("doctor.delivery", nodes, message, "every node needs the file, readable by the daemon's user")
+
+
 def orphan_findings(counts: Mapping[Orphan, int]) -> Iterator[dict[str, Any]]:
     """Report each orphaned class once. `counts` has the numbers of resources that are not gone."""
     groups: dict[tuple[str, str, str], list[Orphan]] = {}

@@ -76,3 +76,52 @@ def test_for_with_samples_and_empty_file_are_rejected() -> None:
     text = "covey: 1\nconditions:\n  full: {class: Host, event: 'CpuPercent > 1', for: 3s, samples: 1 of 2}\n"
     assert findings(text) == ["3:66 for_and_samples"]
     assert findings("covey: 1\n") == ["1:1 empty"]
+
+
+URL = "url: 'https://example.org/a'"
+
+
+@pytest.mark.parametrize(
+    ("response", "expected"),
+    [
+        ("webhook: {}", "url"),
+        ("webhook: example.org/a", "must start with https://"),
+        ("webhook: {url: 'https://example.org:99999/'}", "no valid host and port"),
+        ("webhook: {url: 'https://a..b/'}", "no valid host and port"),
+        ("webhook: {url: 'https://me:pw@example.org/'}", "could read the credentials"),
+        ("webhook: {url: 'https://example.org/{condition}'}", "contains a brace"),
+        ("webhook: {url: {file: chat.url}}", "not an absolute path"),
+        ("webhook: {url: {path: /chat.url}}", "a string or {file: PATH}"),
+        (f"webhook: {{{URL}, headers: {{authorization: Bearer x}}}}", "could read the header"),
+        (f"webhook: {{{URL}, headers: {{Content-Type: text/html}}}}", "covey sets the header"),
+        (f"webhook: {{{URL}, headers: {{'X Y': z}}}}", "not a valid header name"),
+        (f'webhook: {{{URL}, headers: {{X: "a\\r\\nY: b"}}}}', "must be one line"),
+        (f"webhook: {{{URL}, headers: {{X: a, x: b}}}}", "given twice"),
+        (f"webhook: {{{URL}, body: {{text: '{{conditon}}'}}}}", "no placeholder 'conditon'"),
+        (f"webhook: {{{URL}, body: {{text: '{{{{ .Status }}}}'}}}}", "is not a placeholder"),
+        (f"webhook: {{{URL}, body: {{text: {{message}}}}}}", "as a mapping"),
+        (f"""webhook: {{{URL}, body: '{{"node": {{node}}}}'}}""", "not valid JSON"),
+        (f"webhook: {{{URL}, body: {{a: b}}, content_type: text/plain}}", "must be a string"),
+        (f"webhook: {{{URL}, body: {{a: {'x' * 20_000}}}}}", "longer than"),
+        (f"webhook: {{{URL}, escape: html}}", "needs a 'body'"),
+        (f"webhook: {{{URL}, format: alertmanager}}", "needs reminders"),
+        (f"webhook: {{{URL}, format: alertmanager, body: {{}}}}", "mutually exclusive"),
+        ("webhook: {url: 'http://example.org/', ca_file: /ca.pem}", "needs a URL with https"),
+        ("log: info, on: rearmed, repeat: 1h", "applies to unresolved alerts"),
+        ("log: info, repeat: 0s", "less than 1s"),
+    ],
+    ids=lambda value: value[-40:],
+)
+def test_an_invalid_webhook_or_reminder_is_explained(response: str, expected: str) -> None:
+    _, (finding,) = read_conditions(f"covey: 1\nresponses:\n  say: {{{response}}}\n".encode(), "c.yaml", ATTRIBUTES)
+    assert expected in finding.message and finding.line == 3
+
+
+def test_a_webhook_is_stored_in_one_form_and_headers_keep_their_text() -> None:
+    text = "covey: 1\nresponses:\n  a: {webhook: 'https://example.org/a'}\n"
+    text += f"  b: {{webhook: {{{URL}, headers: {{V: 1.10}}}}}}"
+    parsed, _ = read_conditions(text.encode(), "c.yaml", ATTRIBUTES)
+    assert parsed is not None and parsed.plain("responses") == {
+        "a": {"webhook": {"url": "https://example.org/a"}},
+        "b": {"webhook": {"url": "https://example.org/a", "headers": {"V": "1.10"}}},
+    }

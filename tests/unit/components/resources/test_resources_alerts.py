@@ -10,7 +10,7 @@ import pytest
 from covey.components.resources import messages
 from covey.components.resources.conditions.dry_run import Sample, replay_recording
 from covey.components.resources.conditions.evaluation import Rule
-from covey.components.resources.conditions.responses import build_payload, format_transition
+from covey.components.resources.conditions.payloads import build_payload, format_transition
 from covey.components.resources.machine import ResourcesMachine
 from covey.components.resources.model.condition_definitions import (
     BUILT_IN_CONDITIONS,

@@ -1,0 +1,91 @@
+"""Checks of response definitions: who may store them, and whether every node can run them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from ....bus.rpc.client import Client
+from ....errors import CoveyError, Failed
+from ...sections.features import require_feature
+from ..messages import SERVICE
+from ..model.class_table import format_nodes
+from ..model.condition_definitions import Webhook
+
+FEATURE = "webhooks"
+
+FEATURE_FIELDS = ("webhook", "repeat", "retry_for")
+"""The fields of a response that a node without the feature would ignore."""
+
+CHECK_TIMEOUT_SECONDS = 3.0
+
+Definitions = Mapping[str, Mapping[str, Any]]
+"""Responses by name, as they are stored."""
+
+
+def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> bool:
+    """Whether a change of a response needs the admin role. Commands and webhooks have the daemon's rights."""
+    return "command" in (after or ()) or "webhook" in (after or ()) or "webhook" in (before or ())
+
+
+async def require_support(bus: Client, responses: Definitions) -> None:
+    """Raise Refused unless every node supports the fields of these responses."""
+    for name, response in responses.items():
+        for field in FEATURE_FIELDS:
+            if field in response:
+                return await require_feature(bus, FEATURE, f"`{field}` in the response {name}")
+    return None
+
+
+def exposure_warnings(responses: Definitions) -> list[str]:
+    """Warn about inline values that look like secrets."""
+    from ....config.webhooks import exposed_parts
+
+    return [
+        f"the {part} of the response {name} looks like a secret, and every local user can read it; use {{file: PATH}}"
+        for name, response in responses.items()
+        for part in (exposed_parts(response["webhook"]) if "webhook" in response else ())
+    ]
+
+
+async def find_unusable_files(bus: Client, responses: Definitions) -> list[tuple[list[int], str]]:
+    """Describe each problem with the files of webhooks, with the nodes that have it. Silent nodes are skipped."""
+    webhooks = {name: response["webhook"] for name, response in responses.items() if _uses_files(response)}
+
+    async def check(node: int) -> dict[str, str]:
+        try:
+            return dict(
+                await bus.call(SERVICE, "check_webhooks", node=node, timeout=CHECK_TIMEOUT_SECONDS, webhooks=webhooks)
+            )
+        except CoveyError:
+            return {}
+
+    nodes = sorted(node["number"] for node in (await bus.call("dcm", "local"))["nodes"].values()) if webhooks else []
+    groups: dict[tuple[str, str], list[int]] = {}
+    for node, reasons in zip(nodes, await asyncio.gather(*map(check, nodes)), strict=True):
+        for problem in reasons.items():
+            groups.setdefault(problem, []).append(node)
+    return [
+        (affected, f"the response {name} cannot be sent from {format_nodes(affected)}: {reason}")
+        for (name, reason), affected in sorted(groups.items())
+    ]
+
+
+def check_local_files(webhooks: Mapping[str, Webhook]) -> dict[str, str]:
+    """Return the reason for each webhook whose files cannot be used on this node. Blocks."""
+    from .webhook import load_target
+
+    reasons = {}
+    for name, webhook in webhooks.items():
+        try:
+            load_target(webhook)
+        except Failed as error:
+            reasons[name] = error.message
+    return reasons
+
+
+def _uses_files(response: Mapping[str, Any]) -> bool:
+    webhook = response.get("webhook", {})
+    values: Iterable[Any] = (webhook.get("url"), *webhook.get("headers", {}).values())
+    return "ca_file" in webhook or any(isinstance(value, dict) for value in values)

@@ -1,0 +1,128 @@
+"""Send a webhook's request. Everything here blocks.
+
+The URL and the headers may be secrets, and a receiver may echo them. An outcome therefore has only the status code or a
+fixed description of the error: nothing from the request, and no text from the receiver. Redirects are not followed.
+"""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
+
+from ....config.fields.field_types import read_secret_file
+from ....config.webhooks import header_problem, url_problem
+from ....errors import Failed
+from ..model.condition_definitions import SecretFile, Webhook
+
+_NAME_MISMATCH_CODES = (62, 64)
+"""OpenSSL's codes for a certificate of another host or address. Python's message for them names the host."""
+
+
+class Target(NamedTuple):
+    """Where a request goes, with the secrets filled in. `tls` is None for plain HTTP."""
+
+    url: SplitResult
+    headers: dict[str, str]
+    tls: ssl.SSLContext | None
+
+
+def load_target(webhook: Webhook) -> Target:
+    """Read a webhook's files on this node. Raises Failed."""
+    url_text = _read_text(webhook.url)
+    headers = {name.title(): _read_text(value) for name, value in webhook.headers.items()}
+    for problem in (url_problem(url_text), *(header_problem(name, value) for name, value in headers.items())):
+        if problem:
+            raise Failed(problem)
+    url = urlsplit(url_text)
+    if url.username is not None:
+        credentials = base64.b64encode(unquote_to_bytes(f"{url.username}:{url.password or ''}"))
+        headers.setdefault("Authorization", f"Basic {credentials.decode()}")
+    if url.scheme == "http":
+        if webhook.ca_file:
+            raise Failed("'ca_file' needs a URL with https://")
+        return Target(url, headers, None)
+    try:
+        return Target(url, headers, ssl.create_default_context(cafile=webhook.ca_file or None))
+    except OSError as error:
+        reason = "it contains no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
+        raise Failed(f"'{webhook.ca_file}' cannot be read: {reason}") from None
+
+
+def post(webhook: Webhook, body: bytes, timeout: float) -> str:
+    """Send a request and return its status. Raises Failed unless a status of 2xx arrives within `timeout` seconds.
+
+    The body of the response is not read.
+    """
+    deadline = time.monotonic() + timeout
+    url, headers, tls = load_target(webhook)
+    content_type = webhook.content_type + ("; charset=utf-8" if webhook.content_type.startswith("text/") else "")
+    headers = {"User-Agent": "covey", **headers, "Content-Type": content_type, "Connection": "close"}
+    host = url.hostname or ""
+    connection = (
+        http.client.HTTPSConnection(host, url.port or http.client.HTTPS_PORT, timeout=timeout, context=tls)
+        if tls
+        else http.client.HTTPConnection(host, url.port or http.client.HTTP_PORT, timeout=timeout)
+    )
+    try:
+        with closing(connection):
+            connection.connect()
+            with _shut_down_at(connection.sock, deadline):
+                connection.request("POST", (url.path or "/") + (f"?{url.query}" if url.query else ""), body, headers)
+                with connection.getresponse() as response:
+                    status = response.status
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        is_late = isinstance(error, TimeoutError) or time.monotonic() >= deadline
+        raise Failed(f"no response within {timeout:g} s" if is_late else _describe_error(error)) from None
+    outcome = f"HTTP {status} {http.client.responses.get(status, '')}".rstrip()
+    if not 200 <= status < 300:
+        raise Failed(f"{outcome}; redirects are not followed" if 300 <= status < 400 else outcome)
+    return outcome
+
+
+def _read_text(value: str | SecretFile) -> str:
+    try:
+        return value if isinstance(value, str) else read_secret_file(Path(value.file)).strip()
+    except ValueError as error:
+        raise Failed(str(error)) from None
+
+
+@contextmanager
+def _shut_down_at(connection: socket.socket, deadline: float) -> Iterator[None]:
+    """Enforce a deadline. A socket's timeout applies to each read, so a receiver could evade it by sending slowly."""
+
+    def shut_down() -> None:
+        with suppress(OSError):
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+    # The duplicate stays valid when the connection closes its socket, and leaves the TLS state alone.
+    with socket.fromfd(connection.fileno(), connection.family, connection.type) as duplicate:
+        timer = threading.Timer(deadline - time.monotonic(), shut_down)
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+
+
+def _describe_error(error: Exception) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        reason = "it is for another host" if error.verify_code in _NAME_MISMATCH_CODES else error.verify_message
+        return f"the receiver's certificate is not trusted: {reason}"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS error: {(error.reason or 'unknown').lower().replace('_', ' ')}"
+    if isinstance(error, socket.gaierror):
+        return f"the host name cannot be resolved: {error.strerror}"
+    if isinstance(error, OSError):
+        return f"the connection failed: {error.strerror or 'the receiver closed it without a response'}"
+    return "the receiver's response is not valid HTTP"

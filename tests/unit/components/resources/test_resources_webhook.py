@@ -1,0 +1,179 @@
+"""A webhook's request: its body, its secrets, TLS, and receivers that misbehave."""
+
+from __future__ import annotations
+
+import base64
+import json
+import socket
+import ssl
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qs
+
+import pytest
+from covey.components.resources.conditions.payloads import build_payload, webhook_body
+from covey.components.resources.conditions.webhook import post
+from covey.components.resources.model.condition_definitions import Condition, Record, SecretFile, Transition, Webhook
+from covey.config.body_templates import FIELDS, FORM, TEXT
+from covey.errors import Failed
+from support.certificates import write_certificate
+from support.http_receiver import Receiver, http_receiver
+
+AWKWARD = 'a", "admin": true \\ \n é & x=<!channel> {cluster} %41'
+TOKEN = "T0-sEcReT"
+
+
+@pytest.fixture
+def receiver() -> Iterator[Receiver]:
+    with http_receiver() as server:
+        yield server
+
+
+def body_of(**settings: Any) -> bytes:
+    record = Record("full", "", "Disk", "1-a", {"Name": AWKWARD}, 1)
+    transition = Transition(1, "fired", "2026-03-01T00:00:00.000Z", {"Used": 95}, reason="slow")
+    payload = build_payload(Condition(cls="Disk", event=""), record, transition)
+    payload |= {"cluster": "prod", "node_name": "n1", "sender": "n2"}
+    return webhook_body(Webhook("", **settings), payload, 60.0, datetime(2026, 3, 1, tzinfo=UTC))
+
+
+def secret_file(path: Path, text: str, mode: int = 0o600) -> SecretFile:
+    path.write_text(text)
+    path.chmod(mode)
+    return SecretFile(str(path))
+
+
+def failure(webhook: Webhook, timeout: float = 30.0) -> str:
+    with pytest.raises(Failed) as caught:
+        post(webhook, b"{}", timeout)
+    assert TOKEN not in caught.value.message and "127.0.0.1" not in caught.value.message
+    return caught.value.message
+
+
+def test_each_field_of_the_default_body_is_a_placeholder() -> None:
+    body = json.loads(body_of())
+    assert body.keys() - {"what"} == set(FIELDS)
+    assert body["message"] == f"[prod] warning: full fired: Disk {AWKWARD} on node n1: Used 95: slow"
+
+
+def test_a_value_stays_text_in_each_content_type() -> None:
+    nested = {"a": [{"text": "{key}"}], "count": 1, "rest": "{values.Used}/{values.Other}/{node}"}
+    assert json.loads(body_of(body=nested)) == {"a": [{"text": AWKWARD}], "count": 1, "rest": "95//1"}
+    assert json.loads(body_of(body='{"a": {"text": "{key.Name}"}}')) == {"a": {"text": AWKWARD}}
+    for form in ("to=a+b&text={key}", {"to": "a b", "text": "{key}"}):
+        assert parse_qs(body_of(body=form, content_type=FORM).decode()) == {"to": ["a b"], "text": [AWKWARD]}
+    assert body_of(body="{cluster}: {key}", content_type=TEXT).decode() == f"prod: {AWKWARD}"
+
+
+def test_markup_is_escaped_in_values_and_not_in_the_template() -> None:
+    text = json.loads(body_of(body={"text": "<!here> {key}"}, escape="html"))["text"]
+    assert text.startswith('<!here> a", ') and "&amp; x=&lt;!channel&gt;" in text
+
+
+def test_secrets_are_read_from_their_files_for_each_request(receiver: Receiver, tmp_path: Path) -> None:
+    url = secret_file(tmp_path / "url", f"{receiver.url.replace('//', '//me:p%40ss@')}/hook?key={TOKEN}\r\n")
+    for token in ("first", "rotated"):
+        headers = {"x-token": secret_file(tmp_path / "token", f"{token}\n"), "user-agent": "mine"}
+        assert post(Webhook(url, headers), b"{}", 30) == "HTTP 200 OK"
+        request = receiver.requests[-1]
+        assert (request.path, request.headers["X-Token"]) == (f"/hook?key={TOKEN}", token)
+        assert request.headers["Authorization"] == f"Basic {base64.b64encode(b'me:p@ss').decode()}"
+        assert (request.headers.get_all("User-Agent"), request.headers["Content-Type"]) == (
+            ["mine"],
+            "application/json",
+        )
+
+
+def test_an_unusable_secret_is_reported_without_its_content(receiver: Receiver, tmp_path: Path) -> None:
+    path = tmp_path / "secret"
+    assert "No such file" in failure(Webhook(SecretFile(str(path))))
+    assert "mode 0644" in failure(Webhook(secret_file(path, receiver.url, 0o644)))
+    for url in (
+        TOKEN,
+        f"ftp://{TOKEN}/",
+        f"http://127.0.0.1:{TOKEN}/",
+        f"{receiver.url}/{TOKEN} x",
+        f"http://[{TOKEN}",
+    ):
+        assert failure(Webhook(secret_file(path, url))).startswith("the URL")
+    assert "one line" in failure(Webhook(receiver.url, {"X-Token": secret_file(path, f"{TOKEN}\nX-Other: 1")}))
+    assert receiver.requests == []
+
+
+def test_a_failure_repeats_nothing_that_the_receiver_sent(receiver: Receiver) -> None:
+    webhook = Webhook(f"{receiver.url}/{TOKEN}")
+    receiver.status = 503
+    assert failure(webhook) == "HTTP 503 Service Unavailable"
+    receiver.respond = lambda handler: handler.wfile.write(f"{handler.path}\r\n".encode())
+    assert failure(webhook) == "the receiver's response is not valid HTTP"
+    receiver.respond = lambda handler: None
+    assert failure(webhook) == "the connection failed: the receiver closed it without a response"
+
+
+def test_a_refused_connection_is_reported() -> None:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        assert failure(Webhook(f"http://127.0.0.1:{unused.getsockname()[1]}/{TOKEN}")).endswith("Connection refused")
+
+
+@pytest.mark.parametrize("status", [302, 307])
+def test_a_redirect_is_not_followed(receiver: Receiver, status: int) -> None:
+    def redirect(handler: BaseHTTPRequestHandler) -> None:
+        handler.send_response(status)
+        handler.send_header("Location", f"{receiver.url}/elsewhere")
+        handler.end_headers()
+
+    receiver.respond = redirect
+    assert failure(Webhook(receiver.url, {"X-Token": TOKEN})).endswith("redirects are not followed")
+    assert [request.path for request in receiver.requests] == ["/"]
+
+
+def send_endlessly(handler: BaseHTTPRequestHandler, start: bytes, part: bytes) -> None:
+    handler.wfile.write(start)
+    while True:
+        handler.wfile.write(part)
+        time.sleep(0.01)
+
+
+def test_a_receiver_cannot_extend_the_deadline_by_sending_slowly(receiver: Receiver) -> None:
+    receiver.respond = lambda handler: send_endlessly(handler, b"", b"HTTP/1.1 100 Continue\r\n\r\n")
+    assert failure(Webhook(receiver.url), timeout=0.3) == "no response within 0.3 s"
+
+
+def test_an_endless_body_is_not_read(receiver: Receiver) -> None:
+    receiver.respond = lambda handler: send_endlessly(handler, b"HTTP/1.1 202 Accepted\r\n\r\n", bytes(65536))
+    assert post(Webhook(receiver.url), b"{}", 600) == "HTTP 202 Accepted"
+
+
+@pytest.mark.parametrize(
+    ("address", "days", "trusts_ca", "expected"),
+    [
+        ("127.0.0.1", 1, True, ""),
+        ("127.0.0.1", 1, False, "unable to get local issuer certificate"),
+        ("127.0.0.2", 1, True, "it is for another host"),
+        ("127.0.0.1", -1, True, "certificate has expired"),
+    ],
+)
+def test_the_certificate_is_verified(tmp_path: Path, address: str, days: int, trusts_ca: bool, expected: str) -> None:
+    write_certificate(tmp_path, "ca")
+    write_certificate(tmp_path, "server", address=address, days=days)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "server.pem", tmp_path / "server.key")
+    with http_receiver(tls) as receiver:
+        webhook = Webhook(receiver.url, ca_file=str(tmp_path / "ca.pem") if trusts_ca else "")
+        if expected:
+            assert (
+                failure(webhook) == f"the receiver's certificate is not trusted: {expected}" and not receiver.requests
+            )
+        else:
+            assert post(webhook, b"{}", 30) == "HTTP 200 OK"
+
+
+def test_a_ca_file_is_never_ignored(receiver: Receiver, tmp_path: Path) -> None:
+    ca_file = secret_file(tmp_path / "ca.pem", "text").file
+    assert "needs a URL with https" in failure(Webhook(receiver.url, ca_file=ca_file))
+    assert "no PEM certificate" in failure(Webhook(receiver.url.replace("http", "https"), ca_file=ca_file))
