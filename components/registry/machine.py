@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Any
 
-from ...bus.machine import Asked, Effect, Message, Notify, Persisted, Received, Reply, Send
+from ...bus.machine import Asked, Effect, Message, Persisted, Received, Reply, Send
 from ...errors import (
-    Busy,
     CoveyError,
     NoQuorum,
     NotPrimary,
@@ -34,7 +34,7 @@ from .raft.memory_log import Log, Position
 from .raft.node import Raft
 from .raft.peer_messages import PeerMessage
 from .raft.replay import Recovered
-from .raft.snapshots import SnapshotSchedule
+from .raft.snapshot_jobs import SnapshotJobs
 from .raft.states import AWAITING_COMMIT, ESTABLISHED, PHASE_BY_STATE, STALE_HINT, State, Trigger
 from .requests import leases, queries, quota, status, validation
 from .requests.announcer import Announcer
@@ -49,11 +49,11 @@ from .requests.pending_writes import (
     Waiter,
     client_result,
 )
-from .requests.read_index import ReadIndex
+from .requests.read_index import PendingRead, ReadIndex
 from .requests.watchers import PendingWatch, Watchers
 from .settings import LEASE_FORMAT, Settings
-from .state import entries, snapshot_codec
-from .state.jobs import Job, Steps
+from .state import entries
+from .state.jobs import ROW_COST_BYTES, Job
 from .state.lease_table import lease_id_at
 from .state.store import Outcome, Store
 from .storage.contents import Damage
@@ -77,12 +77,9 @@ class RegistryMachine:
         self._read_index = ReadIndex()
         self._lease_timers = LeaseTimers()
         self._transfer_requests = PendingTransfers(settings.transfer_timeout_seconds)
-        self._snapshots = SnapshotSchedule(
-            settings.snapshot_interval_bytes, recovered.log_bytes, recovered.snapshot_bytes, recovered.log.base.index
-        )
-        self._jobs: deque[Job[None]] = deque()  # Snapshots, backups and memory to free. Only the first one advances.
-        self._next_slice_at: float | None = None
-        self._is_taking_backup = False
+        self._snapshots = SnapshotJobs(self.raft, recovered)
+        self._next_slice_at: float | None = None  # When work that is done in slices continues.
+        self._has_backlog = False  # Committed entries are waiting for the next slice.
         self._retry_proposal_at: float | None = None  # When a single server tries its full disk again.
         self._watchers = Watchers(settings.max_watches)
         self._announcer = Announcer(settings.max_pollers, settings.poller_expiry_seconds)
@@ -166,14 +163,17 @@ class RegistryMachine:
         raft.tick(now)
         if self._retry_proposal_at is not None and now >= self._retry_proposal_at:
             self._retry_proposal()
-        if self._next_slice_at is not None and now >= self._next_slice_at:
-            self._run_slice()
+        # Many inputs can arrive in one event loop iteration, so none of them triggers a slice.
+        if event is None and self._next_slice_at is not None and now >= self._next_slice_at:
+            self._next_slice_at, self._has_backlog = None, False
+            self._snapshots.run_slice()
+            raft.work_on_snapshots(now)
         self._process_raft_changes(leadership)
         if raft.state is State.WRITABLE_LEADER and (expired := self._lease_timers.pop_expired(now, self.store.leases)):
             self._propose(entries.LeaseRevocation("", expired), [])
         for watch in self._watchers.pop_expired(now):
             self._respond_to_watch(watch, self.store.revision + 1)
-        if self._next_slice_at is None and (self._jobs or raft.has_snapshot_work):
+        if self._next_slice_at is None and (self._has_backlog or self._snapshots.queue or raft.has_snapshot_work):
             self._next_slice_at = now + self.settings.slice_pause_seconds
         effects, raft.effects = raft.effects, []
         return effects
@@ -197,14 +197,13 @@ class RegistryMachine:
             raft.transition(Trigger.DISK_FULL)
             # This commits, after all pending entries, as soon as there is disk space.
             self._propose(entries.WritesOpened(), [])
-        self._apply_committed()
+        self._apply_committed(0 if self._has_backlog else self.settings.slice_bytes)
         self._serve_confirmed_reads()
         if self._transfer_requests.waiting:
             for waiter, result in self._transfer_requests.pop_finished(self._now, raft):
                 self._reply(waiter, result)
-        if self._snapshots.is_due and self.state is not State.DAMAGED:
-            self._snapshots.on_started(self.store.index)
-            self._start_job(self._encode_local_snapshot(self._encode_state(), raft.log, raft.run_id))
+        if self._snapshots.schedule.is_due and self.state is not State.DAMAGED:
+            self._snapshots.start_snapshot(self.store)
         if self._announced_state != (raft.state, raft.current_term, raft.leader, raft.leader_status):
             if raft.is_leader:
                 raft.leader_status = LeaderStatus(PHASE_BY_STATE[raft.state], raft.state is State.WRITABLE_LEADER)
@@ -219,15 +218,22 @@ class RegistryMachine:
         has_grant = any(isinstance(entry.body, entries.LeaseGrant) for entry in unapplied)
         return LEASE_FORMAT if has_grant else self.store.format
 
-    def _apply_committed(self) -> None:
-        """Apply the committed entries, respond to their clients and wake watchers."""
+    def _apply_committed(self, max_cost: float) -> None:
+        """Apply committed entries until they have cost `max_cost` bytes, respond to their clients and wake watchers.
+
+        The backlog never exceeds what a primary may have pending, so a slow follower still slows down its primary.
+        """
         raft, store = self.raft, self.store
         while store.index < raft.log.commit_index:
+            if max_cost <= 0 and raft.log.committed_bytes_after(store.index) <= self.settings.max_proposal_bytes:
+                self._has_backlog = True
+                return
             proposal = self._pending.pop_committed(store.index + 1)
             entry = proposal.entry if proposal else raft.log.entry_at(store.index + 1)
-            revision = store.revision
+            revision, change_count, size = store.revision, store.change_count, raft.log.size_at(entry.index)
             outcomes = store.apply(entry)
-            self._snapshots.count_applied(raft.log.size_at(entry.index))
+            max_cost -= size + ROW_COST_BYTES * (store.change_count - change_count)
+            self._snapshots.schedule.count_applied(size)
             if proposal:
                 outcomes = outcomes or (Outcome(entry.index, entry.term, store.revision, True),)
                 for write, outcome in zip(proposal.writes, outcomes, strict=False):
@@ -298,6 +304,7 @@ class RegistryMachine:
         if not raft.is_only_server:
             raft.on_disk_full(self._now, event.reason)
             return
+        self._apply_committed(inf)  # Only the writes that are rolled back may fail.
         previous_state = self.state
         raft.roll_back_unsynced(self._now, event.reason)
         self._lease_timers.expire_again(self._now, self.store.leases)
@@ -342,49 +349,7 @@ class RegistryMachine:
             result = batch.results
         self.raft.effects.append(Reply(waiter.request_number, result, waiter.cause))
 
-    # --- snapshots and other work that is done in slices ---
-
-    def _start_job(self, steps: Steps[None]) -> None:
-        """Queue a job. If none is waiting, do its first slice now, which is all that a small registry needs."""
-        job = Job(steps)
-        if self._jobs or not job.advance(self.settings.slice_bytes):
-            self._jobs.append(job)
-
-    def _run_slice(self) -> None:
-        self._next_slice_at = None
-        if self._jobs and self._jobs[0].advance(self.settings.slice_bytes):
-            self._jobs.popleft()
-        self.raft.work_on_snapshots(self._now)
-
-    def _encode_state(self) -> Steps[bytearray]:
-        """Return the steps that encode the state as it is now, whatever is applied in between."""
-        position = self.raft.log.position_at(self.store.index)
-        assert position is not None
-        return snapshot_codec.encode(self.store.view(), position.digest)
-
-    def _encode_local_snapshot(self, encoding: Steps[bytearray], log: Log, run_id: int) -> Steps[None]:
-        record = yield from encoding
-        # The snapshot must not be written into a replica that was replaced or found damaged in the meantime.
-        if self.raft.log is log and self.raft.run_id == run_id:
-            self._snapshots.on_encoded(len(record))
-            self.raft.effects.append(Notify("snapshot", record))
-
-    def _on_snapshot_written(self, event: messages.SnapshotWritten) -> None:
-        if (compactable_index := self._snapshots.on_written(event.index)) is not None:
-            # A full disk may lack entries that the snapshot covers. They stay in memory until they are written.
-            self._start_job(self.raft.log.compact_to(min(compactable_index, self.raft.unsynced.durable_index)))
-
-    def _start_backup(self, waiter: Waiter) -> None:
-        """Respond with a snapshot of the current state, once it is encoded. Raises Busy."""
-
-        def respond(encoding: Steps[bytearray]) -> Steps[None]:
-            self._reply(waiter, (yield from encoding))
-            self._is_taking_backup = False
-
-        if self._is_taking_backup:
-            raise Busy("another backup is being taken from this server", "try again when it is done")
-        self._is_taking_backup = True
-        self._start_job(respond(self._encode_state()))
+    # --- the interface that Raft uses ---
 
     @property
     def applied_index(self) -> int:
@@ -393,16 +358,13 @@ class RegistryMachine:
 
     def take_snapshot(self) -> Job[bytearray]:
         """Return a job that encodes the state as it is now."""
-        return Job(self._encode_state())
+        return Job(self._snapshots.encode(self.store))
 
     def install_snapshot(self, store: Store, position: Position, size: int) -> None:
         """Replace the state and the log with those of the primary's snapshot of `size` bytes."""
-        old_store, old_log = self.store, self.raft.log
+        self._snapshots.on_installed(position.index, size, self.store, self.raft.log)
         self.store = store
         self.raft.log = Log(position, membership.read_from_store(store))
-        self._start_job(old_store.release())
-        self._start_job(old_log.release())
-        self._snapshots.on_installed(position.index, size)
         self._highest_counters = (0, 0, 0) if self.state is State.DAMAGED else self._highest_counters
 
     def log_time(self) -> int:
@@ -504,16 +466,19 @@ class RegistryMachine:
             raise status.disk_full_error(leadership.blocking_full_disks)
         return True
 
-    def _read_linearizably(self, waiter: Waiter, read: Callable[[], None]) -> None:
+    def _read_linearizably(self, waiter: Waiter, read: Callable[[], None], *, is_renewal: bool = False) -> None:
         """Run `read` once a majority has confirmed that this server leads. Raises NotPrimary or NoQuorum."""
         self._require_established_leader()
         assert self.raft.leadership is not None
-        self._read_index.add(self._now, self.raft.leadership, waiter, read)
+        # A renewal does not wait for a backlog, during which its lease could expire. It takes effect before the entries
+        # of the backlog, none of which has been acknowledged.
+        index = 0 if is_renewal else self.raft.log.commit_index
+        self._read_index.add(self._now, self.raft.leadership, PendingRead(index, waiter, read), self.store.index)
 
     def _serve_confirmed_reads(self) -> None:
-        if not self._read_index.waiting or not self.raft.leadership:
+        if not (self._read_index.waiting or self._read_index.confirmed) or not self.raft.leadership:
             return
-        for waiter, read in self._read_index.pop_confirmed(self._now, self.raft.leadership):
+        for _, waiter, read in self._read_index.pop_ready(self._now, self.raft.leadership, self.store.index):
             try:
                 read()
             except CoveyError as error:
@@ -525,11 +490,12 @@ class RegistryMachine:
         if getattr(request, "consistency", "linear") == "stale":
             self._execute_query(request, waiter)
         else:
-            self._read_linearizably(waiter, lambda: self._execute_query(request, waiter))
+            is_renewal = isinstance(request, messages.RenewLease)
+            self._read_linearizably(waiter, lambda: self._execute_query(request, waiter), is_renewal=is_renewal)
 
     def _execute_query(self, request: Any, waiter: Waiter) -> None:
         if isinstance(request, messages.Backup):
-            self._start_backup(waiter)
+            self._snapshots.start_backup(self.store, lambda record: self._reply(waiter, record))
         elif isinstance(request, messages.LeaseQuery):
             self._reply(waiter, leases.execute_query(self._now, request, self.store.leases, self._lease_timers))
         else:
@@ -700,8 +666,8 @@ class RegistryMachine:
         messages.PeerDown: _on_peer_down,
         messages.NodePolled: lambda self, event: self._announcer.record_poll(event.node, self._now),
         messages.GenerationSeen: lambda self, event: self._feed_raft(self.raft.observe_generation, event.generation),
-        messages.SnapshotWritten: _on_snapshot_written,
-        messages.SnapshotFailed: lambda self, event: self._snapshots.on_write_failed(),
+        messages.SnapshotWritten: lambda self, event: self._snapshots.on_written(event.index),
+        messages.SnapshotFailed: lambda self, event: self._snapshots.schedule.on_write_failed(),
         messages.DiskSpaceExhausted: _on_disk_full,
         messages.ShuttingDown: _on_shutting_down,
     }
@@ -723,7 +689,9 @@ class RegistryMachine:
         """Check the single-server invariants. The simulator checks those that span servers."""
         self.raft.check_invariants()
         self.store.check_invariants()
-        assert self.store.index == self.raft.log.commit_index, "INV-5: the store has not applied what is committed"
+        assert self.store.index == self.raft.log.commit_index or self._has_backlog, (
+            "INV-5: the store has not applied what is committed"
+        )
         if self.state is not State.DAMAGED:
             highest = (self.epoch, self.store.index, self.store.revision)
             assert all(current >= before for current, before in zip(highest, self._highest_counters, strict=True)), (

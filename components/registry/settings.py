@@ -54,7 +54,7 @@ class Settings(msgspec.Struct, frozen=True):
     poller_expiry_seconds: float = 60.0  # How long after its last poll a node is still notified.
 
     # Work that grows with the data, such as a snapshot, is done in slices. Each takes a few milliseconds.
-    slice_bytes: int = 1 * MIB
+    slice_bytes: int = 512 * KIB
     slice_pause_seconds: float = 0.001  # Other threads and the rest of the event loop run in between.
 
     # Raft.

@@ -34,6 +34,7 @@ class _StoredEntry(msgspec.Struct, frozen=True, gc=False):
     term: int
     digest: bytes
     data: bytes
+    offset: int  # The total size of the entries before it, counted from an arbitrary one.
 
 
 def _release(stored_entries: list[_StoredEntry]) -> Steps[None]:
@@ -88,6 +89,11 @@ class Log:
         """Return the size in bytes of the record at an index."""
         return len(self._entries[index - self.base.index - 1].data)
 
+    def committed_bytes_after(self, index: int) -> int:
+        """Return the size of the committed entries after `index`, which must be below the commit index."""
+        first, last = self._entries[index - self.base.index], self._entries[self.commit_index - self.base.index - 1]
+        return last.offset + len(last.data) - first.offset
+
     def records_from(self, start_index: int, max_bytes: int) -> tuple[bytes, ...]:
         """Return records from `start_index`: up to `max_bytes`, but at least one if available."""
         first = start_index - self.base.index - 1
@@ -103,7 +109,8 @@ class Log:
 
     def append(self, data: bytes, record: records.Record) -> None:
         """Append an entry. `record` is the decoded form of `data`."""
-        self._entries.append(_StoredEntry(record.term, record.digest, data))
+        offset = self._entries[-1].offset + len(self._entries[-1].data) if self._entries else 0
+        self._entries.append(_StoredEntry(record.term, record.digest, data, offset))
         self.last_index += 1
         if record.kind == entries.CONFIGURATION_KIND:
             body = entries.decode(record).body

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 
+from ..settings import MAX_KEYS_PER_LEASE
 from ..state.lease_table import LeaseTable
 
 MAX_EXPIRIES_PER_ENTRY = 256
@@ -56,8 +57,9 @@ class LeaseTimers:
         return None if deadline is None or deadline <= now else deadline - now
 
     def pop_expired(self, now: float, leases: LeaseTable) -> tuple[str, ...]:
-        """Return up to `MAX_EXPIRIES_PER_ENTRY` expired leases, each only once."""
+        """Return expired leases, each only once, and no more than one entry can remove without a long pause."""
         expired: list[str] = []
+        key_count = 0
         while self._heap and self._heap[0][0] <= now and len(expired) < MAX_EXPIRIES_PER_ENTRY:
             _, lease_id = heapq.heappop(self._heap)
             if self._deadlines[lease_id] > now:
@@ -66,6 +68,9 @@ class LeaseTimers:
             del self._deadlines[lease_id]
             if lease_id in leases:
                 expired.append(lease_id)
+                key_count += leases.key_count(lease_id)
+                if key_count >= MAX_KEYS_PER_LEASE:
+                    break
         return tuple(expired)
 
     def expire_again(self, now: float, leases: LeaseTable) -> None:

@@ -2,39 +2,47 @@
 
 A read waits until a majority confirms the leader in a heartbeat round that started after the read arrived.
 
-The thesis (6.4) also records the commit index at arrival, and waits until that entry is applied. No index is needed
-here: `RegistryMachine` accepts reads only once the leader has committed an entry of its term, and it applies all
-committed entries before it serves the confirmed reads, so the store is never behind that index.
+It then waits until the commit index at its arrival is applied (thesis 6.4). That takes time only while a burst of large
+entries is applied in slices. `RegistryMachine` accepts reads only once the leader has committed an entry of its term.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 from ..raft.leader import Leadership
 from .pending_writes import Waiter
 
 
+class PendingRead(NamedTuple):
+    """A read, and the entry that must be applied before it runs."""
+
+    min_index: int
+    waiter: Waiter
+    run: Callable[[], None]
+
+
 class ReadIndex:
-    """Pending reads in arrival order, each with the round it waits for."""
+    """Pending reads in arrival order."""
 
     def __init__(self) -> None:
-        self.waiting: deque[tuple[int, Waiter, Callable[[], None]]] = deque()
+        self.waiting: deque[tuple[int, PendingRead]] = deque()  # Each with the round that it waits for.
+        self.confirmed: list[PendingRead] = []  # These wait for their entry.
 
-    def add(self, now: float, leadership: Leadership, waiter: Waiter, read: Callable[[], None]) -> None:
-        """Queue `read`, or run it immediately if this server is the only voter."""
+    def add(self, now: float, leadership: Leadership, read: PendingRead, applied_index: int) -> None:
+        """Queue a read, or run it immediately if this server is the only voter and has no backlog."""
         round = leadership.request_read_round(now)
-        if round <= leadership.confirmed_round and not self.waiting:
-            read()
+        if round <= leadership.confirmed_round and not self.waiting and read.min_index <= applied_index:
+            read.run()
         else:
-            self.waiting.append((round, waiter, read))
+            self.waiting.append((round, read))
 
-    def pop_confirmed(self, now: float, leadership: Leadership) -> list[tuple[Waiter, Callable[[], None]]]:
-        """Remove and return the confirmed reads, and start a round for the rest."""
-        confirmed: list[tuple[Waiter, Callable[[], None]]] = []
+    def pop_ready(self, now: float, leadership: Leadership, applied_index: int) -> list[PendingRead]:
+        """Remove and return the reads that may run, and start a round for those that need one."""
         while self.waiting:
-            round, waiter, read = self.waiting[0]
+            round, read = self.waiting[0]
             # A read that arrived during a round needs the next one. That starts here once the earlier round is
             # confirmed, unless `flush` is about to start it.
             if (
@@ -46,11 +54,15 @@ class ReadIndex:
             if round > leadership.confirmed_round:
                 break
             self.waiting.popleft()
-            confirmed.append((waiter, read))
-        return confirmed
+            self.confirmed.append(read)
+        ready = [read for read in self.confirmed if read.min_index <= applied_index]
+        if ready:
+            self.confirmed = [read for read in self.confirmed if read.min_index > applied_index]
+        return ready
 
     def clear(self) -> list[Waiter]:
         """Remove and return all waiters."""
-        waiters = [waiter for _, waiter, _ in self.waiting]
+        waiters = [read.waiter for read in self.confirmed] + [read.waiter for _, read in self.waiting]
         self.waiting.clear()
+        self.confirmed.clear()
         return waiters

@@ -129,6 +129,7 @@ class Store:
         self.format = BASE_FORMAT
         self.leases = LeaseTable()
         self.data_bytes = 0  # The total length of all keys and packed values.
+        self.change_count = 0  # The puts and deletes that this object has applied. It is not replicated.
         self._hash = 0  # The sum of the hashes of all items.
         self._checked_index = -1
         self.evicted_index = 0  # The index of the newest outcome that is no longer retained.
@@ -288,6 +289,7 @@ class Store:
             self._reattach_keys(events)
         if events:
             self.revision = revision
+            self.change_count += len(events)
             self._history.add(revision, self.time, tuple(events))
 
     def _put_item(self, key: str, item: Item) -> None:

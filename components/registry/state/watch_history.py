@@ -32,6 +32,9 @@ class Change(msgspec.Struct, frozen=True, gc=False):
     size: int
 
 
+_DROPPED = Change(0, 0, (), 0)
+
+
 class History:
     """Every change from revision `start` on. Only on etcd do the revisions have gaps."""
 
@@ -77,6 +80,7 @@ class History:
             if len(changes) - self._dropped <= max_revisions and oldest.time >= min_time and self._bytes <= max_bytes:
                 break
             self._bytes -= oldest.size
+            changes[self._dropped] = _DROPPED  # This frees the events now, instead of many at once below.
             self._dropped += 1
             self.start = oldest.revision + 1
         if self._dropped > 64 and self._dropped * 2 > len(self._changes):

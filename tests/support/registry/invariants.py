@@ -79,6 +79,7 @@ class InvariantChecker:
             self.counts["leaderships ended"] += 1
         if raft.log.commit_index != self._commit_indexes.get(node):
             self._check_commit(node, machine)
+        self._check_state(node, machine)
         for effect in effects:
             if isinstance(effect, Send):
                 if (check := self._message_checks.get(type(effect.message))) is not None:
@@ -182,7 +183,7 @@ class InvariantChecker:
 
     def _check_commit(self, node: int, machine: Any) -> None:
         """INV-5 and INV-9: committed entries are identical everywhere and durable on a majority. INV-6: they stay."""
-        raft, store, model = machine.raft, machine.store, self.model
+        raft, model = machine.raft, self.model
         index, previous_commit = raft.log.commit_index, self._commit_indexes.get(node)
         if raft.generation != model.generation or not index:
             assert raft.state is State.DAMAGED or previous_commit is None or index == previous_commit, (
@@ -200,9 +201,17 @@ class InvariantChecker:
         if index > model.last_index:
             self._extend_model(node, machine, index, position.digest)
         assert model.digest_at(index) == position.digest, f"INV-5: {node} committed another entry {index}"
+
+    def _check_state(self, node: int, machine: Any) -> None:
+        """INV-5: the state at an applied index is the same everywhere."""
+        store, index = machine.store, machine.store.index
+        if machine.raft.generation != self.model.generation or not index:
+            return
         state = (store.state_hash, store.revision)
         assert self._states.setdefault(index, state) == state, f"INV-5: {node} has another state at {index}"
-        assert store.revision == model.revision_at(index), f"INV-5: {node} counts revision {store.revision} at {index}"
+        assert store.revision == self.model.revision_at(index), (
+            f"INV-5: {node} counts revision {store.revision} at {index}"
+        )
 
     def _extend_model(self, node: int, machine: Any, index: int, digest: bytes) -> None:
         model, raft = self.model, machine.raft

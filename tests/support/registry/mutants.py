@@ -290,7 +290,7 @@ def write_without_the_group(patch: Patch) -> None:
 
 def read_without_a_quorum(patch: Patch) -> None:
     """A leader serves reads without confirming its leadership."""
-    patch.setattr(ReadIndex, "add", lambda self, now, leadership, waiter, read: read())
+    patch.setattr(ReadIndex, "add", lambda self, now, leadership, read, applied_index: read.run())
 
 
 def reject_old_terms_as_a_mismatch(patch: Patch) -> None:

@@ -10,26 +10,28 @@ import msgspec
 import pytest
 from covey.components.registry import messages
 from covey.components.registry.machine import RegistryMachine
-from covey.components.registry.messages import Operation, Transact
+from covey.components.registry.messages import Caller, Get, Operation, Transact
 from covey.components.registry.raft.replay import encode_snapshot
 from covey.components.registry.raft.states import State
-from covey.components.registry.settings import Settings
+from covey.components.registry.requests.lease_timers import LeaseTimers
+from covey.components.registry.settings import MAX_KEYS_PER_LEASE, Settings
 from covey.components.registry.state import entries, records, snapshot_codec
 from covey.components.registry.state import store as store_module
 from covey.components.registry.state.jobs import Job
-from covey.components.registry.state.lease_table import Lease, lease_id_at
+from covey.components.registry.state.lease_table import Lease, LeaseTable, lease_id_at
 from covey.components.registry.state.store import Store
-from covey.errors import Busy
+from covey.errors import Busy, DiskFull
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from support.registry.stepper import SETTINGS, Stepper
 
 DIGEST = b"d" * 16
+CALLER = Caller(0, 3, 1)
 KEYS = 1200
 SLICED = replace(SETTINGS, slice_bytes=1, snapshot_chunk_bytes=8192)
-MAX_ROWS_PER_STEP = 300
-"""Two of the codec's steps, which is far fewer rows than `KEYS`."""
+MAX_ROWS_PER_STEP = 400
+"""An entry and two of the codec's steps, which is far fewer rows than `KEYS`."""
 
 
 class RowCounter:
@@ -75,6 +77,8 @@ def _fill(sim: Stepper) -> None:
         then = tuple(Operation("put", f"/app/{first + n}", n) for n in range(100))
         sim.submit(1, Transact(f"fill{first}", (), then, ()))
         sim.deliver_all()
+        for number in sim.machines:
+            sim.wait(number, 0.001)
 
 
 def _filled_cluster(settings: Settings = SLICED) -> Stepper:
@@ -231,7 +235,83 @@ def test_a_snapshot_in_progress_is_not_written_into_a_replica_that_was_found_obs
     sim = Stepper(1, settings=replace(SLICED, snapshot_interval_bytes=15_000))
     sim.run(0.1)
     _fill(sim)
-    assert sim.machines[1]._jobs and not sim.snapshots
+    assert sim.machines[1]._snapshots.queue and not sim.snapshots
     sim.step(1, messages.GenerationSeen(60))
     sim.run(1)
-    assert not sim.machines[1]._jobs and not sim.snapshots
+    assert not sim.machines[1]._snapshots.queue and not sim.snapshots
+
+
+# --- bursts of entries ---
+
+
+def _submit_burst(driver: Any) -> list[int]:
+    """Submit transactions that commit together, and return their request numbers."""
+    requests = []
+    for first in range(0, KEYS, 100):
+        then = tuple(Operation("put", f"/app/{first + n}", n) for n in range(100))
+        requests.append(driver.submit(Transact(f"burst{first}", (), then, ())))
+    return requests
+
+
+def _work_off(driver: Any) -> None:
+    for _ in range(50):
+        driver.now += 0.001
+        driver.step()
+
+
+def test_a_burst_of_entries_is_applied_in_slices_and_each_entry_is_atomic(
+    make_driver: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    driver = make_driver(settings=SLICED).open_writes()
+    requests, counter = _submit_burst(driver), RowCounter(monkeypatch)
+    driver.sync()
+    sizes = []
+    while requests[-1] not in driver.replies:
+        sizes.append(len(driver.execute(messages.List("/app/", "stale"))["items"]))
+        driver.now += 0.001
+        driver.step()
+    assert sizes == list(range(100, KEYS, 100))
+    counter.check(min_total=KEYS)
+
+
+def test_a_read_waits_for_the_backlog_but_a_renewal_does_not(make_driver: Any) -> None:
+    driver = make_driver(settings=SLICED).open_writes()
+    lease = driver.execute(messages.GrantLease("grant", 5.0, CALLER))["lease"]
+    _submit_burst(driver)
+    driver.sync()
+    read, renewal = driver.submit(Get(f"/app/{KEYS - 1}")), driver.submit(messages.RenewLease(lease, CALLER))
+    assert driver.replies[renewal]["ttl"] == 5.0 and read not in driver.replies
+    _work_off(driver)
+    assert driver.replies[read]["value"] == 99
+
+
+def test_a_full_disk_does_not_fail_writes_that_are_committed_but_not_yet_applied(make_driver: Any) -> None:
+    driver = make_driver(settings=SLICED).open_writes()
+    requests = _submit_burst(driver)
+    driver.sync(len(requests) - 1)
+    driver.step(messages.DiskSpaceExhausted("no space"))
+    assert all(driver.replies[request]["succeeded"] for request in requests[:-1])
+    assert isinstance(driver.replies[requests[-1]], DiskFull)
+
+
+def test_the_backlog_of_a_follower_is_bounded() -> None:
+    sim = Stepper(3, settings=replace(SLICED, max_proposal_bytes=4000, append_bytes=1 << 20))
+    sim.establish_leader(1)
+    sim.cuts |= {(1, 3), (3, 1)}
+    _fill(sim)
+    sim.cuts.clear()
+    sim.step(1, messages.PeerDown(3))
+    sim.send_heartbeat(1)
+    sim.deliver_all()
+    log, store = sim.raft(3).log, sim.machines[3].store
+    assert log.commit_index == sim.commit_index(1) and 0 < log.committed_bytes_after(store.index) <= 4000
+
+
+def test_leases_with_many_keys_expire_in_separate_entries() -> None:
+    leases, timers = LeaseTable(), LeaseTimers()
+    for lease in "abcd":
+        leases.add(lease, Lease(1.0, 0, 0, 1))
+        for n in range(MAX_KEYS_PER_LEASE // 2):
+            leases.attach(f"/{lease}{n}", lease)
+    timers.restart_all(0.0, leases)
+    assert [timers.pop_expired(2.0, leases) for _ in range(3)] == [("a", "b"), ("c", "d"), ()]
