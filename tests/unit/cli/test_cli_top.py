@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import psutil
 import pytest
 from covey.bus import codec
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
 from covey.errors import NoDaemon
-from support.waiting import wait_until
+from support.waiting import block_until, wait_until
 
 STATUS = {
     "node_state": "online",
@@ -153,5 +154,7 @@ async def test_screen_highlights_changes_filters_and_pauses() -> None:
 def test_ctrl_c_ends_the_wait_for_a_recording(tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     with subprocess.Popen([sys.executable, "-m", "covey.cli", "top", "--recording", pipe]) as top, pipe.open("wb"):
+        # Python would not notice a signal that arrives just before the system call.
+        block_until(lambda: psutil.Process(top.pid).status() == psutil.STATUS_SLEEPING, "the read to block")
         top.send_signal(signal.SIGINT)
         assert top.wait(60) == 130
