@@ -232,8 +232,7 @@ def test_a_service_never_runs_on_two_nodes_and_runs_once_the_faults_end(seed: in
 
 
 def test_random_faults_reach_kills_and_the_fencing_of_failed_stops() -> None:
-    worlds = [storm(seed) for seed in range(1, 24, 4)]
-    assert sum(world.kills for world in worlds) and sum(world.fenced_after_failed_stop for world in worlds)
+    assert any(world.kills and world.fenced_after_failed_stop for world in map(storm, range(1, 24, 4)))
 
 
 def never_kill_for_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -267,11 +266,19 @@ def skip_the_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Situation, "obstacle", lambda situation, *_, **__: "paused" * situation.state.paused)
 
 
-@pytest.mark.parametrize(
-    "mutant", [forget_the_pause, drop_the_margin, skip_the_stop, never_kill_for_the_lease, trust_the_stop_action]
-)
+FIRST_SEEDS = {
+    forget_the_pause: 2,
+    drop_the_margin: 0,
+    skip_the_stop: 0,
+    never_kill_for_the_lease: 12,
+    trust_the_stop_action: 13,
+}
+"""The seed at which the search for each mutant starts. An outdated one only makes the search longer."""
+
+
+@pytest.mark.parametrize("mutant", FIRST_SEEDS)
 def test_mutants_are_caught(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     with pytest.raises(AssertionError, match="active on"):
-        for seed in range(200):
+        for seed in range(FIRST_SEEDS[mutant], 200):
             storm(seed)

@@ -12,7 +12,7 @@ import yaml
 from upgrade.interface import breaks
 from upgrade.structs import features, package_of, structs_in
 
-RELEASED = yaml.safe_load((Path(__file__).parent / "fixtures" / "6645589" / "structs.yaml").read_bytes())
+RELEASED = yaml.load((Path(__file__).parent / "fixtures" / "6645589" / "structs.yaml").read_bytes(), yaml.CSafeLoader)
 
 
 def differences(released: Iterable[str], struct: type[msgspec.Struct]) -> list[str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +48,12 @@ VALID_FILES = [
 
 
 def validator(**names: Any) -> jsonschema.Draft202012Validator:
-    schema = node_schema(**names)
+    return _checked_validator(json.dumps(node_schema(**names)))
+
+
+@cache
+def _checked_validator(text: str) -> jsonschema.Draft202012Validator:
+    schema = json.loads(text)
     jsonschema.Draft202012Validator.check_schema(schema)
     return jsonschema.Draft202012Validator(schema)
 
