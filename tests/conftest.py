@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 import tempfile
+from collections import defaultdict
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -22,12 +23,19 @@ from covey.config import known_secrets
 from hypothesis import HealthCheck, settings
 
 ASYNC_TEST_TIMEOUT_SECONDS = 120.0
+TESTS = Path(__file__).parent
+
+LAST_START = {"ha": 0.3, "netns": 0.7, "cluster": 0.85}
+"""For directories with long tests, the fraction of a parallel run by which their last test starts."""
+
+# With the default of 700 allocations, the garbage collector takes a sixth of the time of collection and simulations.
+gc.set_threshold(50_000)
 
 # Test hosts are busy, so the duration of an example means nothing.
 settings.register_profile("covey", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("covey")
 
-sys.path.insert(0, str(Path(__file__).parent))
+sys.path.insert(0, str(TESTS))
 
 # Background jobs ignore SIGINT and nohup ignores SIGHUP. Child processes must not inherit that.
 for _number, _handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
@@ -41,8 +49,27 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
-    """Use five more workers than CPUs, because tests of real daemons spend much of their time waiting."""
-    return (os.cpu_count() or 1) + 5
+    """Use more workers than CPUs, because tests of real daemons spend most of their time waiting."""
+    return len(os.sched_getaffinity(0)) + 8
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Spread each directory over a parallel run, so that tests that wait overlap with tests that compute.
+
+    The unit tests come last. They are short, so they keep the CPUs busy while the long tests end.
+    """
+    if not hasattr(config, "workerinput"):
+        return
+    directories = defaultdict(list)
+    for item in items:
+        directories[item.nodeid.removeprefix("tests/").partition("/")[0]].append(item)
+    positions = {
+        item: 1.0 if name == "unit" else LAST_START.get(name, 1.0) * index / len(members)
+        for name, members in directories.items()
+        for index, item in enumerate(members)
+    }
+    items.sort(key=positions.__getitem__)
 
 
 def pytest_collection_finish() -> None:

@@ -43,7 +43,6 @@ def mount(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
-@pytest.mark.xdist_group("shared")  # A test in that group compares this host's mounts with the output of df.
 def test_an_alert_fires_and_rearms_once_although_its_processes_are_killed(
     nodes: Callable[..., Cluster], mount: Path, tmp_path: Path
 ) -> None:

@@ -110,6 +110,7 @@ def undefined_node() -> Iterator[Node]:
         yield lab[1]
 
 
+@pytest.mark.xdist_group("undefined-node")
 @pytest.mark.parametrize(
     "arguments",
     [

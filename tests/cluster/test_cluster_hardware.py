@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import tempfile
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -57,6 +58,11 @@ def test_every_node_reports_the_same_hosts(shared: Cluster) -> None:
     assert static_attributes(1) == static_attributes(2) == static_attributes(3)
 
 
+def is_permanent(mount_point: str) -> bool:
+    """Other tests mount and unmount file systems in their temporary directories."""
+    return {Path("/tmp"), Path(tempfile.gettempdir())}.isdisjoint(Path(mount_point).parents)
+
+
 @pytest.mark.parametrize("via_node", [1, 3])
 def test_file_systems_agree_with_df(shared: Cluster, via_node: int) -> None:
     found = list_resources(shared, via_node, "FileSystem")
@@ -65,10 +71,12 @@ def test_file_systems_agree_with_df(shared: Cluster, via_node: int) -> None:
         ["df", "-B1", f"--output={','.join(columns)}"], capture_output=True, text=True, check=False
     )
     lines = [line.split(maxsplit=4) for line in process.stdout.splitlines()[1:]]
-    df = {line[-1]: dict(zip(columns, line, strict=True)) for line in lines}
+    df = {line[-1]: dict(zip(columns, line, strict=True)) for line in lines if is_permanent(line[-1])}
     for number in (1, 2, 3):
         file_systems = {
-            resource["key"]["MountPoint"]: resource["attributes"] for resource in found if resource["node"] == number
+            resource["key"]["MountPoint"]: resource["attributes"]
+            for resource in found
+            if resource["node"] == number and is_permanent(resource["key"]["MountPoint"])
         }
         assert sorted(file_systems) == sorted(df)
         for mount, attributes in file_systems.items():

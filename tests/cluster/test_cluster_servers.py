@@ -20,6 +20,8 @@ from covey.testing import Cluster, Node
 from support.nodes.boot_order import out_of_order
 from support.registry.workload import status, wait_for_three_voters
 
+pytestmark = pytest.mark.xdist_group("servers")
+
 RETRYABLE_CODES = ("registry.read_only", "registry.no_quorum", "registry.not_primary", "core.timeout", "bus.no_service")
 """Errors that a retry with the same request id overcomes."""
 

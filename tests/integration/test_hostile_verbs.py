@@ -42,6 +42,8 @@ from hypothesis import strategies as st
 from support.nodes.in_process import define_cluster, running
 from support.nodes.with_fake_dcm import free_port
 
+pytestmark = pytest.mark.xdist_group("hostile-verbs")
+
 EXAMPLES = 12
 REQUESTS_PER_EXAMPLE = 70
 """Requests in one example. They are sent together, since some are long polls."""

@@ -15,6 +15,8 @@ from covey.components.registry import administration
 from support.registry.etcd import Etcd, needs_etcd, running_etcd
 from support.registry.real_nodes import Servers, three_nodes
 
+pytestmark = pytest.mark.xdist_group("engines")
+
 
 @pytest.fixture(scope="module")
 def etcd() -> Iterator[Etcd]:
