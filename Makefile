@@ -11,7 +11,7 @@ RELEASES := 52fbf17 6645589
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 
-.PHONY: etcd-test help demo test upgrade-test minimum-test ansible-test ha-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points clean
+.PHONY: etcd-test help demo test test-quick upgrade-test minimum-test ansible-test ha-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -23,6 +23,7 @@ SEED ?= 0
 help:
 	@echo "make demo          run a three-node cluster on this host"
 	@echo "make test          run all tests in parallel"
+	@echo "make test-quick    run the unit tests, except property tests and slow ones (under a minute)"
 	@echo "make check         run the linter, the type checker and the layering rules"
 	@echo "make docs          build the manual in $(SITE)/html; warnings are errors"
 	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES) (needs the git history)"
@@ -64,6 +65,10 @@ $(COMPILED): | $(INSTALLED)
 
 test: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -n auto
+
+# These tests seldom wait, so they need few workers. The report names any test that should be marked as slow.
+test-quick: $(INSTALLED)
+	$(BIN)/pytest -q -n $$(($$(nproc) + 1)) -m 'not slow and not hypothesis' --durations=5 --durations-min=3 tests/unit
 
 # For a release without the extra `etcd`, pip only warns.
 $(VENV)/release-%/.installed: | $(INSTALLED)

@@ -136,6 +136,7 @@ def used_address() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
+@pytest.mark.slow
 def test_startup_errors_are_explained(recording: Path, tmp_path: Path, used_address: str) -> None:
     text = tmp_path / "text"
     text.write_text("too short")

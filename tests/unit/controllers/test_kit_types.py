@@ -125,6 +125,7 @@ def test_the_generated_module_runs(package: Path) -> None:
         typed.of(covey.Resource("Fan", {}, "1-x"))
 
 
+@pytest.mark.slow
 def test_mypy_accepts_what_covey_writes_and_finds_the_errors(package: Path, tmp_path: Path) -> None:
     """One run for everything, because mypy takes long to read covey's dependencies."""
     write_types(load_package_descriptions(package))
@@ -147,8 +148,9 @@ def test_mypy_accepts_what_covey_writes_and_finds_the_errors(package: Path, tmp_
     (tmp_path / "site/covey").symlink_to(ROOT)
     sources = [package / "src", fan.directory / "src", component.directory / "src", *ROOT.glob("examples/*/src")]
     files = [*sources, fan.directory / "tests", component.directory / "tests", "names.py", "wrong.py"]
+    options = ["--strict", "--follow-imports=silent", f"--cache-dir={os.devnull}", "-O", "json"]
     result = subprocess.run(
-        [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", "-O", "json", *map(str, files)],
+        [sys.executable, "-m", "mypy", *options, *map(str, files)],
         cwd=tmp_path,
         env={**os.environ, "MYPYPATH": str(tmp_path / "site")},
         capture_output=True,

@@ -199,6 +199,7 @@ OPERATIONS = {
 
 @pytest.mark.parametrize("segment_bytes", [1, 1 << 20], ids=["new segment", "same segment"])
 @pytest.mark.parametrize("kind", OPERATIONS)
+@pytest.mark.slow
 def test_a_crash_at_any_system_call_leaves_the_old_or_the_new_log(
     tmp_path: Path, kind: str, segment_bytes: int
 ) -> None:
@@ -334,6 +335,7 @@ def test_a_crash_during_the_bootstrap_leaves_nothing_or_a_complete_replica(tmp_p
 # --- a full disk ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("segment_bytes", [1, 1 << 20], ids=["new segment", "same segment"])
 @pytest.mark.parametrize("kind", [kind for kind in OPERATIONS if kind != "cut alone"])
 def test_a_batch_that_does_not_fit_leaves_no_trace(tmp_path: Path, kind: str, segment_bytes: int) -> None:
