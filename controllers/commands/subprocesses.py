@@ -8,6 +8,7 @@ because other threads may hold locks.
 
 from __future__ import annotations
 
+import atexit
 import os
 import secrets
 import selectors
@@ -178,6 +179,13 @@ class _Watchdog:
             self._runs.discard(name)
             self._notify("-", name)
 
+    def stop_if_idle(self) -> None:
+        """End the shell unless it has commands to kill. Python warns of a child that is still running at exit."""
+        with self._lock:
+            if self._shell is not None and not self._runs:
+                self._shell.kill()
+                self._shell.wait()
+
     def _start(self) -> None:
         read_end, write_end = os.pipe()
         try:
@@ -208,6 +216,7 @@ class _Watchdog:
 
 
 _watchdog = _Watchdog()
+atexit.register(_watchdog.stop_if_idle)
 
 
 @contextmanager

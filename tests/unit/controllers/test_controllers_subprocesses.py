@@ -32,6 +32,12 @@ def test_input_larger_than_a_pipe_neither_blocks_nor_escapes_the_timeout() -> No
     assert caught.value.details["timed_out"]
 
 
+def test_a_program_that_has_run_a_command_exits_without_a_warning() -> None:
+    program = "from covey.controllers.commands.subprocesses import run_command as r; r(['true'], env={}, timeout=60)"
+    result = subprocess.run([sys.executable, "-W", "error", "-c", program], capture_output=True, text=True, check=True)
+    assert result.stderr == ""
+
+
 def test_a_background_child_can_print_after_the_caller_has_exited(tmp_path: Path) -> None:
     for name in ("go", "done"):
         os.mkfifo(tmp_path / name)
