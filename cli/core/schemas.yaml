@@ -169,9 +169,9 @@ answers:
     default: approve|reject, outcome: decided|rejected|withdrawn, votes: [{phase: int, node: int, member: text,
       vote: approve|reject|continue, why: text, how: text}]}]
 
-  resource.classes: [{class: text, version: int, controller: text, nodes: [int]}]
+  resource.classes: [{class: text, version: int, controller: text, nodes: [int], (scope): cluster|node}]
   resource.class: {name: text, version: int, controller: text, nodes: [int], key: [text], (summary): text,
-    (discover_every): number, (poll_every): number, (depends): [text], (format): int,
+    (discover_every): number, (poll_every): number, (depends): [text], (format): int, (scope): cluster|node,
     attributes: [{<<: &field {name: text, type: text, (many): bool, (unit): text, (has_default): bool, (default): any,
       (sensitive): bool, (summary): text, (optional): bool, (enum): [any], (min): any, (max): any,
       (counter): bool, (fields): [{<key>: any}], (values): {<key>: any}}, kind: text, (required): bool, (writable): bool,

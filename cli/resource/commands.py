@@ -45,7 +45,8 @@ def classes() -> int:
 
     def render(data: list[dict[str, Any]]) -> list[Block]:
         columns = ("class", "version", "controller", "nodes")
-        return [Table(columns, [tuple(row.get(column) for column in columns) for row in data], "no classes yet")]
+        rows = [row | {"nodes": "cluster-wide"} if row.get("scope") == "cluster" else row for row in data]
+        return [Table(columns, [tuple(row.get(column) for column in columns) for row in rows], "no classes yet")]
 
     return run_query(lambda session: _query_items(session, "classes"), render)
 
@@ -132,7 +133,7 @@ def ls(name: str, select: str, node: str | None, fresh: bool, columns: str | Non
     empty = (
         "no resource matches the selection"
         if select
-        else "no resources of this class; check its controller with `covey plugin ls`"
+        else "no resources of this class; if you expect some, check its controller with `covey plugin ls`"
     )
     return run_query(
         request,

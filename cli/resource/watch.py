@@ -66,7 +66,8 @@ class Watch:
             response = await self.session.call_with_timeout(
                 "resources", "class", LONG_POLL_SECONDS, cls=self.selection["cls"], **self.node_filter
             )
-            return list(self.node_filter.values() or response["nodes"])
+            is_cluster_wide = response.get("scope") == "cluster"  # Then one node reports for all.
+            return list(response["nodes"] if is_cluster_wide else self.node_filter.values() or response["nodes"])
         except CoveyError:
             if not known:
                 raise
@@ -115,7 +116,7 @@ class Watch:
             self.ended.set()
 
     def _print(self, event: dict[str, Any]) -> None:
-        if self.ended.is_set():
+        if self.ended.is_set() or self.node_filter.get("of_node") not in (None, event["node"]):
             return
         values = {name: value_text(event, name, lambda value: value, last=True) for name in event["changed"]}
         resource = f"{event['class']}/{format_cell(event['key'])}@{event['node']}"

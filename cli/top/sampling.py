@@ -58,7 +58,7 @@ class LiveSampler:
         number, rows = self._session.bus.node.number, []
         with suppress(CoveyError):  # An offline node has no resources to show.
             for row in (await self._call("resources", "classes"))["items"]:
-                if number in row["nodes"]:
+                if number in row["nodes"] and "scope" not in row:  # Listing `Finding` would run `doctor`.
                     rows += (await self._call("resources", "ls", cls=row["class"], of_node=number))["items"]
         before, self._values = self._values, {row["id"]: row["attributes"] for row in rows}
         return mark_changes(rows, before)

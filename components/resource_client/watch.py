@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any, Self
 
 import msgspec
@@ -34,9 +35,11 @@ ListResources = Callable[..., Awaitable[ResourceList]]
 
 
 class _NodeWatch:
-    """The resources of one node, as the reader knows them."""
+    """The resources that one node reports, as the reader knows them."""
 
-    def __init__(self, bus: Client, cls: str, select: str, node: int, ls: ListResources) -> None:
+    def __init__(self, bus: Client, cls: str, select: str, node: int, ls: ListResources, of_node: int | None) -> None:
+        """`of_node` selects the rows. It differs from `node` for a class that one node reports for the cluster."""
+        self._of_node = of_node
         self._bus, self._cls, self._select, self._node, self._ls = bus, cls, select, node, ls
         self._rows: dict[str, ResourceRow] = {}
         self._cursor: dict[str, Any] = {}  # Without a cursor, the next step is a listing.
@@ -51,7 +54,8 @@ class _NodeWatch:
         try:
             response = await self._poll(cursor)
             # Only a listing shows that a resource has stopped matching the selection.
-            if not cursor or response["missed"] or (self._select and response["events"]):
+            is_selective = self._select or any(self._of_node not in (None, each["node"]) for each in response["events"])
+            if not cursor or response["missed"] or (is_selective and response["events"]):
                 changes = self.replace(await self._list())
             else:
                 changes = [change for event in response["events"] for change in self._apply(event)]
@@ -84,7 +88,7 @@ class _NodeWatch:
 
     async def _list(self) -> list[ResourceRow]:
         """List the node's resources. A selection is evaluated on the node, so it cannot lag behind the events."""
-        return await self._ls(self._cls, select=self._select or "true", node=self._node)
+        return await self._ls(self._cls, select=self._select or "true", node=self._of_node)
 
     def _apply(self, event: dict[str, Any]) -> list[ResourceChange]:
         row = msgspec.convert(event | {"age_s": 0.0}, ResourceRow)
@@ -118,7 +122,7 @@ class ResourceWatch:
     ) -> None:
         self._bus, self._cls, self._select, self._node = bus, cls, select, node
         self._ls, self._node_number = ls, node_number
-        self._is_validated = False
+        self._is_validated = self._is_cluster_wide = False
         self._definitions = RegistryWatch(bus, NODES_PREFIX)
         self._next_definition: asyncio.Future[RegistryChange | None] | None = None
         self._nodes: dict[int, _NodeWatch] = {}
@@ -143,12 +147,23 @@ class ResourceWatch:
             try:
                 self._node = await self._node_number(self._node)
                 await self._ls(self._cls, select=self._select, node=self._node)
+                with suppress(ResourceNotFound):  # Stored resources can be watched while no node has their class.
+                    await self._follow_cluster_class()
                 self._is_validated = True
             except (UsageError, Denied, ResourceNotFound, UnknownNode):
                 raise
             except CoveyError as error:
                 log.debug("cannot watch %s: %s", self._cls, error)
                 await retry.wait()
+
+    async def _follow_cluster_class(self) -> None:
+        """Follow only the connected node, if it reports this class for the whole cluster."""
+        description = await self._bus.call(SERVICE, "class", cls=self._cls)
+        self._is_cluster_wide = description.get("scope") == "cluster"
+        if self._is_cluster_wide:
+            assert not isinstance(self._node, str)
+            (number,) = description["nodes"]
+            self._nodes[number] = _NodeWatch(self._bus, self._cls, self._select, number, self._ls, self._node)
 
     async def _wait_for_steps(self) -> None:
         """Wait until a node has responded or the defined nodes have changed."""
@@ -162,7 +177,7 @@ class ResourceWatch:
             self._pending += self._steps.pop(number).result()
         if self._next_definition.done():
             definition, self._next_definition = self._next_definition, None
-            if change := definition.result():
+            if (change := definition.result()) and not self._is_cluster_wide:
                 self._apply_definition(change)
         if self._bus.closed:  # The polls failed only because of that.
             self._pending.clear()
@@ -171,7 +186,7 @@ class ResourceWatch:
         """Start following a node that is defined, or stop following one that was undefined."""
         number = int(change.key.removeprefix(NODES_PREFIX))
         if change.type == "put" and self._node in (None, number):
-            self._nodes.setdefault(number, _NodeWatch(self._bus, self._cls, self._select, number, self._ls))
+            self._nodes.setdefault(number, _NodeWatch(self._bus, self._cls, self._select, number, self._ls, number))
         elif change.type == "delete" and number in self._nodes:
             self._pending += self._nodes.pop(number).replace([])
             if step := self._steps.pop(number, None):

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
+
+import msgspec
 
 from ...bus.messages import CLIENT_TOPIC, GOODBYE
 from ...bus.rpc.component_context import ComponentContext
@@ -22,6 +24,7 @@ from .classes.class_publisher import ClassPublisher
 from .classes.version_exchange import VersionExchange
 from .conditions.definition_watch import watch_conditions
 from .effects import EffectRunner
+from .health.monitor import HealthMonitor
 from .machine import ResourcesMachine
 from .messages import (
     BuiltinClassesLoaded,
@@ -34,6 +37,7 @@ from .messages import (
     IntervalsConfigured,
     RegistryOpened,
 )
+from .model.health_classes import HEALTH_CLASSES
 from .rpc.cluster_queries import ClusterQueries
 from .settings import settings_from_node_config
 
@@ -72,15 +76,15 @@ class Boot:
         runner: EffectRunner,
         cluster: ClusterQueries,
         background: Background,
+        health: HealthMonitor,
     ) -> None:
         self._context = context
         self._machine = machine
         self._feed = runner.feed
         self._cluster = cluster
         self._background = background
-        self.definition_listeners: list[Callable[[ConditionsChanged], None]] = [runner.feed]
-        """Called with the definitions of conditions and responses, initially and after each change."""
-        self._version_exchange = VersionExchange(context.bus, context.local.node, runner.feed)
+        self._health = health
+        self._version_exchange = VersionExchange(context.bus, context.local.node, runner.feed, health.set_members)
         self._class_publisher = ClassPublisher(context.bus, context.local.node, machine)
         self._registry_loaded = asyncio.Event()
         self._awaited_controllers: set[str] = set()
@@ -148,8 +152,14 @@ class Boot:
                     self._start_waiting_for(names)
 
     def _announce_definitions(self, definitions: ConditionsChanged) -> None:
-        for listener in self.definition_listeners:
-            listener(definitions)
+        """Pass the definitions on. A built-in condition must not apply to a plugin's class of the same name."""
+        conditions = {
+            name: (condition, revision)
+            for name, (condition, revision) in definitions.conditions.items()
+            if revision or condition.cls not in HEALTH_CLASSES
+        }
+        self._feed(msgspec.structs.replace(definitions, conditions=conditions))
+        self._health.set_definitions(definitions)
 
     async def _delete_undefined_nodes_resources(self) -> None:
         try:

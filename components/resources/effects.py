@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Protocol
 
 from ...bus.machine import Address, Effect, Message, Notify, Received, Send
 from ...bus.rpc.client import Client
-from ...bus.rpc.driver import Background, Driver, perform_common
+from ...bus.rpc.driver import Background, Driver, Steppable, perform_common
 from ...errors import CoveyError, NoService
 from ..registry.client import read_all
-from .machine import ResourcesMachine
 from .messages import (
     AwaitReports,
     CallFailed,
@@ -30,6 +29,7 @@ from .messages import (
     Write,
     Written,
 )
+from .settings import Settings
 from .timestamps import current_timestamp
 
 log = logging.getLogger(__name__)
@@ -41,11 +41,17 @@ REPORT_POLL_SECONDS = 60.0
 """Seconds for which one call waits for a controller's reports."""
 
 
+class Machine(Steppable[Effect], Protocol):
+    """A state machine of the Resource Manager."""
+
+    settings: Settings
+
+
 class EffectRunner:
     """Connects the state machine to the bus."""
 
     def __init__(
-        self, bus: Client, machine: ResourcesMachine, background: Background, cache: dict[str, Any] | None = None
+        self, bus: Client, machine: Machine, background: Background, cache: dict[str, Any] | None = None
     ) -> None:
         """`cache` caches each controller's last discovery across runs in this process."""
         self.driver = Driver(machine, self.perform)

@@ -9,7 +9,6 @@ import asyncio
 import logging
 import secrets
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -26,18 +25,21 @@ from ...bus.rpc.service import Request, Seconds, verb
 from ...controllers.api.base import Node
 from ...controllers.schema.classes import for_peer, from_peer
 from ...controllers.schema.key_notation import Key, to_key_text
+from ...controllers.schema.selection import compile_selection
 from ...errors import UsageError
 from ...plugins import debugger
 from ..sections.plan import SERVICE as SECTION_SERVICE
 from ..sections.service import OwnerService
 from .boot import Boot
-from .conditions.local_alerts import LocalAlerts
 from .conditions.responses import Responder, log_transition
 from .conditions.transitions import AlertTracker
 from .declared.declaration import SECTION, Declaration
 from .declared.manager import DeclaredResources
 from .declared.section import DeclarationSection
 from .effects import EffectRunner
+from .health.classes import HealthClasses, load_descriptions
+from .health.monitor import HealthMonitor
+from .health.sources import DOCTOR_TIMEOUT_SECONDS
 from .machine import ResourcesMachine
 from .messages import (
     SERVICE,
@@ -52,11 +54,13 @@ from .messages import (
     SelectLocal,
     WatchLocal,
 )
+from .model.health_classes import NODE_HEALTH
 from .rpc.action_rpc import ActionHandlers
 from .rpc.change_router import ChangeRouter
 from .rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 from .rpc.condition_rpc import ConditionHandlers
 from .rpc.condition_status import ConditionStatus
+from .rpc.health_queries import HealthQueries
 from .settings import Settings, settings_from_node_config
 from .timestamps import format_timestamp
 
@@ -77,12 +81,14 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         responder: Responder,
         alerts: AlertTracker,
         declared: DeclaredResources,
+        health: HealthQueries,
     ) -> None:
+        self._health = health
         self._declared = declared
         self._bus = bus
         self._responder = responder
         self._alerts = alerts
-        self._status = ConditionStatus(bus, cluster.variants, cluster.orphans, settings)
+        self._status = ConditionStatus(bus, cluster.variants, cluster.orphans, health, settings)
         self._runner = runner
         self._cluster = cluster
         self._changes = changes
@@ -91,8 +97,13 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
 
     @verb()
     async def classes(self) -> dict[str, Any]:
-        """List the classes of the cluster: `items` of `{class, version, controller, nodes}`, and `warnings`."""
-        return await self._cluster.classes()
+        """List the classes of the cluster: `items` of `{class, version, controller, nodes}`, and `warnings`.
+
+        The classes for the cluster's own health also have a `scope`, which is `cluster` or `node`.
+        """
+        result = await self._cluster.classes()
+        items = [*result["items"], *await self._health.classes()]
+        return result | {"items": sorted(items, key=lambda item: item["class"])}
 
     async def describe_class(self, *, cls: str, here: bool = False, of_node: int | None = None) -> dict[str, Any]:
         """Return a class description and the `nodes` that have it. `of_node` picks that node's version.
@@ -101,6 +112,8 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         """
         if here:
             return for_peer(await self._runner.request(DescribeClass(cls)))
+        if await self._health.includes(cls):
+            return self._health.describe(cls)
         return from_peer(await self._cluster.variants.describe(cls, of_node))
 
     @verb()
@@ -112,9 +125,11 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         `fresh` bypasses cached dynamic attributes, `gone` includes removed resources, and `select` is a filter
         expression evaluated on each node. A listing above 15 MiB fails with `bus.too_large`; see `part`.
         """
+        if select and gone:
+            raise UsageError("gone resources cannot be selected by an expression", "remove one of them")
+        if await self._health.includes(cls):
+            return self._large_results.return_or_store(await self._health.ls(cls, of_node, fresh, select))
         if select:
-            if gone:
-                raise UsageError("gone resources cannot be selected by an expression", "remove one of them")
             return self._large_results.return_or_store(await self._cluster.select(cls, select, of_node, fresh))
         return self._large_results.return_or_store(await self._cluster.ls(cls, of_node, fresh, gone))
 
@@ -131,12 +146,15 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         """Return the seconds that an action or a fresh read may take, or without `cls`, a discovery on this node."""
         if not cls:
             return float(await self._runner.request(LocalDeadline()))
+        if await self._health.includes(cls):
+            return DOCTOR_TIMEOUT_SECONDS
         return await self._cluster.deadline(cls, to_key_text(cls, key), of_node, action)
 
     @verb()
     async def show(self, *, cls: str, key: Key, of_node: int | None = None, fresh: bool = False) -> dict[str, Any]:
         """Return one resource by id or key. Give a composite key as a mapping, VALUE,… or NAME=VALUE,…"""
-        return await self._cluster.show(cls, to_key_text(cls, key), of_node, fresh)
+        queries = self._health if await self._health.includes(cls) else self._cluster
+        return await queries.show(cls, to_key_text(cls, key), of_node, fresh)
 
     @verb()
     async def watch(
@@ -152,6 +170,9 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
 
         An event is `{type: changed|gone|deleted, class, id, key, node, attributes, revision}`.
         """
+        if await self._health.includes(cls):  # These are not stored, so only `watch_local` has events for them.
+            compile_selection(self._health.descriptions[cls], select or "true")
+            select = ""
         return await self._cluster.watch(cls, from_revision, wait, select, of_node)
 
     @verb()
@@ -212,7 +233,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
 
         With `as_text`, string values are parsed according to the attribute types.
         """
-        row = await self._cluster.find_existing(cls, to_key_text(cls, key), of_node)
+        row = await self._find_changeable(cls, key, of_node)
         change = ChangeRequest("set", cls, row["id"], values, "", as_text)
         return await self._with_class_version(cls, await self._changes.route(request, row["node"], change))
 
@@ -227,6 +248,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         as_text: bool = False,
     ) -> dict[str, Any]:
         """Define a resource on a node (default: this node) and return its row."""
+        await self._health.refuse_change(cls)
         change = ChangeRequest("define", cls, "", values, "", as_text)
         return await self._with_class_version(cls, await self._changes.route(request, of_node, change))
 
@@ -235,7 +257,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         self, request: Request, *, cls: str, key: Key, of_node: int | None = None, force: bool = False
     ) -> dict[str, Any]:
         """Remove a resource and return its last row. One that a failover service manages needs `force`."""
-        row = await self._cluster.find_existing(cls, to_key_text(cls, key), of_node)
+        row = await self._find_changeable(cls, key, of_node)
         return await self._changes.route(request, row["node"], ChangeRequest("undefine", cls, row["id"], force=force))
 
     @verb(Role.OPERATOR)
@@ -259,7 +281,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         disrupt a failover service fails with `resource.managed`, unless `force` is set.
         """
         run = self._changes.new_run(request)
-        row = await self._cluster.find_existing(cls, to_key_text(cls, key), of_node)
+        row = await self._find_changeable(cls, key, of_node)
         change = ChangeRequest("run", cls, row["id"], arguments, action, as_text, run, force)
         return await self._changes.route(request, row["node"], change, detach)
 
@@ -292,8 +314,15 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         attributes, changed: names}`. `select` applies to the attributes after the change.
         """
         query = WatchLocal(cls, select, token, since, min(wait, MAX_POLL_SECONDS))
+        if await self._health.includes(cls):
+            return await self._health.monitor.watch(query)
         result: dict[str, Any] = await self._runner.request(query)
         return result
+
+    @verb()
+    async def health_local(self) -> dict[str, Any]:
+        """Return this node's `NodeHealth` as `{items, warnings}`. Called by other nodes."""
+        return await self._health.list_here(NODE_HEALTH, fresh=True)
 
     @verb(Role.COMPONENT)
     async def change_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> dict[str, Any]:
@@ -306,6 +335,10 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         """Receive a message from another node's Resource Manager."""
         self._require_peer(request)
         self._runner.feed(Received(Address(SERVICE, request.node), _peer_message_decoder.decode(body)))
+
+    async def _find_changeable(self, cls: str, key: Key, of_node: int | None) -> dict[str, Any]:
+        await self._health.refuse_change(cls)
+        return await self._cluster.find_existing(cls, to_key_text(cls, key), of_node)
 
     async def _with_class_version(self, cls: str, row: dict[str, Any]) -> dict[str, Any]:
         """Add the class version to the result of a change, if it differs between nodes."""
@@ -338,17 +371,20 @@ async def main(context: ComponentContext) -> None:
     runner = EffectRunner(context.bus, machine, background, context.kept)
     cluster = ClusterQueries(context.bus, context.local.node, runner, machine.versions, settings)
     router = ChangeRouter(context.bus, context.local.node, runner, cluster, background)
-    boot = Boot(context, machine, runner, cluster, background)
     node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
+    health_classes = HealthClasses(context.bus, machine.versions, await context.run_blocking(load_descriptions))
+    monitor = HealthMonitor(context, node, health_classes, settings, background, _format_time)
+    health = HealthQueries(context.bus, local.node, monitor, machine.versions, settings)
+    boot = Boot(context, machine, runner, cluster, background, monitor)
     responder = Responder(context.bus, background, node, runner.feed)
-    local_alerts = LocalAlerts(context.bus, background, node, Path(local.folder), _format_time)
-    boot.definition_listeners.append(local_alerts.set_definitions)
     runner.on("respond", responder.respond)
     runner.on("log_transition", log_transition)
     runner.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))
     declared = DeclaredResources(context, machine, runner)
     router.note_change = declared.note_manual_change
-    handlers = ResourcesService(context.bus, runner, cluster, router, settings, responder, machine.alerts, declared)
+    handlers = ResourcesService(
+        context.bus, runner, cluster, router, settings, responder, machine.alerts, declared, health
+    )
     section = DeclarationSection(context.bus, cluster.variants)
     try:
         async with (
@@ -359,9 +395,9 @@ async def main(context: ComponentContext) -> None:
         ):
             service.cluster_id = context.local.cluster_id
             tasks.create_task(runner.driver.failed())
-            tasks.create_task(local_alerts.run())
             tasks.create_task(boot.run())
             tasks.create_task(declared.run())
+            tasks.create_task(monitor.run())
     finally:
         runner.driver.stop()
         await background.close()

@@ -29,7 +29,7 @@ ROLES = {
         node_readmit registry_quota plugin_restart plugin_log_level
     """,
     "component": """
-        network_try
+        network_try doctor_report
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
         locate step extend_stop component_assignment component_raised component_started drift_report settings_commit
         controllers_try controllers_wait controller_is_current

@@ -360,7 +360,8 @@ async def test_show_and_the_class_queries_handle_different_class_versions(folder
         with pytest.raises(errors.ResourceNotFound, match="did you mean Disk"):
             await first.bus.call("resources", "ls", cls="Dsik")
         classes = await first.bus.call("resources", "classes")
-        assert [(row["version"], row["nodes"]) for row in classes["items"]] == [(1, [1]), (2, [2])]
+        disks = [row for row in classes["items"] if "scope" not in row]
+        assert [(row["version"], row["nodes"]) for row in disks] == [(1, [1]), (2, [2])]
         assert "class Disk differs between nodes" in classes["warnings"][0]
         described = await first.bus.call("resources", "class", cls="Disk")
         assert (described["version"], described["nodes"]) == (1, [1, 2])

@@ -19,11 +19,13 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ....bus import wall_clock
 from ....bus.rpc.driver import Background, Driver
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import Signal
 from ....errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Overloaded, Timeout, WrongCluster
 from ....plugins import debugger
+from ...sections.departures import Departure, Kind, record_departure
 from ..definitions import NodeDefinition, NodeTable, Replacement, Replica
 from ..identity.join_check import CloneEvidence, Verdict, id_taken_reason, stored_identity
 from ..machine import START_STEPS, NodeMachine
@@ -648,7 +650,7 @@ class Daemon:
         return lifecycle_events.Announced(await self._try_call("liveness", "configured", ANNOUNCE_TIMEOUT_SECONDS))
 
     async def _leave(self, _effect: lifecycle_events.Leave) -> lifecycle_events.Input:
-        leaving = asyncio.ensure_future(self._try_call("liveness", "leave", LEAVE_TIMEOUT_SECONDS))
+        leaving = asyncio.ensure_future(self._leave_view())
         no_primary = asyncio.ensure_future(self._wait_until_no_primary())
         try:
             await asyncio.wait((leaving, no_primary), return_when=asyncio.FIRST_COMPLETED)
@@ -656,6 +658,19 @@ class Daemon:
             for task in (leaving, no_primary):
                 task.cancel()
         return lifecycle_events.Left()
+
+    async def _leave_view(self) -> None:
+        """Record that this departure is planned, so that it raises no alert, and leave the view."""
+        local_node = self.local_node
+        if local_node.replica is not None and len(local_node.nodes) > 1:
+            node = local_node.replica.node
+            kind: Kind = "moved" if self.machine.moving else "offline" if local_node.clusters.offline else "stopped"
+            departure = Departure(kind, node.definition_id, local_node.boot_id, wall_clock.now().timestamp())
+            try:
+                await record_departure(local_node.bus, node.number, departure)
+            except CoveyError as error:
+                log.info("cannot record this node's departure: %s", error)
+        await self._try_call("liveness", "leave", LEAVE_TIMEOUT_SECONDS)
 
     async def _wait_until_no_primary(self) -> None:
         """Wait until no primary is known. Without one, this node cannot be removed from the view."""

@@ -63,11 +63,18 @@ class DoctorHandlers:
     @verb()
     async def doctor(self) -> list[dict[str, Any]]:
         """Check the whole cluster. Returns `{code, severity, node, message, hint}` per finding, errors first."""
+        findings: list[dict[str, Any]] = (await self.doctor_report())["findings"]
+        return findings
+
+    @verb(Role.COMPONENT)
+    async def doctor_report(self) -> dict[str, Any]:
+        """Return the `findings` of `doctor`, and in `checked` whether each component that was asked gave its own."""
+        checked: dict[str, bool] = {}
         survey, blocked, resource_findings, plugin_findings = await asyncio.gather(
             self._survey(),
             udp_paths.blocked_paths(self._local_node.bus),
-            self._resource_findings(),
-            self._plugin_findings(),
+            self._resource_findings(checked),
+            self._plugin_findings(checked),
         )
         findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey), *resource_findings]
         # Without a quorum, a node's own claim to be online may be out of date.
@@ -80,16 +87,17 @@ class DoctorHandlers:
         errors = [finding for finding in plugin_findings if finding.severity == "error"]
         findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
         findings.sort(key=lambda finding: finding.severity != "error")
-        result: list[dict[str, Any]] = msgspec.to_builtins(findings)
-        return result
+        return {"findings": msgspec.to_builtins(findings), "checked": checked}
 
-    async def _plugin_findings(self) -> list[checks.Finding]:
+    async def _plugin_findings(self, checked: dict[str, bool]) -> list[checks.Finding]:
         """Call `findings` on the service NAME of each plugin component that has the function `doctor.NAME` ready."""
 
         async def query(service: str) -> list[checks.Finding]:
             try:
                 response = await self._local_node.bus.call(service, "findings", timeout=HEALTH_TIMEOUT_SECONDS)
-                return msgspec.convert(response, list[checks.Finding])
+                findings = msgspec.convert(response, list[checks.Finding])
+                checked[service] = True
+                return findings
             except (CoveyError, msgspec.ValidationError) as error:
                 message = f"{service} could not be checked: {error}"
                 return [checks.Finding("doctor.plugin", "warning", None, message, "see `covey plugin ls`")]
@@ -99,11 +107,12 @@ class DoctorHandlers:
             for name in self._host.machine.functions
             if name.startswith(FUNCTION_PREFIX)
         )
+        checked |= dict.fromkeys(services, False)
         if not services or not (await self._status())["quorate"]:
             return []
         return [finding for findings in await asyncio.gather(*map(query, services)) for finding in findings]
 
-    async def _resource_findings(self) -> list[checks.Finding]:
+    async def _resource_findings(self, checked: dict[str, bool]) -> list[checks.Finding]:
         """Return the Resource Manager's warnings. The other checks report why it is not running."""
         if self._daemon.machine.state != "online" or not (await self._status())["quorate"]:
             return []
@@ -114,6 +123,7 @@ class DoctorHandlers:
             return [checks.Finding("doctor.condition", "warning", None, message, "run `covey condition ls`")]
         except CoveyError:
             return []
+        checked["resources"] = True
         return msgspec.convert(response, list[checks.Finding])
 
     async def _survey(self) -> checks.Survey:

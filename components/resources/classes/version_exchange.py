@@ -33,16 +33,23 @@ LEAVE_EVENTS = ("left", "failed", "expelled")
 RETRY_SECONDS = (0.5, 4.0)
 """Back-off in seconds."""
 
+Member = tuple[int, str, str]
+"""The node, boot id and client name of a member."""
+
 
 class VersionExchange:
     """This node's membership in the group."""
 
-    def __init__(self, bus: Client, node: int, feed: Callable[[Any], None]) -> None:
+    def __init__(
+        self, bus: Client, node: int, feed: Callable[[Any], None], on_members: Callable[[list[Member]], None]
+    ) -> None:
+        """`on_members` receives the members in the order in which they joined."""
         self.own_broadcast_delivered = asyncio.Event()
         """Set once this node's own message was delivered."""
         self._bus = bus
         self._node = node
-        self._members: set[tuple[int, str, str]] = set()
+        self._members: list[Member] = []
+        self._on_members = on_members
         self._feed = feed
         self._joined = asyncio.Event()
         self._changed = asyncio.Event()
@@ -85,7 +92,7 @@ class VersionExchange:
     async def _join(self) -> int:
         """Join the group, which is idempotent, and return the sequence number just before this client's join."""
         result = await self._bus.call("groups", "join", group=GROUP, timeout=CALL_TIMEOUT_SECONDS)
-        self._members = {_member_key(member) for member in result["members"]}
+        self._members = [_member_key(member) for member in result["members"]]
         self._report_members()
         self._joined.set()
         return int(result["joined"]) - 1
@@ -96,19 +103,19 @@ class VersionExchange:
             "groups", "poll", group=GROUP, since=since, wait=POLL_SECONDS, timeout=POLL_SECONDS + CALL_TIMEOUT_SECONDS
         )
         if result["missed"]:
-            self._members = {_member_key(member) for member in result["members"]}
+            self._members = [_member_key(member) for member in result["members"]]
             self._report_members()
         for event in result["events"]:
             self._handle_event(event)
         return int(result["to"])
 
     def _handle_event(self, event: Mapping[str, Any]) -> None:
-        members = {_member_key(member) for member in event["who"]}
+        members = dict.fromkeys(_member_key(member) for member in event["who"])
         if event["kind"] == "joined":
-            self._members |= members
+            self._members = list(dict.fromkeys(self._members) | members)
             self._report_members()
         elif event["kind"] in LEAVE_EVENTS:
-            self._members -= members
+            self._members = [member for member in self._members if member not in members]
             self._report_members()
             if (self._node, self._bus.name) in {(node, client) for node, _, client in members}:
                 self._joined.clear()  # The group declared this client failed, so it must join again.
@@ -127,7 +134,8 @@ class VersionExchange:
 
     def _report_members(self) -> None:
         self._feed(MembersChanged(tuple(sorted({node for node, _, _ in self._members}))))
+        self._on_members(self._members)
 
 
-def _member_key(member: Mapping[str, Any]) -> tuple[int, str, str]:
+def _member_key(member: Mapping[str, Any]) -> Member:
     return member["node"], member["boot_id"], member["member"]

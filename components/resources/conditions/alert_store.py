@@ -253,7 +253,8 @@ class AlertStore:
 
     def _log_if_notable(self, record: Record) -> None:
         condition, _ = self.conditions[record.condition]
-        if record.last[-1].extended_status or condition == BUILT_IN_CONDITIONS.get(record.condition):
+        built_in = BUILT_IN_CONDITIONS.get(record.condition)
+        if record.last[-1].extended_status or (built_in and built_in.rules_digest == condition.rules_digest):
             self._log_effects.append(Notify("log_transition", RecordedTransition(condition, record, record.last[-1])))
 
     def _writes_in_flight(self) -> list[PendingWrite]:

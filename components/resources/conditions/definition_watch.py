@@ -13,12 +13,13 @@ from ....bus.rpc.retry_delay import RetryDelay
 from ...registry.watch import RegistryChange, RegistryWatch
 from ..messages import ConditionsChanged
 from ..model.condition_definitions import (
-    BUILT_IN_CONDITIONS,
     CLEARED_KEY,
     CONDITIONS_PREFIX,
+    NODE_DOWN,
     RESPONSES_PREFIX,
     Condition,
     Response,
+    built_in_conditions,
 )
 
 log = logging.getLogger(__name__)
@@ -48,7 +49,8 @@ async def watch_conditions(bus: Client, feed: Callable[[Any], None]) -> None:
 
 def decode_definitions(stored: Mapping[str, tuple[Any, int]]) -> ConditionsChanged:
     """Decode registry values, each with its revision, and add the built-in conditions."""
-    conditions = {name: (condition, 0) for name, condition in BUILT_IN_CONDITIONS.items()}
+    node_down, _ = stored.get(CONDITIONS_PREFIX + NODE_DOWN, (None, 0))
+    conditions = {name: (condition, 0) for name, condition in built_in_conditions(node_down).items()}
     responses = {}
     for key, (value, revision) in sorted(stored.items()):
         if (name := key.removeprefix(CONDITIONS_PREFIX)) != key:

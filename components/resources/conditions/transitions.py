@@ -11,7 +11,7 @@ import heapq
 import math
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -19,9 +19,10 @@ from ....bus.machine import Effect, Notify
 from ....config.expressions import evaluators
 from ....controllers.schema.classes import ClassDescription, resource_path
 from ....errors import BadExpression
-from ..local.polling import PolledResource
+from ..local.polling import PolledResource, Poller
 from ..local.registry_cache import Resource
 from ..local.supervision import ControllerSupervisor
+from ..local.validation import LocalClass
 from ..messages import CallFailed, ConditionsChanged, ResponsesFinished, StoredItems, Written
 from ..model.condition_definitions import EVERY_CLASS, UNRESOLVED, Record, Status, Transition, record_path
 from ..settings import Settings
@@ -45,16 +46,26 @@ class _DiscoveryFailure(msgspec.Struct, frozen=True):
         return (cls if cls in self.described else "") in self.failed
 
 
-class _CompiledClass(msgspec.Struct):
+class ResourceOwner(Protocol):
+    """Whatever provides the resources of some classes, usually a controller."""
+
+    poller: Poller
+    classes: dict[str, LocalClass]
+
+    def has_listed(self, cls: str) -> bool:
+        """Whether the resources of a class are current."""
+
+
+class CompiledClass(msgspec.Struct):
     """A local class with its conditions, compiled. A string is the reason why one does not compile."""
 
-    owner: ControllerSupervisor
+    owner: ResourceOwner
     description: ClassDescription
     undiscovered: dict[str, PolledResource]
     """The stored resources, while the controller has failed without ever discovering this class."""
     rules: dict[str, Rule | str] = {}
 
-    def can_share_rules_with(self, other: _CompiledClass) -> bool:
+    def can_share_rules_with(self, other: CompiledClass) -> bool:
         return self.description == other.description and bool(self.undiscovered) == bool(other.undiscovered)
 
     def resource(self, path: str) -> PolledResource | None:
@@ -88,7 +99,7 @@ class AlertTracker:
         self._undiscovered: dict[str, dict[str, PolledResource]] = {}  # By controller and path.
         self._discovery_failures: dict[str, _DiscoveryFailure | None] = {}  # None means that all classes failed.
         self._format_time = format_time
-        self._classes: dict[str, _CompiledClass] = {}
+        self._classes: dict[str, CompiledClass] = {}
         self._compiled_for: list[object] | None = None  # The controllers' classes at the last compilation.
         self._samples: list[tuple[Resource, Reading | None]] = []
         self._to_reevaluate: dict[str, set[str]] = {}  # Record paths by class. Their resources may be gone.
@@ -222,7 +233,7 @@ class AlertTracker:
         # This runs at every step. A controller replaces its table of classes, so comparing identities is enough.
         return list(map(id, previous)) != list(map(id, self._compiled_for))
 
-    def _compile_missing_rules(self, now: float, compiled_class: _CompiledClass, effects: list[Effect]) -> set[Rule]:
+    def _compile_missing_rules(self, now: float, compiled_class: CompiledClass, effects: list[Effect]) -> set[Rule]:
         """Compile and evaluate the conditions that a class has no rule for yet, and return the new rules."""
         cls = compiled_class.description.name
         new_rules = set()
@@ -271,7 +282,7 @@ class AlertTracker:
             if resource.cls not in discovered_classes and (failure is None or failure.covers(resource.cls))
         }
 
-    def _local_classes(self) -> Iterator[_CompiledClass]:
+    def _local_classes(self) -> Iterator[CompiledClass]:
         """Yield the classes, with a placeholder for each one whose controller failed before it described it."""
         described = {cls for owner in self._controllers.values() for cls in owner.classes}
         for name, owner in self._controllers.items():
@@ -279,10 +290,10 @@ class AlertTracker:
             for path, polled in self._undiscovered.get(name, {}).items():
                 undiscovered.setdefault(polled.resource.cls, {})[path] = polled
             for cls, compiled_class in owner.classes.items():
-                yield _CompiledClass(owner, compiled_class.description, undiscovered.get(cls, {}))
+                yield CompiledClass(owner, compiled_class.description, undiscovered.get(cls, {}))
             for cls in sorted(undiscovered.keys() - described):
                 placeholder = ClassDescription(name=cls, version=0, controller=name, key=(), attributes=())
-                yield _CompiledClass(owner, placeholder, undiscovered[cls])
+                yield CompiledClass(owner, placeholder, undiscovered[cls])
 
     def _suspend_alerts(self, now: float, name: str, cls: str, reason: str) -> None:
         for path, alert in list(self._store.alerts_by_path.items()):
@@ -303,9 +314,7 @@ class AlertTracker:
         if reading is None:
             for name, (condition, _) in self._store.conditions.items():
                 if condition.covers(resource.cls):
-                    self._stop_evaluating(
-                        now, record_path(self._node, name, condition, resource.cls, resource.id), "gone"
-                    )
+                    self._handle_absence(now, record_path(self._node, name, condition, resource.cls, resource.id))
         elif resource.cls in self._classes:
             for name, rule in self._classes[resource.cls].valid_rules():
                 if rule not in new_rules:  # New rules were already evaluated on the current values.
@@ -339,9 +348,10 @@ class AlertTracker:
         before = alert.state(rule.rules_digest)
         after = alert.evaluator.evaluate(now, reading, "fired" if before in UNRESOLVED else "rearmed", is_new_sample)
         if after is not None and after != before:
-            transition = Transition.to(
-                after, self._format_time(now), _to_json_value(alert.evaluator.values), reading.reason
-            )
+            values = _to_json_value(self._values_to_report(alert.evaluator, reading))
+            transition = Transition.to(after, self._format_time(now), values, reading.reason)
+            if after == "fired":
+                alert.record = msgspec.structs.replace(alert.record, node=self._node_of(resource))
             self._store.queue_transition(path, alert, transition)
         fires_at = alert.evaluator.fires_at
         if fires_at is None or fires_at <= now:
@@ -352,6 +362,28 @@ class AlertTracker:
         if fires_at is None and not rule.has_history:
             self._store.drop_if_unused(path)
 
+    def _node_of(self, resource: Resource) -> int:
+        """Return the node that an alert is about."""
+        return self._node
+
+    def _values_to_report(self, evaluator: Evaluator, reading: Reading) -> Mapping[str, Any]:
+        """Return the values to record with a transition."""
+        return evaluator.values
+
+    def _status_when_absent(self, record: Record) -> Status | None:
+        """Return the state of an active alert whose resource is not listed, or None if that proves nothing yet."""
+        return "gone"
+
+    def _handle_absence(self, now: float, path: str) -> None:
+        alert = self._store.alerts_by_path.get(path)
+        if alert is None:
+            return
+        if status := self._status_when_absent(alert.record):
+            self._store.mark_absent(now, path)
+            self._stop_evaluating(now, path, status)
+        else:
+            self._to_reevaluate.setdefault(alert.record.cls, set()).add(path)
+
     def _stop_evaluating(self, now: float, path: str, status: Status, reason: str = "") -> None:
         """Stop evaluating an alert. If it is unresolved, it moves to `status`."""
         alert = self._store.alerts_by_path.get(path)
@@ -359,8 +391,6 @@ class AlertTracker:
             return
         alert.evaluator = None
         self._timers.pop(path, None)
-        if status == "gone":
-            self._store.mark_absent(now, path)
         before = alert.state(self._store.conditions[alert.record.condition][0].rules_digest)
         if before in UNRESOLVED and before != status and (before, status) != ("gone", "not_evaluable"):
             self._store.queue_transition(path, alert, Transition.to(status, self._format_time(now), reason=reason))
@@ -387,13 +417,13 @@ class AlertTracker:
                 for path in sorted(self._to_reevaluate.pop(cls) & self._store.alerts_by_path.keys()):
                     self._reevaluate(now, path, compiled_class)
 
-    def _reevaluate(self, now: float, path: str, compiled_class: _CompiledClass) -> None:
+    def _reevaluate(self, now: float, path: str, compiled_class: CompiledClass) -> None:
         """Evaluate an alert on the current values."""
         record = self._store.alerts_by_path[path].record
         polled = compiled_class.resource(resource_path(record.cls, record.id))
         rule = compiled_class.rules.get(record.condition)
         if polled is None:
-            self._stop_evaluating(now, path, "gone")
+            self._handle_absence(now, path)
         elif isinstance(rule, str):
             self._stop_evaluating(now, path, "not_evaluable", rule)
         elif rule is not None:

@@ -181,7 +181,7 @@ class Poller:
         for path in sorted(resources):
             previous = self.resources.get(path)
             if previous is not None and not previous.poll_interval and (reason := failure_of(previous.resource)):
-                self._mark_one_unreadable(now, previous, reason)
+                self.mark_one_unreadable(now, previous, reason)
                 continue
             initial = values.get(path, {}) if previous is None or not previous.unreadable else {}
             polled = self._upsert(
@@ -231,7 +231,16 @@ class Poller:
             if polled.unreadable:
                 polled.reason = reason
             else:
-                self._mark_one_unreadable(now, polled, reason)
+                self.mark_one_unreadable(now, polled, reason)
+
+    def mark_one_unreadable(self, now: float, polled: PolledResource, reason: str) -> None:
+        """Mark a resource as unreadable, which makes its dynamic attributes unknown."""
+        before = polled.attributes, polled.unreadable
+        local_class = self.classes.get(polled.resource.cls)
+        polled.replace_values(dict.fromkeys(local_class.dynamic if local_class else polled.values))
+        polled.reason = reason
+        polled.unreadable_since = polled.unreadable_since or self.format_time(now)
+        self._notify_listener(now, before, polled, was_read=True)
 
     def request_read(self, path: str, force_new: bool = False) -> bool:
         """Schedule an immediate read, and return False if there is nothing to read.
@@ -324,7 +333,7 @@ class Poller:
         polled.failures += 1
         polled.was_slow = now - in_flight.started_at >= self._settings.slow_read_threshold
         self._failing_paths.add(in_flight.path)
-        self._mark_one_unreadable(now, polled, reason)
+        self.mark_one_unreadable(now, polled, reason)
         pause = self._settings.backoff(polled.failures)
         self._schedule_read(
             in_flight.path, now + min(pause, max(polled.poll_interval or pause, self._settings.backoff_first))
@@ -354,14 +363,6 @@ class Poller:
             polled.seen_at = now
         self._notify_listener(now, before, polled)
         return polled
-
-    def _mark_one_unreadable(self, now: float, polled: PolledResource, reason: str) -> None:
-        before = polled.attributes, polled.unreadable
-        local_class = self.classes.get(polled.resource.cls)
-        polled.replace_values(dict.fromkeys(local_class.dynamic if local_class else polled.values))
-        polled.reason = reason
-        polled.unreadable_since = polled.unreadable_since or self.format_time(now)
-        self._notify_listener(now, before, polled, was_read=True)
 
     def _notify_listener(
         self, now: float, before: tuple[dict[str, Any], bool] | None, polled: PolledResource, was_read: bool = False

@@ -50,8 +50,10 @@ class WatchBuffer:
         """When `tick` must run next."""
         return min((watcher.expires_at for watcher in self.waiting), default=None)
 
-    def record_change(self, now: float, kind: str, polled: PolledResource, names: Collection[str]) -> None:
-        """Record that a resource `appeared`, is `gone`, or `changed` the attributes in `names`."""
+    def record_change(
+        self, now: float, kind: str, polled: PolledResource, names: Collection[str], node: int = 0
+    ) -> None:
+        """Record that a resource of `node` (default: this one) `appeared`, is `gone`, or `changed` `names`."""
         self._last_sequence += 1
         if not self._watched:
             return
@@ -62,7 +64,7 @@ class WatchBuffer:
                 "class": resource.cls,
                 "id": resource.id,
                 "key": resource.key,
-                "node": self._node,
+                "node": node or self._node,
                 "attributes": {**resource.key, **polled.attributes},
                 "changed": list(names),
                 **polled.unknown_fields(now),

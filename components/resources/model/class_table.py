@@ -40,6 +40,10 @@ class VersionTable:
         """Record a node's versions. Non-members are accepted because the join event may arrive later."""
         self._nodes[node] = versions
 
+    def has_class(self, cls: str) -> bool:
+        """Return whether any node has reported a class."""
+        return any(cls in (versions or ()) for versions in self._nodes.values())
+
     def group_by_versions(self) -> tuple[tuple[Versions, tuple[int, ...]], ...]:
         """Return each distinct set of classes with the nodes that reported it, by lowest node number."""
         groups: list[tuple[Versions, list[int]]] = []

@@ -13,10 +13,15 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
+from .health_classes import CLUSTER_NODE, CLUSTER_REGISTRY, CLUSTER_SCOPE, FAILOVER_SERVICE, NODE_HEALTH
+
 CONDITIONS_PREFIX = "/conditions/"
 RESPONSES_PREFIX = "/responses/"
 RECORDS_PREFIX = "/firings/"
 """Prefixes of the registry. A record is at `/firings/<evaluating node>/<condition>/<resource id>`."""
+
+CLUSTER_RECORDS_PREFIX = f"{RECORDS_PREFIX}{CLUSTER_SCOPE}/"
+"""The records of cluster-wide alerts, which outlive the node that they are about."""
 
 DEFINITIONS_GUARD_KEY = "/guards/conditions"
 """Rewritten whenever definitions are added or replaced, so that a transaction can depend on all of them."""
@@ -77,9 +82,42 @@ class Condition(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.cls in (cls, EVERY_CLASS)
 
 
+NODE_DOWN = "node-down"
+
 BUILT_IN_CONDITIONS = {
     "resource-unreadable": Condition(
         cls=EVERY_CLASS, event="unreadable()", duration=30.0, summary="A resource cannot be read."
+    ),
+    NODE_DOWN: Condition(cls=CLUSTER_NODE, event='State == "down"', severity="critical", summary="A node is down."),
+    "service-down": Condition(
+        cls=FAILOVER_SERVICE,
+        event='Down == true && State != "blocked"',
+        rearm="Down == false",
+        duration=30.0,
+        severity="critical",
+        summary="A failover service is not running.",
+    ),
+    "service-blocked": Condition(
+        cls=FAILOVER_SERVICE,
+        event='State == "blocked"',
+        severity="critical",
+        summary="A failover service could not be stopped, so no node starts it.",
+    ),
+    "registry-at-risk": Condition(
+        cls=CLUSTER_REGISTRY,
+        event="FailedServers > 0 && FailuresTolerated == 0",
+        duration=30.0,
+        summary="A registry server has failed, and the loss of another would stop the cluster.",
+    ),
+    "quorum-lost": Condition(
+        cls=NODE_HEALTH, event="Quorate == false", severity="critical", summary="A node has lost quorum."
+    ),
+    "state-disk-full": Condition(
+        cls=NODE_HEALTH,
+        event="StateFree < 64MiB && StatePercentUsed > 90",
+        rearm="StateFree > 128MiB || StatePercentUsed < 80",
+        severity="critical",
+        summary="The disk of a node's state directory is full.",
     ),
 }
 """Conditions that apply unless one of the same name is defined. They are not stored, so their revision is 0."""
@@ -101,6 +139,19 @@ class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
     escape: Literal["", "html"] = ""
     format: Literal["covey", "alertmanager"] = "covey"
     ca_file: str = ""
+
+
+def built_in_conditions(stored_node_down: Any) -> dict[str, Condition]:
+    """Return the built-in conditions, given the registry value of `node-down` or None.
+
+    Those on `NodeHealth` report the states in which `node-down` cannot fire, so they use its responses.
+    """
+    is_replaced = isinstance(stored_node_down, Mapping) and stored_node_down.get("class") == CLUSTER_NODE
+    responses = tuple(stored_node_down.get("responses", ())) if is_replaced else ()
+    return {
+        name: msgspec.structs.replace(condition, responses=responses) if condition.cls == NODE_HEALTH else condition
+        for name, condition in BUILT_IN_CONDITIONS.items()
+    }
 
 
 class Response(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -20,6 +20,7 @@ from ..effects import EffectRunner
 from ..local.validation import units_of
 from ..messages import SERVICE, DescribeClass
 from ..model.class_table import VersionTable, format_nodes
+from ..model.health_classes import HEALTH_CLASSES
 from ..settings import Settings
 from .orphans import representative_item
 
@@ -51,7 +52,7 @@ class ClassVariants:
         nodes = self.nodes(cls)
         if not nodes:
             known = sorted(self.table.variants())
-            suggestion = closest_match(cls, known)
+            suggestion = closest_match(cls, [*known, *(name for name in HEALTH_CLASSES if name != cls)])
             hint = f"did you mean {suggestion}?" if suggestion else f"available: {', '.join(known) or 'none yet'}"
             hint += "\n`covey plugin ls` shows stopped controllers, whose classes are missing"
             raise ResourceNotFound(f"no node has a class '{cls}'", hint)

@@ -25,7 +25,7 @@ from ..local.pending_requests import MAX_REASONS
 from ..local.registry_cache import MAX_TRANSACTION_KEYS
 from ..messages import APPLIED_PREFIX, PREFIX, SERVICE, ListClasses, LocalDeadline, ReadLocal, SelectLocal
 from ..model.class_table import VersionTable
-from ..model.condition_definitions import RECORDS_PREFIX
+from ..model.condition_definitions import CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX
 from ..model.rows import add_values, find_row, sort_rows, stored_rows
 from ..settings import Settings
 from .class_variants import ClassVariants
@@ -172,6 +172,7 @@ class ClusterQueries:
         Resources are read before nodes, so a newly defined node is safe. Revision checks guard against other writers.
         """
         listed = [*await read_all(self._bus, PREFIX), *await read_all(self._bus, (RECORDS_PREFIX, APPLIED_PREFIX))]
+        listed = [item for item in listed if not item["key"].startswith(CLUSTER_RECORDS_PREFIX)]
         stale = _items_of_undefined_nodes(listed, await read_all(self._bus, NODES_PREFIX))
         for start in range(0, len(stale), MAX_TRANSACTION_KEYS):
             batch = stale[start : start + MAX_TRANSACTION_KEYS]

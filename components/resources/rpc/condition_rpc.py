@@ -52,11 +52,13 @@ from ..model.condition_definitions import (
     Transition,
     Webhook,
 )
+from ..model.health_classes import HEALTH_CLASSES
 from ..timestamps import current_timestamp
 from .change_router import audit
 from .cluster_queries import ClusterQueries
 from .condition_status import ConditionStatus, find_incompatibilities
 from .findings import class_findings, condition_findings, orphan_findings, webhook_findings
+from .health_queries import HealthQueries
 from .orphans import defined_nodes, delete_all
 
 MAX_CLEARS_PER_TRANSACTION = 100
@@ -70,6 +72,7 @@ class ConditionHandlers:
 
     _bus: Client
     _cluster: ClusterQueries
+    _health: HealthQueries
     _responder: Responder
     _status: ConditionStatus
     _alerts: AlertTracker
@@ -181,7 +184,9 @@ class ConditionHandlers:
         for cls in classes:
             default, rules = await self._compile_rules(condition, cls)
             if samples is None:
-                rows = (await self._cluster.ls(cls, None, False, False))["items"]
+                is_health = await self._health.includes(cls)
+                listing = self._health.ls(cls, None, False) if is_health else self._cluster.ls(cls, None, False, False)
+                rows = (await listing)["items"]
                 results += [entry for row in rows for entry in evaluate_rows(rules.get(row["node"], default), [row])]
                 continue
             decoded = _decode_samples(samples, cls)
@@ -194,7 +199,12 @@ class ConditionHandlers:
     @verb()
     async def undecided_local(self) -> list[dict[str, Any]]:
         """Count this node's resources that a condition lacks values for. Called by other nodes."""
-        return self._alerts.undecided()
+        return [*self._alerts.undecided(), *self._health.monitor.undecided()]
+
+    @verb()
+    async def health_alerts_local(self) -> list[dict[str, Any]]:
+        """Return the records of the alerts that this node keeps about itself. Called by other nodes."""
+        return [msgspec.to_builtins(record) for record in self._health.monitor.local_alerts.records()]
 
     @verb()
     async def findings(self) -> list[dict[str, Any]]:
@@ -307,13 +317,15 @@ class ConditionHandlers:
         """Delete the records of a condition that was removed."""
         # Nothing more can be recorded, since a record's transaction compares the definition. A built-in condition takes
         # over the records of the one that replaced it.
-        if name not in BUILT_IN_CONDITIONS:
-            await delete_all(self._bus, await self._read_record_items(name))
+        built_in, items = BUILT_IN_CONDITIONS.get(name), await self._read_record_items(name)
+        await delete_all(
+            self._bus, [item for item in items if not built_in or not built_in.covers(item["value"]["class"])]
+        )
 
     async def _class_attributes(self, classes: Iterable[str]) -> dict[str, list[Mapping[str, FieldType]]]:
         """Return the attributes of each variant of the wanted classes, and the names of all other classes."""
         attributes: dict[str, list[Mapping[str, FieldType]]] = {
-            name: [] for name in self._cluster.variants.table.variants()
+            name: [] for name in (*self._cluster.variants.table.variants(), *HEALTH_CLASSES)
         }
         for name in set(classes) & set(attributes):
             attributes[name] = [field_types(description) for description, _ in await self._descriptions(name)]
@@ -321,6 +333,8 @@ class ConditionHandlers:
 
     async def _descriptions(self, cls: str) -> list[tuple[ClassDescription, list[int]]]:
         """Return the variants of a class, or raise the error that prevents describing it."""
+        if await self._health.includes(cls):
+            return [(self._health.descriptions[cls], [])]
         return [*await self._cluster.variants.fetch_variants(cls)] or [
             (from_wire(await self._cluster.variants.describe(cls)), [])
         ]

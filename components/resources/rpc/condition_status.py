@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Literal
 
 import msgspec
@@ -17,18 +18,21 @@ from ...registry.client import read_all
 from ..conditions.evaluation import Rule
 from ..messages import SERVICE
 from ..model.condition_definitions import (
-    BUILT_IN_CONDITIONS,
+    CLUSTER_RECORDS_PREFIX,
     CONDITIONS_PREFIX,
     EVERY_CLASS,
+    NODE_DOWN,
     RECORDS_PREFIX,
     UNRESOLVED,
     Condition,
     Failure,
     Record,
     Status,
+    built_in_conditions,
 )
 from ..settings import Settings
 from .class_variants import ClassVariants, Variant
+from .health_queries import HealthQueries
 from .orphans import Orphan, Orphans, defined_nodes
 
 Kind = Literal["definition", "expression", "old_release", "no_class", "orphaned", "offline", "unreadable", "unknown"]
@@ -139,12 +143,16 @@ class _NodeReports(msgspec.Struct):
     undecided: dict[int, list[dict[str, Any]]] = {}
     old_release_nodes: set[int] = set()
     orphans: list[Orphan] = []
+    local_records: list[Record] = []
 
 
 class ConditionStatus:
     """Collects the state of conditions from the registry and the nodes."""
 
-    def __init__(self, bus: Client, variants: ClassVariants, orphans: Orphans, settings: Settings) -> None:
+    def __init__(
+        self, bus: Client, variants: ClassVariants, orphans: Orphans, health: HealthQueries, settings: Settings
+    ) -> None:
+        self._health = health
         self._bus = bus
         self._variants = variants
         self._orphans = orphans
@@ -152,22 +160,24 @@ class ConditionStatus:
 
     async def definitions(self) -> dict[str, dict[str, Any]]:
         """Return the stored and the built-in definitions by name."""
-        definitions = {
+        items = await read_all(self._bus, CONDITIONS_PREFIX)
+        stored = {item["key"].removeprefix(CONDITIONS_PREFIX): item["value"] for item in items}
+        built_in = {
             name: {**msgspec.to_builtins(condition), "built_in": True}
-            for name, condition in BUILT_IN_CONDITIONS.items()
+            for name, condition in built_in_conditions(stored.get(NODE_DOWN)).items()
+            if condition.cls == EVERY_CLASS or await self._health.includes(condition.cls)
         }
-        definitions |= {
-            item["key"].removeprefix(CONDITIONS_PREFIX): item["value"]
-            for item in await read_all(self._bus, CONDITIONS_PREFIX)
-        }
-        return dict(sorted(definitions.items()))
+        return dict(sorted((built_in | stored).items()))
 
     async def reports(self, definitions: Mapping[str, dict[str, Any]]) -> list[ConditionReport]:
         """Return a report for each definition. Alerts of undefined nodes are omitted."""
         cluster = _NodeReports(await defined_nodes(self._bus))
         fetching = asyncio.gather(*(self._fetch_undecided(node, cluster) for node in cluster.nodes))
-        plugins, _ = await asyncio.gather(self._orphans.plugins(cluster.nodes), fetching)
+        fetching_records = asyncio.gather(*(self._fetch_local_records(node, cluster) for node in cluster.nodes))
+        plugins, *_ = await asyncio.gather(self._orphans.plugins(cluster.nodes), fetching, fetching_records)
         records = await self._read_records(definitions, cluster.nodes)
+        for record in sorted(cluster.local_records, key=lambda record: record.node):
+            records.get(record.condition, []).append(record)
         defined_classes = {definition["class"] for definition in definitions.values()}
         recorded_classes = {record.cls for group in records.values() for record in group}
         cluster.orphans = await self._orphans.find((defined_classes | recorded_classes) - {EVERY_CLASS}, plugins)
@@ -184,6 +194,8 @@ class ConditionStatus:
                 reports.append(ConditionReport(name, definition, None, records[name], problems, orphaned))
                 continue
             variants = await self._variants.fetch_variants(condition.cls)
+            if await self._health.includes(condition.cls):
+                variants = [Variant(self._health.descriptions[condition.cls], [])]
             problems = [
                 *_find_incompatibilities(condition, variants, cluster),
                 *absences[condition.cls],
@@ -197,7 +209,8 @@ class ConditionStatus:
     async def _read_records(self, conditions: Collection[str], nodes: Collection[int]) -> dict[str, list[Record]]:
         records: dict[str, list[Record]] = {name: [] for name in conditions}
         for item in await read_all(self._bus, RECORDS_PREFIX):
-            if item["value"]["condition"] in records and item["value"]["node"] in nodes:
+            is_current = item["value"]["node"] in nodes or item["key"].startswith(CLUSTER_RECORDS_PREFIX)
+            if is_current and item["value"]["condition"] in records:
                 records[item["value"]["condition"]].append(msgspec.convert(item["value"], Record))
         return records
 
@@ -211,8 +224,16 @@ class ConditionStatus:
         except CoveyError:
             pass  # `_find_absences` reports it if it matters.
 
+    async def _fetch_local_records(self, node: int, cluster: _NodeReports) -> None:
+        with suppress(CoveyError, msgspec.ValidationError):  # `node-down` reports a node that does not respond.
+            timeout = self._settings.peer_deadline
+            records = await self._bus.call(SERVICE, "health_alerts_local", node=node, timeout=timeout)
+            cluster.local_records += msgspec.convert(records, list[Record])
+
     async def _find_absences(self, cls: str, cluster: _NodeReports) -> list[Problem]:
         """Find the nodes that have resources of a class but do not evaluate it."""
+        if await self._health.includes(cls):
+            return []
         orphans = [orphan for orphan in cluster.orphans if orphan.cls == cls]
         nodes_with_class = cluster.nodes if cls == EVERY_CLASS else self._variants.nodes(cls)
         offline, missing = [], []

@@ -7,7 +7,7 @@ from typing import Any
 
 from ....controllers.schema.key_notation import key_text
 from ..model.class_table import format_nodes
-from ..model.condition_definitions import BUILT_IN_CONDITIONS, Record
+from ..model.condition_definitions import Record
 from .condition_status import ConditionReport
 from .orphans import Orphan
 
@@ -34,7 +34,7 @@ def condition_findings(report: ConditionReport) -> Iterator[dict[str, Any]]:
         message = f"the condition {name} had fired for resources that are now gone: {_format_resources(gone)}"
         hint = f"restore them, or acknowledge this with `covey condition clear {name}`"
         yield _warning("doctor.gone", [record.node for record in gone], message, hint)
-    if name in BUILT_IN_CONDITIONS and (fired := [record for record in records if report.state(record) == "fired"]):
+    if name == "resource-unreadable" and (fired := [record for record in records if report.state(record) == "fired"]):
         message = f"resources cannot be read: {_format_resources(fired)}"
         yield _warning(
             "doctor.unreadable", [record.node for record in fired], message, f"`covey condition show {name}`"

@@ -1,0 +1,198 @@
+"""Keep the health classes current while a condition or a watcher needs them, and read them on demand otherwise."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import secrets
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from ....bus.rpc.component_context import ComponentContext
+from ....bus.rpc.driver import Background
+from ....controllers.api.base import Node
+from ....errors import CoveyError
+from ...liveness.messages import VIEW_TOPIC
+from ...registry.watch import RegistryWatch
+from ..classes.version_exchange import Member
+from ..conditions.local_alerts import LocalAlerts
+from ..conditions.responses import Responder, log_transition
+from ..effects import EffectRunner
+from ..messages import ConditionsChanged, WatchLocal
+from ..model.health_classes import (
+    CLUSTER_CLASSES,
+    CLUSTER_NODE,
+    CLUSTER_REGISTRY,
+    FAILOVER_SERVICE,
+    FINDING,
+    HEALTH_CLASSES,
+    NODE_HEALTH,
+)
+from ..settings import Settings
+from .classes import HealthClasses
+from .election import Election
+from .machine import Assigned, HealthMachine, Listed
+from .own_alerts import OwnAlerts
+from .sources import HealthSources
+from .table import HealthTable
+
+log = logging.getLogger(__name__)
+
+MIN_INTERVAL_SECONDS = 1.0
+"""The shortest pause between two background reads of a class, and the first delay after a failure."""
+
+FAILOVER_PREFIX = "/failover/"
+
+
+class HealthMonitor:
+    """Drives the `HealthMachine`, and evaluates the conditions on this node's own health."""
+
+    def __init__(
+        self,
+        context: ComponentContext,
+        node: Node,
+        classes: HealthClasses,
+        settings: Settings,
+        background: Background,
+        format_time: Callable[[float], str],
+    ) -> None:
+        self.classes = classes
+        self.local_alerts = LocalAlerts(context.bus, background, node, Path(context.local.folder), format_time)
+        self._own_alerts = OwnAlerts(self.local_alerts, classes.descriptions[NODE_HEALTH])
+        self._bus = context.bus
+        self._settings = settings
+        self._clock = asyncio.get_running_loop().time
+        self._sources = HealthSources(context)
+        self._election = Election(context.bus, node.number)
+        self._machine = HealthMachine(node.number, secrets.token_hex(8), settings, classes.descriptions, format_time)
+        self._runner = EffectRunner(context.bus, self._machine, background)
+        self._runner.on("respond", Responder(context.bus, background, node, self._runner.feed).respond)
+        self._runner.on("log_transition", log_transition)
+        self._runner.on("bad_condition", lambda body: log.warning("cannot evaluate %(name)s: %(reason)s", body))
+        self._definitions: ConditionsChanged | None = None
+        self._assignment_outdated = asyncio.Event()
+        self._is_evaluating = asyncio.Event()
+        self._outdated = {cls: asyncio.Event() for cls in HEALTH_CLASSES}
+        self._read_locks = {cls: asyncio.Lock() for cls in HEALTH_CLASSES}
+        self._read_at = dict.fromkeys(HEALTH_CLASSES, -math.inf)
+        self._watched_until = dict.fromkeys(HEALTH_CLASSES, -math.inf)
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._runner.driver.failed())
+                tasks.create_task(self.local_alerts.run())
+                tasks.create_task(self._follow_views())
+                tasks.create_task(self._follow_assignment())
+                tasks.create_task(self._follow_failover())
+                for cls in HEALTH_CLASSES:
+                    tasks.create_task(self._keep_current(cls))
+        finally:
+            self._runner.driver.stop()
+
+    def set_definitions(self, definitions: ConditionsChanged) -> None:
+        """Update the conditions and responses."""
+        self._definitions = definitions
+        self.local_alerts.set_definitions(definitions)
+        self._assignment_outdated.set()
+
+    def set_members(self, members: Sequence[Member]) -> None:
+        """Update the members of `sys.resources`, in the order in which they joined."""
+        self._election.members = members
+        self._assignment_outdated.set()
+
+    def undecided(self) -> list[dict[str, Any]]:
+        """Count the resources that a cluster-wide condition lacks values for, if this node evaluates them."""
+        return self._machine.alerts.undecided() if self._machine.alerts else []
+
+    async def read(self, cls: str, fresh: bool) -> HealthTable:
+        """Return a class with current values. `Finding` is costly, so its last listing is reused unless `fresh`."""
+        max_age = self.classes.descriptions[cls].poll_every if cls == FINDING and not fresh else 0.0
+        return await self._read(cls, self._clock() - max_age)
+
+    async def watch(self, query: WatchLocal) -> dict[str, Any]:
+        """Wait for changes to a class."""
+        was_watched = self._watched_until[query.cls] > self._clock()
+        until = self._clock() + query.wait + self._settings.watch_retention
+        self._watched_until[query.cls] = max(until, self._watched_until[query.cls])
+        if not was_watched:
+            await self.read(query.cls, fresh=False)  # What changed while nobody watched is not news.
+            self._outdated[query.cls].set()
+        result: dict[str, Any] = await self._runner.request(query)
+        return result
+
+    async def _read(self, cls: str, since: float) -> HealthTable:
+        """Read a class, unless a successful read began after `since`. Concurrent callers share a read."""
+        table = self._machine.tables[cls]
+        async with self._read_locks[cls]:
+            if self._read_at[cls] <= since or (table.listing.failure and self._read_at[cls] < self._clock() - 1.0):
+                started_at = self._clock()
+                self._runner.feed(Listed(cls, started_at, await self._sources.read(cls)))
+                self._read_at[cls] = started_at
+        return table
+
+    async def _keep_current(self, cls: str) -> None:
+        outdated, interval, failures = self._outdated[cls], self.classes.descriptions[cls].poll_every, 0
+        while True:
+            outdated.clear()
+            is_evaluated = cls == NODE_HEALTH or cls in self._machine.evaluated_since
+            if not is_evaluated and self._watched_until[cls] <= self._clock():
+                await outdated.wait()
+                continue
+            table = await self._read(cls, self._clock())
+            if cls == NODE_HEALTH and cls in self.classes.available():
+                self._own_alerts.evaluate(self._clock(), *table.rows(self._clock()))
+            failures = failures + 1 if table.listing.failure else 0
+            delay = min(self._settings.backoff(failures), interval) if failures else interval
+            read_at = self._clock()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(outdated.wait(), delay)
+            await asyncio.sleep(read_at + MIN_INTERVAL_SECONDS - self._clock())
+
+    async def _follow_views(self) -> None:
+        async with self._bus.subscribe(VIEW_TOPIC) as events:
+            async for event in events:
+                self._sources.note_view([member["number"] for member in event.body["members"]], event.body["quorate"])
+                self._assignment_outdated.set()
+                for cls in (CLUSTER_NODE, CLUSTER_REGISTRY, FAILOVER_SERVICE, NODE_HEALTH):
+                    self._outdated[cls].set()
+
+    async def _follow_failover(self) -> None:
+        """Notice changes to the services between two polls. Only the evaluating node needs to."""
+        while await self._is_evaluating.wait():
+            async for _ in RegistryWatch(self._bus, FAILOVER_PREFIX).batches():
+                self._outdated[FAILOVER_SERVICE].set()
+                if not self._is_evaluating.is_set():
+                    break
+            else:
+                return  # The connection has been closed.
+
+    async def _follow_assignment(self) -> None:
+        """Evaluate the cluster-wide conditions while this node has won the election and has quorum."""
+        while await self._assignment_outdated.wait():
+            self._assignment_outdated.clear()
+            if self._definitions is None:
+                continue
+            try:
+                is_won = bool(self._sources.quorate) and await self._election.is_won()
+            except CoveyError as error:
+                log.debug("cannot tell which node evaluates the cluster's conditions: %s", error)
+                is_won = False
+                await asyncio.sleep(MIN_INTERVAL_SECONDS)
+                self._assignment_outdated.set()
+            self._assign([cls for cls in CLUSTER_CLASSES if is_won and await self.classes.includes(cls)])
+
+    def _assign(self, classes: Sequence[str]) -> None:
+        assert self._definitions is not None
+        before = set(self._machine.evaluated_since)
+        self._runner.feed(Assigned(tuple(classes), self._definitions))
+        for cls in self._machine.evaluated_since.keys() - before:
+            self._outdated[cls].set()
+        if bool(classes) != self._is_evaluating.is_set():
+            log.info("this node %s the cluster-wide conditions", "evaluates" if classes else "no longer evaluates")
+        self._sources.maintains_departures = bool(classes)
+        (self._is_evaluating.set if classes else self._is_evaluating.clear)()

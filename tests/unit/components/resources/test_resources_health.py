@@ -1,0 +1,177 @@
+"""The rows of the health classes, and the alerts that pass from one evaluating node to the next."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from covey.bus.machine import Received, Send
+from covey.components.resources.health.classes import load_descriptions
+from covey.components.resources.health.listings import (
+    Listing,
+    finding_listing,
+    node_row,
+    registry_listing,
+    service_listing,
+)
+from covey.components.resources.health.machine import Assigned, HealthMachine, Listed
+from covey.components.resources.messages import ConditionsChanged, ReadStored, StoredItems, Write, Written
+from covey.components.resources.model.condition_definitions import BUILT_IN_CONDITIONS, Condition
+from covey.components.resources.model.health_classes import CLUSTER_CLASSES
+from covey.components.resources.settings import Settings
+from covey.components.sections.departures import Departure
+
+DEFINITIONS = ConditionsChanged(
+    {name: (condition, 0) for name, condition in BUILT_IN_CONDITIONS.items()}
+    | {"error": (Condition(cls="Finding", event='Severity == "error"'), 1)}
+)
+
+
+class Evaluating:
+    """A node that evaluates for the cluster, against records that several such nodes may share."""
+
+    def __init__(self, records: dict[str, tuple[Any, int]] | None = None, assigned: bool = True) -> None:
+        self.records = {} if records is None else records
+        self.now = 0.0
+        self.machine = HealthMachine(1, "token", Settings(), load_descriptions(), lambda now: "2030-01-01T00:00:00Z")
+        if assigned:
+            self.feed(Assigned(CLUSTER_CLASSES, DEFINITIONS))
+
+    def feed(self, input: Any) -> None:
+        for effect in self.machine.step(self.now, input):
+            match effect:
+                case Send(to, ReadStored(id)):
+                    items = tuple((path, *stored) for path, stored in self.records.items())
+                    self.feed(Received(to, StoredItems(id, items)))
+                case Send(to, Write(id, _, puts)):
+                    revision = max((revision for _, revision in self.records.values()), default=0) + 1
+                    self.records |= {path: (value, revision) for path, value in puts}
+                    self.feed(Received(to, Written(id, True, revision)))
+
+    def read(self, cls: str, listing: Listing, after: float = 1.0) -> None:
+        self.now += after
+        self.feed(Listed(cls, self.now, listing))
+
+    def history(self, condition: str, name: str) -> list[str]:
+        return [
+            transition.get("why") or transition["what"]
+            for record, _ in self.records.values()
+            if (record["condition"], record["key"]["Name"]) == (condition, name)
+            for transition in record["last"]
+        ]
+
+
+def nodes(state: str) -> Listing:
+    return Listing([node_row({"name": "n2", "number": 2, "state": state}, None, False, 0.0)])
+
+
+def service(state: str, enabled: bool = True) -> Listing:
+    row = {"name": "web", "state": state, "node": None, "reason": "", "failures": 0, "resources": [{}]}
+    return service_listing([row | {"enabled": enabled}], {})
+
+
+def findings(*found: tuple[str, int | None], unchecked: tuple[str, ...] = ()) -> Listing:
+    rows = [{"code": code, "severity": "error", "node": node, "message": "m", "hint": "h"} for code, node in found]
+    return finding_listing(rows, {2: "n2"}, unchecked)
+
+
+@pytest.mark.parametrize(
+    ("kind", "age", "is_expected", "state"),
+    [
+        (None, 0, False, "down"),
+        (None, 0, True, None),
+        ("offline", 1e6, False, "offline"),
+        ("moved", 1e6, False, "offline"),
+        ("stopped", 299, False, "offline"),
+        ("stopped", 301, False, "down"),
+        ("stopped", -1e6, False, "down"),
+    ],
+)
+def test_an_absent_node_is_down_unless_it_has_a_reason(kind: Any, age: float, is_expected: bool, state: Any) -> None:
+    departure = Departure(kind, "", "", 0.0) if kind else None
+    row = node_row({"name": "n2", "number": 2, "state": "offline"}, departure, is_expected, age)
+    assert row.values is not None and row.values["State"] == state
+
+
+@pytest.mark.parametrize(
+    ("tolerates", "states", "fires"),
+    [
+        (0, ["primary"], False),
+        (0, ["primary", "follower"], False),
+        (1, ["primary", "follower", "follower"], False),
+        (1, ["primary", "follower", "offline"], True),
+        (1, ["primary", "follower", "full"], True),
+        (2, ["primary", "follower", "follower", "follower", "damaged"], False),
+    ],
+)
+def test_the_registry_is_at_risk_only_after_a_failure(tolerates: int, states: list[str], fires: bool) -> None:
+    servers = [{"state": "follower", "disk_full": "full"} if state == "full" else {"state": state} for state in states]
+    node = Evaluating()
+    for _ in range(2):
+        node.read(
+            "ClusterRegistry", registry_listing({"servers": servers, "tolerates": tolerates, "writable": True}), 31
+        )
+    assert node.history("registry-at-risk", "registry") == (["fired"] if fires else [])
+
+
+def test_a_slow_move_and_a_stop_by_an_operator_raise_no_alert() -> None:
+    node = Evaluating()
+    for state, after in [("running", 1), ("stopping", 1), ("waiting", 100), ("starting", 1), ("starting", 100)]:
+        node.read("FailoverService", service(state), after)
+    for listing in (service("running"), service("stopped", False), service("stopped", False)):
+        node.read("FailoverService", listing, 100)
+    assert not node.records
+
+
+def test_a_service_that_keeps_failing_to_start_is_down_until_it_runs() -> None:
+    node = Evaluating()
+    for state in ["waiting", "starting"] * 4 + ["blocked"]:
+        node.read("FailoverService", service(state), 10)
+    assert node.history("service-down", "web") == node.history("service-blocked", "web") == ["fired"]
+    node.read("FailoverService", service("running"))
+    assert node.history("service-down", "web") == node.history("service-blocked", "web") == ["fired", "rearmed"]
+
+
+def test_an_alert_stays_while_its_source_fails_and_resolves_when_its_row_disappears() -> None:
+    node = Evaluating()
+    node.read("ClusterNode", nodes("offline"))
+    node.read("ClusterNode", Listing.failed("no quorum"))
+    (row,) = node.machine.tables["ClusterNode"].rows(node.now)
+    assert (row["unreadable"], row["attributes"]["State"], row["node"]) == (True, None, 2)
+    assert node.history("node-down", "n2") == ["fired"]
+    node.read("ClusterNode", Listing([]))
+    assert node.history("node-down", "n2") == ["fired", "rearmed"]
+
+
+def test_the_next_node_neither_repeats_an_alert_nor_resolves_it_on_an_old_listing() -> None:
+    first = Evaluating()
+    second = Evaluating(first.records, assigned=False)
+    second.read("ClusterNode", nodes("online"))
+    first.read("ClusterNode", nodes("offline"))
+    second.now = 5.0
+    second.feed(Assigned(CLUSTER_CLASSES, DEFINITIONS))
+    second.feed(Listed("ClusterNode", 4.0, nodes("online")))
+    second.read("ClusterNode", nodes("offline"))
+    assert second.history("node-down", "n2") == ["fired"]
+    second.read("ClusterNode", nodes("online"))
+    assert second.history("node-down", "n2") == ["fired", "rearmed"]
+
+
+@pytest.mark.parametrize("handed_over", [False, True])
+@pytest.mark.parametrize(
+    ("found", "name", "blind"),
+    [
+        (("doctor.disk", 2), "doctor.disk:n2", findings(("doctor.silent", 2))),
+        (("doctor.disk", 2), "doctor.disk:n2", findings(("doctor.no_quorum", None))),
+        (("doctor.failover_blocked", None), "doctor.failover_blocked", findings(unchecked=("failover",))),
+        (("doctor.gone", 2), "doctor.gone:n2", findings(unchecked=("resources",))),
+    ],
+)
+def test_a_finding_resolves_only_once_it_was_checked(found: Any, name: str, blind: Listing, handed_over: bool) -> None:
+    node = Evaluating()
+    node.read("Finding", findings(found))
+    node = Evaluating(node.records) if handed_over else node
+    node.read("Finding", blind)
+    assert node.history("error", name) == ["fired"]
+    node.read("Finding", findings())
+    assert node.history("error", name) == ["fired", "rearmed"]
