@@ -567,6 +567,33 @@ def test_new_sections_are_refused_until_the_last_node_is_upgraded(release: str) 
         old.wait("the settings", lambda status: "host" in status["controllers"], ask=("dcm", "settings_status"))
 
 
+def test_the_quota_can_be_raised_during_an_upgrade_and_lowered_after_it() -> None:
+    with nodes_of(LATEST, CURRENT, isolation="inline") as cluster:
+        old, new = cluster
+        bootstrap(old)
+        join(old, new)
+        promote(cluster, new)
+        make_primary(old)
+        for number in range(3):
+            old.call("registry", "put", key=f"/app/{number}", value="x" * 2**19)
+        assert "n1 runs an older release" in new.covey("registry", "quota", "1MiB").err
+        assert "applies once the primary" in new.covey("registry", "quota", "2GiB").err
+        make_primary(new)
+        assert "of a quota of 2 GiB" in new.covey("registry", "status").out
+        block_until(lambda: old.call(*STATUS)["state_hash"] == new.call(*STATUS)["state_hash"], "equal replicas")
+
+        upgrade(old)
+        cluster.wait_online()
+        assert "the registry is full" in old.covey("registry", "quota", "1MiB").err
+        refused = old.covey("registry", "put", "/app/more", "x")
+        assert refused.code == 6 and "registry.quota_exceeded" in refused.err
+        assert "doctor.quota" in old.covey("doctor").out
+        assert old.covey("lock", "job", "--", "true").code == 0
+        for number in range(2):
+            assert old.covey("registry", "delete", f"/app/{number}").code == 0
+        assert old.covey("registry", "put", "/app/more", "x").code == 0
+
+
 def test_new_failover_features_are_refused_until_the_last_node_is_upgraded() -> None:
     with released_service(CURRENT, LATEST) as flags:
         new, old = flags.cluster
