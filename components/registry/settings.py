@@ -20,6 +20,7 @@ MAX_TRANSACTION_BYTES = 4 * MIB  # A larger entry could stall the log.
 MIN_TTL_SECONDS = 1.0
 MAX_TTL_SECONDS = 365 * 86_400.0
 MAX_KEYS_PER_LEASE = 4_096  # They are deleted in one revision.
+RESERVED_LEASES = 4_096  # For components, so that failover works even if users hold `max_leases`.
 
 DEFAULT_QUOTA_BYTES = 1 * GIB
 MIN_QUOTA_BYTES = 1 * MIB

@@ -11,7 +11,7 @@ from ..keys import check_lease_id, check_ttl
 from ..messages import Caller, GrantLease, LeasedTransact, LeaseQuery, ListLeases, RenewLease, RevokeLease, ShowLease
 from ..raft import membership
 from ..raft.node import Raft
-from ..settings import MAX_KEYS_PER_LEASE, Settings
+from ..settings import MAX_KEYS_PER_LEASE, RESERVED_LEASES, Settings
 from ..state.entries import LeaseGrant, LeaseRevocation
 from ..state.lease_table import Lease, LeaseTable
 from .lease_timers import LeaseTimers
@@ -52,7 +52,7 @@ def grant_entry(request: GrantLease, leases: LeaseTable, settings: Settings) -> 
     check_request_id(request.id)
     caller = request.caller
     lease = Lease(check_ttl(request.ttl), caller.uid, caller.role, caller.node, request.single_use)
-    if len(leases) >= settings.max_leases:
+    if len(leases) >= settings.max_leases + (RESERVED_LEASES if caller.role >= Role.COMPONENT else 0):
         raise Overloaded(f"{len(leases)} leases already exist", "revoke some, or attach several keys to one lease")
     return LeaseGrant(request.id, lease)
 

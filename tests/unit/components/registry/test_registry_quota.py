@@ -22,9 +22,9 @@ from covey.components.registry.messages import (
     Transact,
 )
 from covey.components.registry.requests.quota import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, estimate_size
-from covey.components.registry.settings import GIB
+from covey.components.registry.settings import GIB, Settings
 from covey.components.registry.state.store import Store
-from covey.errors import KeyNotFound, QuotaExceeded
+from covey.errors import KeyNotFound, Overloaded, QuotaExceeded
 
 USER, COMPONENT = Caller(1000, Role.OPERATOR, 1), Caller(0, Role.COMPONENT, 1)
 VALUE = "x" * 1000
@@ -107,6 +107,13 @@ def test_locks_continue_but_cannot_be_used_to_store_data(overfull: Any, caller: 
     assert is_refused(overfull, attach(f"/app/locks/a/{lease}", "x" * MAX_LOCK_VALUE_BYTES))
     assert not is_refused(overfull, attach(f"/app/locks/a/{lease}"))
     assert is_refused(overfull, attach(f"/app/locks/b/{lease}")) == (caller is USER)
+
+
+def test_components_get_leases_after_users_have_reached_the_limit(make_driver: Any) -> None:
+    driver = make_driver(settings=Settings(max_leases=1)).open_writes()
+    driver.execute(GrantLease("", 10, USER))
+    assert isinstance(driver.execute(GrantLease("", 10, USER)), Overloaded)
+    assert driver.execute(GrantLease("", 10, COMPONENT))["ttl"] == 10
 
 
 @pytest.mark.parametrize("alone", [True, False])
