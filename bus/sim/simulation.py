@@ -15,6 +15,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from mmap import mmap
 from random import Random
 from typing import Any, Literal
 
@@ -224,7 +225,7 @@ class World:
         self._persisted: dict[tuple[int, str], int] = {}
         self._log: deque[tuple[float, int, str, Any, list[Effect]]] = deque(maxlen=3000)
         self._digest = hashlib.blake2b(digest_size=16)
-        self._encoder = msgspec.msgpack.Encoder(enc_hook=_encode_error, order="deterministic")
+        self._encoder = msgspec.msgpack.Encoder(enc_hook=_to_plain_value, order="deterministic")
 
     # --- nodes ------------------------------------------------------------------------------------------------
 
@@ -599,7 +600,9 @@ def _round_trip(message: Message) -> Message:
     return msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=type(message))
 
 
-def _encode_error(value: Any) -> Any:
+def _to_plain_value(value: Any) -> Any:
     if isinstance(value, CoveyError):
         return [value.code, value.message, value.hint]
+    if isinstance(value, mmap):
+        return value[:]
     raise TypeError(f"{type(value).__name__} has no canonical bytes: use structs, dicts, lists and plain values")

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from math import inf
+from mmap import mmap
 from typing import Any
 
 from ...bus.machine import Asked, Effect, Message, Persisted, Received, Reply, Send
@@ -356,7 +357,7 @@ class RegistryMachine:
         """The index of the last applied entry."""
         return self.store.index
 
-    def take_snapshot(self) -> Job[bytearray]:
+    def take_snapshot(self) -> Job[mmap]:
         """Return a job that encodes the state as it is now."""
         return Job(self._snapshots.encode(self.store))
 

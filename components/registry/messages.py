@@ -5,6 +5,7 @@ An index counts log entries, a revision counts transactions that changed somethi
 
 from __future__ import annotations
 
+from mmap import mmap
 from typing import Any, ClassVar, Generic, Literal, NotRequired, TypedDict, TypeVar
 
 import msgspec
@@ -474,7 +475,7 @@ class TransferLeadership(RegistryRequest[TransferResult], frozen=True):
     to: int = 0
 
 
-class Backup(RegistryRequest[bytearray], frozen=True):
+class Backup(RegistryRequest[mmap], frozen=True):
     """Take a snapshot on the primary and return its record."""
 
     method = "backup"

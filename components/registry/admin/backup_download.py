@@ -7,6 +7,7 @@ import secrets
 from typing import Any
 
 from ....errors import Busy, NotFound
+from ..state.records import Encoded
 
 CHUNK_BYTES = 512 * 1024
 """Chunk size in bytes, well below the message size limit."""
@@ -21,7 +22,7 @@ class BackupDownload:
     def __init__(self, chunk_bytes: int = CHUNK_BYTES, idle_timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
         self._chunk_bytes, self._idle_timeout = chunk_bytes, idle_timeout
         self._token = ""
-        self._data: bytes | bytearray = b""
+        self._data: Encoded = b""
         self._last_chunk_served = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -30,7 +31,7 @@ class BackupDownload:
         if self._token and not self._last_chunk_served:
             raise Busy("another backup is being taken from this server", "try again when it is done")
 
-    def start(self, data: bytes | bytearray) -> dict[str, Any]:
+    def start(self, data: Encoded) -> dict[str, Any]:
         """Hold `data` for download and return its token, size and chunk count."""
         self.check_idle()
         self._token, self._data, self._last_chunk_served = secrets.token_hex(8), data, False
@@ -45,7 +46,7 @@ class BackupDownload:
         # The data stays, because the last chunk is requested again if its response is lost.
         self._last_chunk_served = start + self._chunk_bytes >= len(self._data)
         self._restart_idle_timer()
-        return bytes(self._data[start : start + self._chunk_bytes])
+        return self._data[start : start + self._chunk_bytes]
 
     def discard(self) -> None:
         """Discard the backup."""

@@ -6,6 +6,7 @@ import asyncio
 import secrets
 import weakref
 from itertools import islice
+from mmap import mmap
 from typing import Any
 
 from ....bus.rpc.client import Client
@@ -71,7 +72,7 @@ class Primary:
                 return await self._take_snapshot()
         raise UsageError(f"unsupported registry request {type(request).__name__}")
 
-    async def _take_snapshot(self) -> bytearray:
+    async def _take_snapshot(self) -> mmap:
         settings = self._mirror.settings
         job = Job(snapshot_codec.encode(self._mirror.view(), records.INITIAL_DIGEST))
         while not job.is_done:

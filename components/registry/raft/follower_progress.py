@@ -6,6 +6,8 @@ the damage carry another `run_id` and an old round, and are ignored (INV-8).
 
 from __future__ import annotations
 
+from mmap import mmap
+
 import msgspec
 
 from ..settings import BASE_FORMAT
@@ -16,7 +18,7 @@ class SnapshotTransfer(msgspec.Struct):
     """A snapshot transfer in progress. The follower has the first `offset` bytes."""
 
     index: int
-    encoding: Job[bytearray]  # Nothing is sent until this is done.
+    encoding: Job[mmap]  # Nothing is sent until this is done.
     offset: int = 0
     idle_heartbeats: int = 0  # Heartbeats since the last chunk was sent.
 

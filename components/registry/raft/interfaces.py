@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from mmap import mmap
 from typing import NamedTuple, Protocol
 
 from ....bus.machine import Effect
@@ -38,7 +39,7 @@ class StateMachine(Protocol):
     def applied_index(self) -> int:
         """The index of the last applied entry."""
 
-    def take_snapshot(self) -> Job[bytearray]:
+    def take_snapshot(self) -> Job[mmap]:
         """Return a job that encodes the state as it is now."""
 
     def install_snapshot(self, store: Store, position: Position, size: int) -> None:

@@ -507,7 +507,7 @@ class Leadership:
     def _send_snapshot_chunk(self, server: int, progress: Progress, snapshot: SnapshotTransfer) -> None:
         raft, record = self._raft, snapshot.encoding.result
         snapshot.idle_heartbeats = 0
-        data, size = bytes(record[snapshot.offset : snapshot.offset + raft.settings.snapshot_chunk_bytes]), len(record)
+        data, size = record[snapshot.offset : snapshot.offset + raft.settings.snapshot_chunk_bytes], len(record)
         raft.send(
             server,
             peer_messages.InstallSnapshot(

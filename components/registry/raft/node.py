@@ -541,7 +541,7 @@ class Raft:
             self.run_id,
             message.round,
             message.last_included_index,
-            len(incoming.data),
+            incoming.received_bytes,
         )
         self.send(source, progress)
 

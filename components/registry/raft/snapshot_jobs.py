@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from mmap import mmap
 
 from ....bus.machine import Notify
 from ....errors import Busy
@@ -41,7 +42,7 @@ class SnapshotJobs:
         if self.queue and self.queue[0].advance(self._raft.settings.slice_bytes):
             self.queue.popleft()
 
-    def encode(self, store: Store) -> Steps[bytearray]:
+    def encode(self, store: Store) -> Steps[mmap]:
         """Return the steps that encode the store as it is now, whatever is applied in between."""
         position = self._raft.log.position_at(store.index)
         assert position is not None
@@ -62,7 +63,7 @@ class SnapshotJobs:
         self.schedule.on_started(store.index)
         self._start(write())
 
-    def start_backup(self, store: Store, on_encoded: Callable[[bytearray], None]) -> None:
+    def start_backup(self, store: Store, on_encoded: Callable[[mmap], None]) -> None:
         """Encode a snapshot and pass it to `on_encoded`. Raises Busy during another backup, which bounds memory use."""
         if self._is_taking_backup:
             raise Busy("another backup is being taken from this server", "try again when it is done")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from mmap import mmap
+
 import msgspec
 
 from ..settings import Settings
@@ -18,28 +20,34 @@ class IncomingSnapshot:
     def __init__(self, source: int, message: InstallSnapshot, settings: Settings) -> None:
         self.source, self.index, self.size = source, message.last_included_index, message.size
         self.last_message = message
-        self.data = bytearray()
+        self.data = snapshot_codec.new_buffer()
         self.decoding = Job(_decode(self.data, settings))  # It must not be advanced before the last chunk.
 
     def add_chunk(self, message: InstallSnapshot) -> None:
         """Add a chunk if it is the next. Any other is a duplicate or follows a lost one."""
         self.last_message = message
-        if message.offset == len(self.data) < self.size:
-            self.data += message.data
+        if message.offset == self.received_bytes < self.size:
+            snapshot_codec.append(self.data, message.data)
+
+    @property
+    def received_bytes(self) -> int:
+        """The offset of the next chunk."""
+        return self.data.tell()
 
     @property
     def is_complete(self) -> bool:
         """Whether all chunks have arrived."""
-        return len(self.data) >= self.size
+        return self.received_bytes >= self.size
 
     def is_prefix_of(self, log: Log) -> bool:
         """Whether `log` holds the snapshot's last entry. False until the first chunk arrives."""
         position = log.position_at(self.index)
         # A snapshot's payload starts with the digest of its last entry.
-        return position is not None and self.data.startswith(position.digest, records.HEADER.size)
+        start = records.HEADER.size
+        return position is not None and self.data[start : start + records.DIGEST_BYTES] == position.digest
 
 
-def _decode(record: bytearray, settings: Settings) -> Steps[tuple[Store, Position] | None]:
+def _decode(record: mmap, settings: Settings) -> Steps[tuple[Store, Position] | None]:
     """Return a snapshot's store and log position, or None if it is corrupt."""
     try:
         store, digest = yield from snapshot_codec.decode(record, settings)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import struct
 from hashlib import blake2b
+from mmap import mmap
 
 import msgspec
 
@@ -21,7 +22,7 @@ MAX_COPIED_PAYLOAD_BYTES = 4096
 DIGEST_BYTES = 16
 INITIAL_DIGEST = bytes(DIGEST_BYTES)  # The first entry of a log is chained to this.
 
-Encoded = bytes | bytearray
+Encoded = bytes | mmap
 """An encoded record. A snapshot stays in the buffer that it was built in, because a copy would block for too long."""
 
 # Kinds below 32 are log entries, which `entries.KINDS` lists. The others structure the files.
@@ -97,7 +98,7 @@ def encode_commit_hint(index: int) -> bytes:
 
 def digest_of(record: Encoded) -> bytes:
     """Return the digest of an encoded record."""
-    return bytes(record[-DIGEST_BYTES:])
+    return record[-DIGEST_BYTES:]
 
 
 def kind_of(record: Encoded) -> int:

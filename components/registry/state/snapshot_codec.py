@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from hashlib import blake2b
+from mmap import MAP_PRIVATE, mmap
 from typing import Any
 
 import msgspec
@@ -31,7 +32,19 @@ _image_decoder = msgspec.msgpack.Decoder(Image)
 _pack = msgspec.msgpack.Encoder().encode
 
 
-def encode(view: View, last_digest: bytes) -> Steps[bytearray]:
+def new_buffer() -> mmap:
+    """Return a buffer for `append`. It is anonymous memory, which unlike a bytearray is never copied when it grows."""
+    return mmap(-1, 1, flags=MAP_PRIVATE)
+
+
+def append(buffer: mmap, data: bytes) -> None:
+    """Append to a buffer. `buffer.tell()` is its length."""
+    if data:
+        buffer.resize(buffer.tell() + len(data))
+        buffer.write(data)
+
+
+def encode(view: View, last_digest: bytes) -> Steps[mmap]:
     """Return the snapshot record of a view, and consume the view. `last_digest` is that of its last entry."""
     image = view.image
     lists: dict[str, tuple[int, Iterable[Any]]] = {
@@ -40,27 +53,29 @@ def encode(view: View, last_digest: bytes) -> Steps[bytearray]:
         "requests": (len(image.requests), image.requests),
         "leases": (len(view.leases), view.leases.rows()),
     }
-    record = bytearray(records.HEADER.size) + last_digest + _array_header(len(Image.__struct_fields__))
+    record = new_buffer()
+    append(record, bytes(records.HEADER.size) + last_digest + _array_header(len(Image.__struct_fields__)))
     for name in Image.__struct_fields__:
         if name in lists:
             yield from _append_rows(record, *lists[name])
         else:
-            record += _pack(getattr(image, name))
+            append(record, _pack(getattr(image, name)))
     length = len(record) - records.HEADER.size
     records.HEADER.pack_into(record, 0, records.MAGIC, length, records.SNAPSHOT, image.epoch, image.index)
-    record += yield from _compute_digest(record, len(record))
+    append(record, (yield from _compute_digest(record, len(record))))
     return record
 
 
-def _append_rows(record: bytearray, count: int, rows: Iterable[Any]) -> Steps[None]:
-    record += _array_header(count)
-    cost = 0
+def _append_rows(record: mmap, count: int, rows: Iterable[Any]) -> Steps[None]:
+    parts, cost = [_array_header(count)], 0
     for packed in map(_pack, rows):
-        record += packed
+        parts.append(packed)
         cost += len(packed) + ROW_COST_BYTES
         if cost >= STEP_BYTES:
+            append(record, b"".join(parts))
             yield cost
-            cost = 0
+            parts, cost = [], 0
+    append(record, b"".join(parts))
     yield cost
 
 

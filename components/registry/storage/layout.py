@@ -55,7 +55,7 @@ def snapshot_indexes(directory: Path) -> list[int]:
 def end_of_snapshot(snapshot: bytes) -> LogEnd:
     """Return the end of a log that consists only of this encoded snapshot."""
     index = records.index_of(snapshot)
-    return LogEnd(index, bytes(snapshot[records.HEADER.size : records.HEADER.size + records.DIGEST_BYTES]), index)
+    return LogEnd(index, snapshot[records.HEADER.size : records.HEADER.size + records.DIGEST_BYTES], index)
 
 
 def write_replica(

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from typing import cast
 
 from ....config.atomic_files import sync_directory, write_all
 from ....errors import AlreadyRunning
@@ -326,7 +327,7 @@ class Disk:
 
     # --- local snapshots ---
 
-    def write_snapshot(self, record: bytes) -> None:
+    def write_snapshot(self, record: records.Encoded) -> None:
         """Durably write a snapshot. Raises `OSError`, which leaves the log intact.
 
         The file is deleted again if a newer snapshot was installed meanwhile.
@@ -336,7 +337,7 @@ class Disk:
             if self._closed:
                 raise OSError(errno.EBADF, "the replica is closed", str(path))
             try:
-                write_durably(path, record)
+                write_durably(path, cast(bytes, record))
             except OSError:
                 temp_path_of(path).unlink(missing_ok=True)
                 raise

@@ -175,7 +175,7 @@ class ReplicaDisk(Disk):
 
     def make_durable(self, data: bytes) -> None:
         """Make one record durable."""
-        data = bytes(data)  # A received snapshot is a bytearray.
+        data = bytes(data)  # A received snapshot is not a bytes object.
         kind = self.replica.apply_record(data)
         if kind == records.SNAPSHOT:
             self.damage, self.local_snapshots = (), []

@@ -89,7 +89,7 @@ def _filled_cluster(settings: Settings = SLICED) -> Stepper:
     return sim
 
 
-def _decode(record: bytes | bytearray) -> Store:
+def _decode(record: records.Encoded) -> Store:
     return Job(snapshot_codec.decode(record, Settings())).finish()[0]
 
 
