@@ -27,11 +27,11 @@ class Target(NamedTuple):
 
 
 BUS_TARGETS = (
-    Target("round trip / NATS", "round_trip", "covey", 1.3, 0.7),
-    Target("round trip, async handler / NATS", "round_trip", "covey-async", 1.3, 0.7),
-    Target("pipelined, plain handler / NATS", "pipelined", "covey", 3.5, 6),
-    Target("pipelined, async handler / NATS", "pipelined", "covey-async", 2, 6),
-    Target("events / NATS", "events", "covey", 2, 4),
+    Target("round trip / NATS", "round_trip", "covey", 1.15, 0.9),
+    Target("round trip, async handler / NATS", "round_trip", "covey-async", 1.15, 0.9),
+    Target("pipelined, plain handler / NATS", "pipelined", "covey", 4.5, 7),
+    Target("pipelined, async handler / NATS", "pipelined", "covey-async", 2.5, 6),
+    Target("events / NATS", "events", "covey", 2.5, 5),
 )
 REGISTRY_TARGETS = (
     Target("put latency / etcd", "put", "covey", 2, 1),
