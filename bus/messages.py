@@ -119,11 +119,11 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     def cause(self, index: int = 0) -> str:
         """Return the trace id of an item. It defaults to the caller and the id of the request."""
-        explicit = self.causes[index if len(self.causes) > 1 else 0] if self.causes else ""
-        request_id = self.ids[index] if self.ids else 0
-        if explicit or not request_id:
+        if self.causes and (explicit := self.causes[index if len(self.causes) > 1 else 0]):
             return explicit
-        return f"{self.destination if self.kind in RESPONSE_KINDS else self.source}#{request_id}"
+        if self.ids and (request_id := self.ids[index]):
+            return f"{self.destination if self.kind in RESPONSE_KINDS else self.source}#{request_id}"
+        return ""
 
     def item_variant(self, index: int) -> ItemVariant:
         """Return the kind, topic, cluster and timeout of an item of a mixed batch."""

@@ -251,7 +251,7 @@ class Client:
         UpstreamError or ConnectionLost. In a handler, the call ends at that handler's deadline at the latest.
         """
         topic = f"{service}.{verb}"
-        destination = self._destination(service, node)
+        destination = self._destination(service, node) if node else service
         if timeout is None:
             timeout = MAX_TIMEOUT_SECONDS
         budget, call_id = timeout, 0

@@ -86,7 +86,9 @@ MAX_TRACE_IDS_LENGTH = 3000
 MAX_ERROR_CODES, MAX_ERROR_CODE_LENGTH = 200, 60
 """Maximum number and length of error codes that get their own counter."""
 
-REQUEST, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a function call.
+# Looking up an enum member costs as much as a function call.
+REQUEST, REPLY, ERROR, *_ = Kind
+LOOK, COMPONENT = Role.LOOK, Role.COMPONENT
 
 
 class Exchange:
@@ -305,7 +307,7 @@ class Exchange:
                     accept = self.pools.submit if target else self.pools.offer
                     jobs = split_into_jobs(origin, source, role, uid, key, header, body, now)
                     return [output for job in jobs for output in accept(service, job, now)]
-            if origin.in_flight + len(ids) > MAX_IN_FLIGHT * ROLE_SHARES[min(role, Role.COMPONENT)]:
+            if origin.in_flight + len(ids) > MAX_IN_FLIGHT * ROLE_SHARES[min(role, COMPONENT)]:
                 raise Overloaded(f"{origin.in_flight} requests are already in flight", "reduce concurrency")
             window, cluster, compressed = target.window, header.cluster, header.compressed
             if window is None:  # Only local clients have a flow-control window, so the target is another node.
@@ -336,7 +338,7 @@ class Exchange:
                 )
             )
             if window is not None and (
-                (role == Role.LOOK and window.messages >= MAX_QUEUE_FOR_READ_ONLY)
+                (role == LOOK and window.messages >= MAX_QUEUE_FOR_READ_ONLY)
                 or not window.try_add(REQUEST, len(frame) + len(body))
             ):
                 raise Overloaded(f"'{destination}' is overloaded", "try again later")
