@@ -134,17 +134,25 @@ def _format_status(row: dict[str, Any]) -> str:
     alerts = [*row["fired"], *row.get("gone", ())]
     counts = {"gone": len(row.get("gone", ())), "orphaned": sum("orphaned" in alert for alert in alerts)}
     parts = [f"{count} {kind}" for kind, count in counts.items() if count]
-    parts += map(_format_failure, row.get("failing", ()))
+    parts += _format_failures(row)
     return "; ".join([*parts, *map(_format_problem, row.get("problems", ()))]) or "ok"
 
 
-def _format_failure(entry: dict[str, Any]) -> str:
-    return f"response {entry['response']} is failing on node {entry['node']}: {entry['reason']}"
+def _format_failures(row: dict[str, Any]) -> list[str]:
+    groups: dict[tuple[str, str], list[int]] = {}
+    for entry in row.get("failing", ()):
+        groups.setdefault((entry["response"], entry["reason"]), []).append(entry["node"])
+    return [
+        f"response {name} is failing{_format_location(nodes)}: {reason}" for (name, reason), nodes in groups.items()
+    ]
+
+
+def _format_location(nodes: list[int]) -> str:
+    return f" on node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}" if nodes else ""
 
 
 def _format_problem(problem: dict[str, Any]) -> str:
-    nodes = problem["nodes"]
-    location = f" on node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}" if nodes else ""
+    location = _format_location(problem["nodes"])
     return f"{'undecided' if problem['kind'] == 'unknown' else 'not evaluable'}{location}: {problem['reason']}"
 
 
@@ -230,7 +238,7 @@ def _render_condition(data: dict[str, Any]) -> list[Block]:
     ]
     columns = ("node", "resource", "at", "what", "values", "responses")
     problems = [f"{_format_problem(problem)}\n  {problem['hint']}" for problem in data.get("problems", ())]
-    problems += map(_format_failure, data.get("failing", ()))
+    problems += _format_failures(data)
     table = Table(columns, rows, "the condition has never fired", cut=True)
     return [
         definition_fields(data, "records", "evaluable", "problems", "pending", "failing"),
@@ -250,12 +258,17 @@ def _qualifier(record: dict[str, Any]) -> str:
 def definition_fields(data: dict[str, Any], *without: str) -> Fields:
     """Render a definition, omitting the fields in `without`."""
     durations = {"for", "deadline", "repeat", "retry_for"}
-    pairs = [
-        (name, format_duration(value) if name in durations else value)
-        for name, value in data.items()
-        if name not in without
-    ]
+    pairs: list[tuple[str, Any]] = []
+    for name, value in data.items():
+        if name == "webhook":
+            pairs += [(f"webhook.{key}", _format_nested(part)) for key, part in value.items()]
+        elif name not in without:
+            pairs.append((name, format_duration(value) if name in durations else value))
     return Fields(pairs)
+
+
+def _format_nested(value: Any) -> str:
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
 def _format_outcomes(record: dict[str, Any], transition: dict[str, Any]) -> str:

@@ -146,6 +146,7 @@ condition test busy
 response define $new/conditions.yaml
 response ls
 response show note
+response show chat
 response test note
 condition undefine busy --yes
 response undefine note --yes
@@ -204,7 +205,7 @@ FILES = {
     "conditions.yaml": """
         covey: 1
         conditions: {busy: {class: Host, event: Load1 >= 0, responses: [note]}}
-        responses: {note: {log: info}}
+        responses: {note: {log: info}, chat: {webhook: {url: {file: /none}}, repeat: 4h, retry_for: 1h}}
     """,
 }
 

@@ -92,6 +92,7 @@ def test_an_alert_reaches_a_receiver_that_was_down_and_the_failure_shows_meanwhi
     }
     assert first.items() >= expected.items() and first["cluster"] == node.call("dcm", "local")["cluster_name"]
     assert (first["reminder"], reminder["reminder"]) == (0, 1) and first["id"] != reminder["id"]
+    assert "up fired (reminder 1): Host" in reminder["message"]
 
 
 def test_a_webhook_needs_the_admin_role_on_every_route(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,7 +46,8 @@ def format_transition(payload: Mapping[str, Any], node_name: str = "") -> str:
     details = [
         text for text in (resource, values, _STATUS_EXPLANATIONS.get(payload["what"]), payload.get("reason")) if text
     ]
-    return f"{payload['severity']}: {payload['condition']} {payload['what']}: {': '.join(details)}"
+    state = payload["what"] + (f" (reminder {payload['reminder']})" if payload["reminder"] else "")
+    return f"{payload['severity']}: {payload['condition']} {state}: {': '.join(details)}"
 
 
 def webhook_body(webhook: Webhook, payload: Mapping[str, Any], repeat: float, now: datetime) -> bytes:
@@ -82,4 +83,6 @@ def _alertmanager_alert(details: Mapping[str, Any], repeat: float, now: datetime
 
 
 def _format_values(values: Mapping[str, Any]) -> str:
-    return ", ".join(f"{name} {as_text(value) or 'unknown'}" for name, value in values.items())
+    """Format values for a person, who does not need all digits of a measurement."""
+    rounded = {name: round(value, 3) for name, value in values.items() if isinstance(value, float) and abs(value) >= 1}
+    return ", ".join(f"{name} {as_text(value) or 'unknown'}" for name, value in {**values, **rounded}.items())

@@ -24,11 +24,7 @@ def condition_findings(report: ConditionReport) -> Iterator[dict[str, Any]]:
             where = f" on {format_nodes(problem.nodes)}" if problem.nodes else ""
             message = f"the condition {name} is not evaluable{where}: {problem.reason}"
             yield _warning("doctor.condition", problem.nodes, message, problem.hint)
-    for entry in report.failing():
-        response, nodes = entry["response"], [entry["node"]]
-        where = f" on {format_nodes(nodes)}"
-        message = f"the response {response} to {name} has been failing{where} since {entry['since']}: {entry['reason']}"
-        yield _warning("doctor.delivery", nodes, message, f"fix it, and check with `covey response test {response}`")
+    yield from _delivery_findings(report)
     records = [record for record in report.records if (record.cls, record.node) not in report.orphaned]
     if gone := [record for record in records if report.state(record) == "gone"]:
         message = f"the condition {name} had fired for resources that are now gone: {_format_resources(gone)}"
@@ -63,6 +59,18 @@ def class_findings(differences: Sequence[str]) -> Iterator[dict[str, Any]]:
     """Report the classes that differ between nodes."""
     for message in differences:
         yield _warning("doctor.class_versions", [], message, "install the same plugin version on all nodes")
+
+
+def _delivery_findings(report: ConditionReport) -> Iterator[dict[str, Any]]:
+    """Report each failing response once, with the reason of the node where it has failed for longest."""
+    groups: dict[str, list[dict[str, Any]]] = {}
+    for entry in report.failing():
+        groups.setdefault(entry["response"], []).append(entry)
+    for response, entries in groups.items():
+        nodes, first = [entry["node"] for entry in entries], min(entries, key=lambda entry: entry["since"])
+        message = f"the response {response} to {report.name} has been failing on {format_nodes(nodes)}"
+        hint = f"fix it, and check with `covey response test {response} --node {first['node']}`"
+        yield _warning("doctor.delivery", nodes, f"{message} since {first['since']}: {first['reason']}", hint)
 
 
 def _format_resources(records: Sequence[Record]) -> str:
