@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from ..core.command_types import CommandGroup
+from ..core.imports import permanent_imports
 from ..core.options import Converter
 from ..core.output import Block, Fields, Table
 from ..core.session import NOT_IN_CLUSTER_HINT, Session, run_query
@@ -44,7 +45,8 @@ def status() -> int:
     Exits with code 3 if this node has no quorum; the output may then be stale. What cannot be read is shown as unknown,
     with the reason.
     """
-    from .overview import fetch_overview, render_overview
+    with permanent_imports():
+        from .overview import fetch_overview, render_overview
 
     async def request(session: Session) -> Any:
         data = await session.call("dcm", "cluster_status")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
@@ -112,6 +111,8 @@ def _mark_undefined(result: dict[str, Any], removals: set[Removal]) -> dict[str,
 
 async def _undefine(session: Session, removals: set[Removal]) -> dict[Removal, str]:
     """Remove resources as `covey resource undefine` does, and return the reason for each failure."""
+    import asyncio
+
     nodes, slots = await session.call("dcm", "node_ls"), asyncio.Semaphore(MAX_CONCURRENT_REMOVALS)
     failures: dict[Removal, str] = {}
 

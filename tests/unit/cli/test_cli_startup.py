@@ -35,7 +35,15 @@ print("LOADED " + json.dumps(sorted(sys.modules)))
 
 
 @pytest.mark.parametrize(
-    "words", [["--help"], ["tap", "--help"], ["registry", "get", "--help"], ["lab", "up", "--help"], ["node", "--help"]]
+    "words",
+    [
+        ["--help"],
+        ["tap", "--help"],
+        ["registry", "get", "--help"],
+        ["lab", "up", "--help"],
+        ["node", "--help"],
+        ["cluster", "--help"],
+    ],
 )
 def test_help_loads_nothing_heavy(words: list[str]) -> None:
     # -S and -I would hide the installed package. The editable install imports none of these modules.
