@@ -24,9 +24,7 @@ def install(*handlers: logging.Handler) -> None:
     """Make these the root logger's handlers, at the level `info`."""
     logging.basicConfig(handlers=handlers, force=True)
     for logger in map(logging.getLogger, (None, *OWN_LOGGERS)):
-        # Setting a level writes to every logger, which makes a forked process copy the pages that they are on.
-        if logger.level != logging.INFO:
-            logger.setLevel(logging.INFO)
+        _set_level(logger, logging.INFO)
     _installed[:] = handlers
 
 
@@ -35,7 +33,7 @@ def override_level(loggers: Iterable[str], level: Level) -> None:
     for name in loggers:
         logger = logging.getLogger(name)
         _, original = _overrides.pop(name, (0, logger.level))
-        logger.setLevel(original if level == "default" else level.upper())
+        _set_level(logger, original if level == "default" else logging.getLevelNamesMapping()[level.upper()])
         if level != "default":
             _overrides[name] = logger.level, original
 
@@ -53,6 +51,12 @@ def restore() -> None:
     root.handlers = [*_installed, *others]  # The old list may be in use for a record.
     for name in list(root.manager.loggerDict):
         logging.getLogger(name).disabled = False
+
+
+def _set_level(logger: logging.Logger, level: int) -> None:
+    # `setLevel` writes to every logger, which makes a forked process copy the pages that they are on.
+    if logger.level != level:
+        logger.setLevel(level)
 
 
 def _is_disabled() -> bool:

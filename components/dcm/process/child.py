@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import logging
 import os
 import signal
@@ -44,11 +43,9 @@ from ..node.config_file import roles_by_uid
 from ..settings import JOIN_TOPICS, STOP_TIMEOUT_SECONDS
 from ..storage.node_log import JournalFormatter, LogFile, ScrubbingFormatter
 from . import printed_output
-from .signal_state import die_with_parent, ignore_signal
+from .signal_state import die_with_parent, ignore_signal, set_process_name
 
 log = logging.getLogger(__name__)
-
-_PR_SET_NAME = 15
 
 MAX_REASON_BYTES = 2000
 """Maximum bytes of a failure reason; it must fit in a pipe buffer."""
@@ -74,8 +71,7 @@ def run_child(name: str, parent: int, work: Callable[[], None], reason_pipe: int
         return 1
     # A signal to the parent's process group is meant for the node, and the parent then stops its children in order.
     os.setpgid(0, 0)
-    # The kernel limits a process name to 15 bytes.
-    ctypes.CDLL(None).prctl(_PR_SET_NAME, f"covey:{name}".encode()[:15], 0, 0, 0)
+    set_process_name(f"covey:{name}")
     ignore_signal(signal.SIGINT)
     set_up_logging(name, log_file)
     try:
@@ -240,7 +236,8 @@ def _entry_point(
         return partial(run_controllers, plugins=plugins, name=name.partition(":")[2], alone=own_process)
     if is_plugin(name):
         return run_plugin
-    module, _, function = dict(plugins.call("covey_component"))[name].main.partition(":")
+    # No plugin can replace or change a core component, so its declaration is read directly.
+    module, _, function = import_module(f"covey.components.{name}").covey_component().main.partition(":")
     main: Callable[[ComponentContext], Coroutine[Any, Any, None]] = getattr(import_module(module), function)
     return main
 

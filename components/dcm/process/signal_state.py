@@ -11,6 +11,8 @@ import os
 import signal
 
 _PR_SET_PDEATHSIG = 1
+_PR_SET_NAME = 15
+_prctl = ctypes.CDLL(None).prctl
 
 _RESTORED = (signal.SIGPIPE, signal.SIGXFSZ)
 """Ignored by Python itself, and restored by `subprocess`."""
@@ -26,9 +28,14 @@ def ignore_signal(number: int) -> None:
 
 def die_with_parent(parent: int) -> bool:
     """Have the kernel kill this process when its parent exits. Return whether the parent is still alive."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     # No signal comes if the parent exited before that call.
     return os.getppid() == parent
+
+
+def set_process_name(name: str) -> None:
+    """Set the name that `ps` shows. The kernel limits it to 15 bytes."""
+    _prctl(_PR_SET_NAME, name.encode()[:15], 0, 0, 0)
 
 
 def fork() -> int:

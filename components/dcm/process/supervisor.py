@@ -23,10 +23,16 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
+import msgspec
+
+from ....bus.rpc.component_context import Local
 from ....controllers.commands.pidfd import pidfd_open
 from ....controllers.runtime.runner import preload
+from ....controllers.schema.classes import ClassDescription
 from ....errors import AlreadyRunning, CoveyError
 from ....plugins.manager import PluginManager
+from ...groups.messages import GroupsMessage
+from ...liveness.messages import LivenessMessage
 from ..health import probes
 from ..node.config_file import reloadable_settings, with_reloaded_settings
 from ..node.scheduling import StarvationMonitor
@@ -55,6 +61,9 @@ PRELOADED_MODULES = (
     "zmq.utils.z85",
 )
 """Modules imported before forking."""
+
+PRELOADED_TYPES = (Local, ClassDescription, GroupsMessage, LivenessMessage)
+"""Large types that children decode when they start. msgspec analyses a struct only for its first decoder."""
 
 BROKER_READY_TIMEOUT_SECONDS = 10.0
 """Seconds the broker may take to bind its sockets, unless it is waiting for a CPU."""
@@ -352,6 +361,8 @@ def import_components() -> None:
 
 def preload_shared(plugins: PluginManager, controllers: Mapping[str, Any]) -> None:
     """Import what forked children need, then freeze it so that garbage collection leaves those pages shared."""
+    for message_type in PRELOADED_TYPES:
+        msgspec.msgpack.Decoder(message_type)
     import_components()
     child.load_core_components(plugins)
     preload(plugins, controllers)
