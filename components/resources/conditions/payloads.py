@@ -83,6 +83,7 @@ def _alertmanager_alert(details: Mapping[str, Any], repeat: float, now: datetime
 
 
 def _format_values(values: Mapping[str, Any]) -> str:
-    """Format values for a person, who does not need all digits of a measurement."""
+    """Format values for a person, who needs neither empty ones nor all digits of a measurement."""
     rounded = {name: round(value, 3) for name, value in values.items() if isinstance(value, float) and abs(value) >= 1}
-    return ", ".join(f"{name} {as_text(value) or 'unknown'}" for name, value in {**values, **rounded}.items())
+    texts = {name: "unknown" if value is None else as_text(value) for name, value in {**values, **rounded}.items()}
+    return ", ".join(f"{name} {text}" for name, text in texts.items() if text)

@@ -35,7 +35,9 @@ def receiver() -> Iterator[Receiver]:
 
 def body_of(**settings: Any) -> bytes:
     record = Record("full", "", "Disk", "1-a", {"Name": AWKWARD}, 1)
-    transition = Transition(1, "fired", "2026-03-01T00:00:00.000Z", {"Used": 95.123456}, reason="slow")
+    transition = Transition(
+        1, "fired", "2026-03-01T00:00:00.000Z", {"Used": 95.123456, "Note": "", "Size": None}, reason="slow"
+    )
     payload = build_payload(Condition(cls="Disk", event=""), record, transition)
     payload |= {"cluster": "prod", "node_name": "n1", "sender": "n2"}
     return webhook_body(Webhook("", **settings), payload, 60.0, datetime(2026, 3, 1, tzinfo=UTC))
@@ -57,7 +59,7 @@ def failure(webhook: Webhook, timeout: float = 30.0) -> str:
 def test_each_field_of_the_default_body_is_a_placeholder() -> None:
     body = json.loads(body_of())
     assert body.keys() - {"what"} == set(FIELDS)
-    assert body["message"] == f"[prod] warning: full fired: Disk {AWKWARD} on node n1: Used 95.123: slow"
+    assert body["message"] == f"[prod] warning: full fired: Disk {AWKWARD} on node n1: Used 95.123, Size unknown: slow"
 
 
 def test_a_value_stays_text_in_each_content_type() -> None:
