@@ -78,7 +78,8 @@ if TYPE_CHECKING:
     from .plugins.hookspecs import IdentitySource as IdentitySource
     from .plugins.hookspecs import hookimpl as hookimpl
 
-    __version__: str
+__version__ = "0.3.0"
+"""The version of the code that is running. Package metadata could already describe an upgrade."""
 
 _HOMES: dict[str, str] = {
     **dict.fromkeys(("Client", "describe"), "bus.rpc.client"),
@@ -125,12 +126,8 @@ _HOMES: dict[str, str] = {
 
 
 def _load(name: str) -> Any:
-    if name == "__version__":
-        from importlib.metadata import version
-
-        value: Any = version("covey")
-    elif name == "__all__":  # for `help(covey)`
-        value = sorted({*_HOMES, *_errors()})
+    if name == "__all__":  # for `help(covey)`
+        value: Any = sorted({*_HOMES, *_errors()})
     elif name in ("errors", "testing"):
         value = import_module(f".{name}", __name__)
     elif name in _HOMES:
@@ -148,7 +145,7 @@ if not TYPE_CHECKING:  # a type checker would accept any misspelt name
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_HOMES, *_errors(), "__version__"})
+    return sorted({*globals(), *_HOMES, *_errors()})
 
 
 def _errors() -> dict[str, Any]:

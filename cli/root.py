@@ -223,9 +223,9 @@ def _make_root(name: str, **attributes: Any) -> Root:
 def _version_option() -> click.Option:
     def show(context: click.Context, _: click.Parameter, requested: bool) -> None:
         if requested:
-            from importlib import metadata
+            from .. import __version__
 
-            click.echo(f"covey {metadata.version('covey')}")
+            click.echo(f"covey {__version__}")
             context.exit()
 
     return click.Option(

@@ -13,6 +13,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 
 from .fields.field_types import ResolvedPath, resolve_path
 from .file_modes import read_obstacle, source_of
+from .install_hints import install_hint, requirements_of
 from .loading.error_locator import Problem
 from .loading.error_messages import validation_error
 from .loading.findings import quoted
@@ -21,7 +22,10 @@ DEFAULT_PREFIX = "/covey"
 MAX_ENDPOINTS = 16
 MAX_PREFIX_BYTES = 256
 
-INSTALL_HINT = "install covey[etcd]: run `pip install '.[etcd]'` in covey's source directory"
+
+def etcd_install_hint() -> str:
+    """Return how to install the etcd client library."""
+    return install_hint(*requirements_of("etcd"))
 
 
 def has_etcd_client() -> bool:
@@ -97,7 +101,7 @@ class RegistrySection(_Section):
     engine: Literal["embedded", "etcd"] = Field(
         default="embedded",
         description="embedded: covey replicates the registry itself. etcd: use an existing etcd cluster, which needs "
-        "covey[etcd]. Applies to clusters that this node bootstraps or restores. Default embedded.",
+        "the etcd client library. Applies to clusters that this node bootstraps or restores. Default embedded.",
         examples=["etcd"],
     )
     endpoints: tuple[Annotated[str, AfterValidator(_validate_endpoint)], ...] = Field(
@@ -143,7 +147,9 @@ class RegistrySection(_Section):
                 "config.missing", "'registry' needs both 'user' and 'password', or neither", "", at_key=True
             )
         if not has_etcd_client():
-            raise validation_error("bad_value", "engine: etcd needs the etcd client library", INSTALL_HINT, at_key=True)
+            raise validation_error(
+                "bad_value", "engine: etcd needs the etcd client library", etcd_install_hint(), at_key=True
+            )
         return self
 
 

@@ -251,7 +251,7 @@ def _pyproject() -> dict[str, dict[str, dict[str, list[str]]]]:
 
 
 def test_the_version_matches_pyproject() -> None:
-    assert covey.__version__ == _pyproject()["project"]["version"]  # type: ignore[comparison-overlap]
+    assert covey.__version__ == _pyproject()["project"]["version"]
 
 
 def test_every_pure_module_is_listed() -> None:

@@ -14,7 +14,8 @@ error: {schema: text, error: &error {code: text, message: text, hint: text}}
 # The envelope's `data` field.
 answers:
   node.ls: [&node {number: int, name: text, id: text, boot_id~: text,
-    state: online|offline|pending online|pending offline, addresses: [text], port: int, definition_id: text}]
+    state: online|offline|pending online|pending offline, addresses: [text], port: int, definition_id: text,
+    (version)~: text}]
   node.show: &node_show {<<: *node, (phase): text, (reason): text, (code): text, (waiting_for): [text]}
   node.init: {file: text, key_file~: text, key~: text, adapters: [text], written: bool}
   node.install: {unit: text, written: bool}

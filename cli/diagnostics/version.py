@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from ... import __version__
 from ..core.command_types import standalone_command
 from ..core.output import Block, Fields
 from ..core.session import print_local_result
@@ -21,7 +22,7 @@ def command() -> int:
     from importlib import metadata
 
     data: dict[str, Any] = {
-        "covey": metadata.version("covey"),
+        "covey": __version__,
         "python": platform.python_version(),
         "system": f"{platform.system()} {platform.release()} {platform.machine()}",
         "libraries": {},

@@ -134,7 +134,7 @@ def _locked_lab_directory(directory: Path) -> Iterator[None]:
 
 def _etcd_member_count(directory: Path, nodes: int | None, engine: str | None, members: int | None) -> int:
     """Return the number of etcd members, which is 0 for the embedded engine and fixed for an existing lab."""
-    from ...config.registry import INSTALL_HINT, has_etcd_client
+    from ...config.registry import etcd_install_hint, has_etcd_client
     from . import etcd, layout
 
     if layout.exists(directory):
@@ -151,7 +151,7 @@ def _etcd_member_count(directory: Path, nodes: int | None, engine: str | None, m
     if count:
         etcd.find_program()
         if not has_etcd_client():
-            raise Refused("the etcd engine needs the etcd client library", INSTALL_HINT)
+            raise Refused("the etcd engine needs the etcd client library", etcd_install_hint())
     return count
 
 

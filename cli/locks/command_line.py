@@ -55,7 +55,7 @@ def _is_option(word: str) -> bool:
 
 
 def _needs_released_syntax(words: Sequence[str]) -> bool:
-    """Return whether the words after the program were evidently written for release 6645589.
+    """Return whether the words after the program were evidently written for release 0.2.0.
 
     That release read its options anywhere before the first `--`. Lines such as `./job --no-wait` and
     `pg_dump -- -h HOST` did what their authors intended, so they keep their meaning.

@@ -148,7 +148,7 @@ def install(file: Path, unit: Path | None) -> int:
 
 @command.subcommand("ls", examples=["covey node ls", "covey node ls -o json"])
 def ls() -> int:
-    """List the cluster's nodes with their states and addresses.
+    """List the cluster's nodes with their states, addresses and versions of covey.
 
     \b
     online           a fully configured member
@@ -156,6 +156,7 @@ def ls() -> int:
     pending offline  a member that is leaving
     offline          defined, but not currently a member
     """
+    from .versions import add_versions
 
     async def request(session: Session) -> Any:
         status = await session.call("dcm", "cluster_status")
@@ -166,12 +167,13 @@ def ls() -> int:
             session.warnings.append("this node is offline: the state of other nodes is unknown")
         elif status["nodes"] and not status["quorate"]:
             session.warnings.append("this node has no quorum: the state of other nodes may be stale")
-        return status["nodes"]
+        return await add_versions(session, status["nodes"])
 
     def render(data: list[dict[str, Any]]) -> list[Block]:
         from ..cluster.commands import NODE_COLUMNS, node_rows  # Imported late, to keep it out of the daemon.
 
-        return [Table(NODE_COLUMNS, node_rows(data), "this node is not in a cluster")]
+        rows = [(*row, node["version"]) for row, node in zip(node_rows(data), data, strict=True)]
+        return [Table((*NODE_COLUMNS, "version"), rows, "this node is not in a cluster")]
 
     return run_query(request, render)
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from ...config.install_hints import install_hint
 from ...errors import CoveyError, InvalidFile, UsageError
 from ..core.command_types import standalone_command
 from ..core.file_arguments import NamedPath
@@ -98,7 +99,7 @@ def test(directory: str, arguments: tuple[str, ...]) -> int:
     if directory.startswith("-") or directory.partition("::")[0].endswith(".py"):  # DIR was omitted.
         directory, arguments = ".", (directory, *arguments)
     if find_spec("pytest") is None:
-        raise CoveyError("pytest is not installed", "pip install pytest")
+        raise CoveyError("pytest is not installed", install_hint("pytest"))
     _require_package(Path(directory))
     command = [sys.executable, "-m", "pytest", "-p", "covey.testing", "--rootdir", ".", *arguments]
     stdout = None if settings().output in (None, "table") else sys.stderr

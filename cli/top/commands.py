@@ -7,6 +7,7 @@ from functools import partial
 
 import click
 
+from ...config.install_hints import install_hint, requirements_of
 from ..core.command_types import standalone_command
 from ..core.options import DURATION, settings
 from ..core.output import Stream, print_blocks, print_note
@@ -29,8 +30,8 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
     Shows the request rate and latency of each RPC method since the previous sample, including the requests of `top`
     itself. Press `p` to pause, `/` to filter and `q` or Ctrl-C to quit.
 
-    The interactive screen requires the `top` extra: run `pip install '.[top]'` in covey's source directory. Without it,
-    or with --count, samples are printed as text, or as NDJSON in a pipe.
+    The interactive screen requires the library textual. Without it, or with --count,
+    samples are printed as text, or as NDJSON in a pipe.
 
     --recording shows the first node in a recording and does not need a running node. Each sample covers --every of
     recorded time; the screen shows one per second.
@@ -43,10 +44,8 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
         try:
             from .screen import Top
         except ImportError:
-            print_note(
-                "the interactive screen needs `pip install '.[top]'` in covey's source directory; using plain output, "
-                "press Ctrl-C to stop"
-            )
+            hint = install_hint(*requirements_of("top"))
+            print_note(f"using plain output, press Ctrl-C to stop; for the interactive screen, {hint}")
             screen = False
 
     async def show(source: SampleSource, interval: float) -> int:

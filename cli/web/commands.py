@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...config.install_hints import install_hint, requirements_of
 from ...errors import CoveyError, InvalidFile
 from ..core.command_types import standalone_command
 from ..core.file_arguments import NamedPath
@@ -59,7 +60,7 @@ def command(
     /api/NOUN/VERB returns the JSON of read-only commands, and /healthz responds with 200 while the node is online and
     has quorum. With FILE, the console shows a `covey tap` recording and needs no running node.
 
-    Requires the `web` extra: run `pip install '.[web]'` in covey's source directory.
+    Requires the library aiohttp.
     """
     import asyncio
 
@@ -71,7 +72,7 @@ def command(
     except ModuleNotFoundError as error:
         if error.name != "aiohttp":
             raise
-        hint = "run `pip install '.[web]'` in covey's source directory"
+        hint = install_hint(*requirements_of("web"))
         raise CoveyError("the web console needs aiohttp", hint) from None
     stream = Stream(settings())
 

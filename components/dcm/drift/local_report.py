@@ -13,12 +13,12 @@ from typing import Any, Literal
 
 import msgspec
 
+from .... import __version__
 from ....bus.transport.keys import load_keys
 from ....config.cluster import Server
 from ....errors import CoveyError, InvalidFile, Refused, SecretFileError
 from ..definitions import endpoint
 from ..enrolment.local_state import LocalState
-from ..health.probes import installed_version
 from ..network.resolver import lookup_host
 from ..node.plugin_status import CONTROLLERS, PluginList
 from ..node.state import LocalNode
@@ -60,7 +60,7 @@ class LocalReporter:
             secrets = ()
             differences.append(Difference("secret", error.message, error.hint))
         return Report(
-            installed_version(),
+            __version__,
             self._local_node.config.liveness.interval,
             # A shipped plugin is covered by covey's own version, and a shadowed one is never loaded.
             {each.name: each.version for each in self._plugins.installed() if not (each.shipped or each.shadowed)},

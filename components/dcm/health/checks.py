@@ -132,9 +132,8 @@ def _compare_versions(node: int | None, subject: str, report: NodeReport, own: N
         )
     elif report.version != own.version:
         hint = "this is expected during a rolling upgrade; upgrade all nodes to the same version"
-        yield Finding(
-            "doctor.version", "warning", node, f"{subject} runs covey {report.version}, not {own.version}", hint
-        )
+        version = "0.1.0 or 0.2.0" if report.version == "0.1.0" else report.version  # Both report the former.
+        yield Finding("doctor.version", "warning", node, f"{subject} runs covey {version}, not {own.version}", hint)
 
 
 def _check_clock(node: int | None, subject: str, skew: float) -> Iterator[Finding]:

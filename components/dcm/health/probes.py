@@ -14,12 +14,12 @@ import shutil
 import time
 from collections.abc import Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from .... import __version__
 from ....bus.messages import PROTOCOL
 from ....bus.rpc.client import Client
 from ....config.host import interfaces
@@ -46,18 +46,10 @@ MAX_PROBLEM_LENGTH = 120
 _KEY_SUFFIX = re.compile(r"#[0-9a-f]{64}")
 
 
-@cache
-def installed_version() -> str:
-    """Return the installed version of covey."""
-    from importlib.metadata import version
-
-    return version("covey")
-
-
 async def node_report(probes: Iterable[Coroutine[Any, Any, ProbeResult]] = ()) -> NodeReport:
     """Run the probes concurrently and return this node's report."""
     results = await asyncio.gather(*probes)
-    return NodeReport(installed_version(), PROTOCOL, time.time(), tuple(results))
+    return NodeReport(__version__, PROTOCOL, time.time(), tuple(results))
 
 
 def without_offline_nodes(report: NodeReport, offline: Iterable[NodeDefinition]) -> NodeReport:

@@ -33,7 +33,6 @@ from ....errors import AlreadyRunning, CoveyError
 from ....plugins.manager import PluginManager
 from ...groups.messages import GroupsMessage
 from ...liveness.messages import LivenessMessage
-from ..health import probes
 from ..node.config_file import reloadable_settings, with_reloaded_settings
 from ..node.scheduling import StarvationMonitor
 from ..storage.layout import Layout
@@ -366,8 +365,6 @@ def preload_shared(plugins: PluginManager, controllers: Mapping[str, Any]) -> No
     import_components()
     child.load_core_components(plugins)
     preload(plugins, controllers)
-    # The result is not needed. The call imports `importlib.metadata`, so that the children share it.
-    probes.installed_version()
     gc.freeze()
 
 

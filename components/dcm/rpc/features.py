@@ -1,9 +1,10 @@
-"""Tells other nodes which stored settings this node supports."""
+"""Tells other nodes which version this node runs, and which stored settings it supports."""
 
 from __future__ import annotations
 
 import logging
 
+from .... import __version__
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.service import verb
 from ....errors import CoveyError
@@ -20,6 +21,11 @@ class FeatureHandlers:
     def __init__(self, rpc: RpcContext) -> None:
         self._local_node = rpc.local_node
         self._daemon = rpc.daemon
+
+    @verb()
+    def version(self) -> str:
+        """Return the version of covey that this node is running."""
+        return __version__
 
     @verb()
     def features(self) -> list[str]:

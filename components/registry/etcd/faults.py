@@ -15,7 +15,7 @@ HINTS: dict[Kind, str] = {
     "rolled_back": "restore newer data, or continue from the older data with `covey registry accept-rollback`",
     "missing": "check `registry.endpoints` and `registry.prefix`, or restore an etcd snapshot or a covey backup",
     "obsolete": "this node stops serving the old data once it has read the new server list",
-    "unconfigured": "give this node the same `registry` section as the other servers, and install covey[etcd]",
+    "unconfigured": "give this node the same `registry` section as the other servers, and the etcd client library",
 }
 
 

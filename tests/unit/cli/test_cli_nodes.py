@@ -50,9 +50,10 @@ def test_show_fails_and_ls_works_outside_a_cluster(covey, nodes) -> None:
 
 
 def test_ls_prints_a_table_and_warns_without_quorum(covey, nodes) -> None:
+    nodes.responses["dcm", "version"] = "0.3.0"
     lines = covey("node", "ls").stdout.splitlines()
-    assert lines[0].split() == ["NUMBER", "NAME", "STATE", "ADDRESSES", "ID"]
-    assert lines[2].split() == ["2", "db", "offline", "127.1.0.2/16", "b"]
+    assert lines[0].split() == ["NUMBER", "NAME", "STATE", "ADDRESSES", "ID", "VERSION"]
+    assert lines[2].split() == ["2", "db", "offline", "127.1.0.2/16", "b", "-"]
     assert covey("node", "ls").stderr == ""
     nodes.responses["dcm", "cluster_status"] = {"nodes": NODES, "quorate": False}
     assert "has no quorum" in covey("node", "ls").stderr

@@ -37,10 +37,13 @@ def test_json_output_has_an_envelope(covey, bus) -> None:
 
 
 def test_yaml_output_has_the_same_envelope(covey, bus) -> None:
-    bus.responses["dcm", "cluster_status"] = {"nodes": [{"number": 1, "name": "no"}], "quorate": True}
+    bus.responses["dcm", "cluster_status"] = {
+        "nodes": [{"number": 2, "name": "no", "state": "offline"}],
+        "quorate": True,
+    }
     envelope = yaml.safe_load(covey("node", "ls", "-o", "yaml").stdout)
     assert envelope["schema"] == "covey/node.ls/1"
-    assert envelope["data"] == [{"number": 1, "name": "no"}]
+    assert envelope["data"] == [{"number": 2, "name": "no", "state": "offline", "version": None}]
 
 
 def test_offline_commands_have_no_cluster(covey) -> None:

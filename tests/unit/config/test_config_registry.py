@@ -56,4 +56,4 @@ def test_invalid_section_is_reported(folder: Path, section: str, message: str) -
 def test_a_missing_extra_is_named(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "find_spec", lambda name: None)
     (finding,) = check_node(write_node_file(folder, ETCD))
-    assert "covey[etcd]" in finding.hint
+    assert "aetcd" in finding.hint and "covey[" not in finding.hint

@@ -1,0 +1,27 @@
+"""Says how to install an optional library.
+
+A hint names the libraries themselves. covey is not on a package index, where its name could belong to somebody else.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from importlib.util import find_spec
+
+
+def requirements_of(extra: str) -> list[str]:
+    """Return the libraries of one of covey's extras, with their version bounds."""
+    from importlib.metadata import requires
+
+    entries = (entry.partition(";") for entry in requires("covey") or ())
+    return [requirement.strip() for requirement, _, marker in entries if marker.strip() == f'extra == "{extra}"']
+
+
+def install_hint(*requirements: str) -> str:
+    """Return a hint with the command that installs libraries for the running interpreter."""
+    if find_spec("pip") is not None:
+        command = [sys.executable, "-m", "pip", "install", *requirements]
+    else:
+        command = ["pip", "--python", sys.executable, "install", *requirements]
+    return f"run `{shlex.join(command)}`"

@@ -1,0 +1,22 @@
+"""A hint installs the missing libraries for the running interpreter, and never a package named covey."""
+
+import shlex
+import sys
+
+import pytest
+from covey.config import install_hints
+
+
+@pytest.mark.parametrize(("extra", "library"), [("web", "aiohttp"), ("top", "textual"), ("etcd", "aetcd")])
+def test_a_hint_names_the_libraries_with_their_bounds(extra, library):
+    hint = install_hints.install_hint(*install_hints.requirements_of(extra))
+    words = shlex.split(hint.removeprefix("run `").removesuffix("`"))
+    assert words[:4] == [sys.executable, "-m", "pip", "install"]
+    assert words[4].startswith(library) and ">=" in words[4]
+    assert not any("covey" in word or "pytest" in word for word in words[4:])
+
+
+def test_an_environment_without_pip_is_named_to_another_pip(monkeypatch):
+    monkeypatch.setattr(install_hints, "find_spec", lambda name: None)
+    monkeypatch.setattr(sys, "executable", "/my env/python")
+    assert install_hints.install_hint("pytest") == "run `pip --python '/my env/python' install pytest`"
