@@ -148,7 +148,7 @@ sim-hours: $(INSTALLED)
 soak: $(INSTALLED)
 	$(BIN)/python bench/checks/soak.py
 
-ETCD_TESTS := apply declared define enrolment failover groups locks move
+ETCD_TESTS := apply declared define enrolment failover groups health locks move
 
 chaos: $(INSTALLED)
 	$(BIN)/python bench/checks/registry_chaos.py --engine $(or $(ENGINE),embedded)

@@ -649,3 +649,37 @@ def test_the_registry_loses_a_network_only_once_most_servers_can_try_the_rest(re
         upgrade(second)
         result = first.wait("the change", lambda _: True, ask=("dcm", "subnet_modify"), **change)
         assert result["warnings"] == ["it is unknown whether the new routes work for n3 (older release)"]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_upgraded_node_reports_the_health_of_old_nodes_and_their_primary(release: str, tmp_path: Path) -> None:
+    notes = tmp_path / "notes"
+    notes.touch()
+    command = ["/bin/sh", "-c", f'echo "$COVEY_KEY_Name $COVEY_WHAT" >> {notes}']
+    condition = {"class": "ClusterNode", "event": 'State == "down"', "responses": ["note"]}
+    file = {
+        "covey": 1,
+        "conditions": {"node-down": condition},
+        "responses": {"note": {"command": command, "on": "both"}},
+    }
+
+    def has_state(name: str, state: str) -> Callable[[Any], bool]:
+        return lambda listed: (
+            {"Name": name, "State": state}.items()
+            <= next(row["attributes"].items() for row in listed["items"] if row["key"]["Name"] == name)
+        )
+
+    with nodes_of(release, release, CURRENT, isolation="inline") as cluster:
+        primary, old, new = form_with_three_servers(cluster)
+        new.call("resources", "condition_define", text=json.dumps(file))
+        old.call("dcm", "node_offline", wait=True, timeout=60)
+        new.wait("n2 to be offline", has_state("n2", "offline"), ask=("resources", "ls"), cls="ClusterNode")
+        old.call("dcm", "node_online", timeout=60)
+        cluster.wait_online()
+        cluster.wait_voting(1, 2, 3)
+        primary.kill()
+        block_until(notes.read_text, "the alert")
+        primary.start()
+        block_until(lambda: "rearmed" in notes.read_text(), "the recovery")
+        assert notes.read_text().splitlines() == ["n1 fired", "n1 rearmed"]
+        assert [row["name"] for row in old.call("resources", "condition_ls")] == ["node-down"]
