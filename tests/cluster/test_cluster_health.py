@@ -94,11 +94,13 @@ def check_a_node_and_its_observer(cluster: Cluster, receiver: Receiver) -> None:
 def check_lost_quorum(cluster: Cluster, receiver: Receiver) -> None:
     """The last node reports the loss by itself. The alert about the first node, which stays down, is not repeated."""
     first, second, third = cluster
+    on_etcd = "etcd" in third.call("registry", "status")  # Then a single server has quorum.
+    alert = ("node-down", "n2") if on_etcd else ("quorum-lost", "n3")
     second.kill()
-    expect(receiver, "quorum-lost", "n3", "fired")
-    assert all(row["unreadable"] for row in third.call("resources", "ls", cls="ClusterNode")["items"])
+    expect(receiver, *alert, "fired")
+    assert on_etcd or all(row["unreadable"] for row in third.call("resources", "ls", cls="ClusterNode")["items"])
     second.start()
-    expect(receiver, "quorum-lost", "n3", "fired", "rearmed")
+    expect(receiver, *alert, "fired", "rearmed")
     second.wait_online()
     assert states(receiver, "node-down", "n1") == ["fired"]
     first.start()

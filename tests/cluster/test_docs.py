@@ -40,10 +40,10 @@ def pages_with(*languages: str) -> list[Path]:
 
 
 def yaml_blocks() -> Iterator[object]:
-    """Yield one test case per YAML block. The conditions file is covered by test_config_conditions.py."""
+    """Yield one test case per YAML block. Conditions files need classes, so unit tests cover them."""
     for page in PAGES:
         for number, (_, text) in enumerate(blocks(page, "yaml")):
-            if page.name != "conditions.md":
+            if page.name not in ("conditions.md", "health.md"):
                 yield pytest.param(text, id=f"{page.name}-{number}")
 
 

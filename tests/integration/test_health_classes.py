@@ -73,6 +73,7 @@ def test_a_planned_departure_is_no_alert_but_a_stopped_daemon_must_return(
     third.call("dcm", "node_online", timeout=60)
     advance_until(clock, lambda: len(history(first, "node-down")) > 1)
     assert history(first, "node-down") == [("n3", "fired"), ("n3", "rearmed")]
+    assert history(first, "quorum-lost") == []
     assert [item["key"] for item in first.call("registry", "ls", prefix="/departures/")["items"]] == ["/departures/2"]
 
 
@@ -93,6 +94,7 @@ def test_a_plugins_class_and_a_users_condition_keep_their_names(
     node.call("resources", "condition_define", text=text)
     clock.advance("1m")
     assert history(node, "service-down") == [("theirs", "fired")]
-    assert "doctor.unreadable" not in [finding["code"] for finding in node.call("dcm", "doctor", timeout=60)]
+    (finding,) = node.call("resources", "findings")
+    assert finding["message"].startswith("the built-in condition node-down is off")
     node.call("resources", "condition_undefine", name="service-down")
     assert history(node, "service-down") == []

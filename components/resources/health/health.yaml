@@ -53,7 +53,7 @@ classes:
     key: [Name]
     attributes:
       Name:             {type: string, kind: persistent, summary: The node's name.}
-      Quorate:          {type: bool, kind: dynamic, summary: Whether the node has quorum; null during its first minute without a view.}
+      Quorate:          {type: bool, kind: dynamic, summary: Whether the node has quorum; null while it joins or leaves.}
       StateFree:        {type: uint64, kind: dynamic, unit: By, summary: Free space for the state directory.}
       StatePercentUsed: {type: float64, kind: dynamic, unit: '%', summary: Used share of that file system.}
     poll: {every: 10s}

@@ -45,6 +45,7 @@ MIN_INTERVAL_SECONDS = 1.0
 """The shortest pause between two background reads of a class, and the first delay after a failure."""
 
 FAILOVER_PREFIX = "/failover/"
+NODE_STATE_TOPIC = "dcm.state"
 
 
 class HealthMonitor:
@@ -86,6 +87,7 @@ class HealthMonitor:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._runner.driver.failed())
                 tasks.create_task(self.local_alerts.run())
+                tasks.create_task(self._follow_node_state())
                 tasks.create_task(self._follow_views())
                 tasks.create_task(self._follow_assignment())
                 tasks.create_task(self._follow_failover())
@@ -156,10 +158,15 @@ class HealthMonitor:
     async def _follow_views(self) -> None:
         async with self._bus.subscribe(VIEW_TOPIC) as events:
             async for event in events:
-                self._sources.note_view([member["number"] for member in event.body["members"]], event.body["quorate"])
+                self._sources.note_view(event.body["members"], event.body["quorate"])
                 self._assignment_outdated.set()
                 for cls in (CLUSTER_NODE, CLUSTER_REGISTRY, FAILOVER_SERVICE, NODE_HEALTH):
                     self._outdated[cls].set()
+
+    async def _follow_node_state(self) -> None:
+        async with self._bus.subscribe(NODE_STATE_TOPIC) as events:
+            async for event in events:
+                self._sources.is_leaving = event.body["state"] == "leaving"
 
     async def _follow_failover(self) -> None:
         """Notice changes to the services between two polls. Only the evaluating node needs to."""

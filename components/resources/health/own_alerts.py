@@ -35,15 +35,13 @@ class OwnAlerts:
                 continue  # `covey condition ls` says why.
             match evaluator.rule.selects(reading):
                 case True:
-                    state = evaluator.evaluate(now, reading, self._recorded_state(name, condition))
+                    state = evaluator.evaluate(now, reading, self._recorded_state(name, condition, row["id"]))
                 case selected:
                     state = None if selected is None else "rearmed"
             if state is not None:
                 values = {**row["attributes"], **evaluator.values}
                 self._alerts.set_state(name, condition.cls, row["id"], row["key"], state, values)
 
-    def _recorded_state(self, name: str, condition: Condition) -> StoredStatus:
-        states = [
-            record.status(condition.rules_digest) for record in self._alerts.records() if record.condition == name
-        ]
-        return "fired" if "fired" in states else "rearmed"
+    def _recorded_state(self, name: str, condition: Condition, identity: str) -> StoredStatus:
+        records = [record for record in self._alerts.records() if (record.condition, record.id) == (name, identity)]
+        return "fired" if any(record.status(condition.rules_digest) == "fired" for record in records) else "rearmed"

@@ -39,6 +39,7 @@ class HealthSources:
 
     def __init__(self, context: ComponentContext) -> None:
         self.quorate: bool | None = None
+        self.is_leaving = False
         self.maintains_departures = False
         self._context = context
         self._bus = context.bus
@@ -51,10 +52,11 @@ class HealthSources:
         }
         """Each node's definition id, and since when it is known here."""
 
-    def note_view(self, members: Collection[int], quorate: bool) -> None:
-        """Take note of a view, or of a change of quorum."""
-        self.quorate = quorate
-        self._former_members.update(members)
+    def note_view(self, members: Collection[Mapping[str, Any]], quorate: bool) -> None:
+        """Take note of a view, or of a change of quorum. A retained event may date from an earlier boot."""
+        if self.quorate is not None or any(member["boot_id"] == self._context.local.boot_id for member in members):
+            self.quorate = quorate
+            self._former_members.update(member["number"] for member in members)
 
     async def read(self, cls: str) -> Listing:
         """List a class. A failure is part of the result."""
@@ -79,6 +81,8 @@ class HealthSources:
         local, quorate = self._context.local, self.quorate
         if quorate is None and self._clock() - self._started_at >= JOIN_GRACE_SECONDS:
             quorate = False
+        if self.is_leaving and not quorate:  # A node gives up quorum when it leaves, which is not a loss.
+            quorate = None
         values: dict[str, Any] = {"Quorate": quorate, "StateFree": None, "StatePercentUsed": None}
         with suppress(OSError):
             _, used, free = await self._context.run_blocking(shutil.disk_usage, local.state_dir)

@@ -57,7 +57,7 @@ from ..timestamps import current_timestamp
 from .change_router import audit
 from .cluster_queries import ClusterQueries
 from .condition_status import ConditionStatus, find_incompatibilities
-from .findings import class_findings, condition_findings, orphan_findings, webhook_findings
+from .findings import class_findings, condition_findings, hidden_class_findings, orphan_findings, webhook_findings
 from .health_queries import HealthQueries
 from .orphans import defined_nodes, delete_all
 
@@ -219,6 +219,7 @@ class ConditionHandlers:
         return [
             *(finding for report in reports for finding in condition_findings(report)),
             *webhook_findings(unusable),
+            *hidden_class_findings(self._health.monitor.classes.available()),
             *orphan_findings({orphan: await orphans.count(orphan.cls, orphan.node) for orphan in orphaned}),
             *class_findings([text for cls in table.variants() if (text := table.difference(cls))]),
         ]

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from ....controllers.schema.key_notation import key_text
 from ..model.class_table import format_nodes
-from ..model.condition_definitions import Record
+from ..model.condition_definitions import BUILT_IN_CONDITIONS, EVERY_CLASS, Record
 from .condition_status import ConditionReport
 from .orphans import Orphan
 
@@ -41,6 +41,14 @@ def webhook_findings(problems: Sequence[tuple[Sequence[int], str]]) -> Iterator[
     """Report the webhooks whose files some nodes cannot use, before an alert needs them."""
     for nodes, message in problems:
         yield _warning("doctor.delivery", nodes, message, "every node needs the file, readable by the daemon's user")
+
+
+def hidden_class_findings(available: Collection[str]) -> Iterator[dict[str, Any]]:
+    """Report the built-in conditions that are off, because their class is not among the available health classes."""
+    for name, condition in BUILT_IN_CONDITIONS.items():
+        if condition.cls != EVERY_CLASS and condition.cls not in available:
+            message = f"the built-in condition {name} is off, because a plugin has a class named {condition.cls}"
+            yield _warning("doctor.condition", [], message, "rename the plugin's class, and purge its old resources")
 
 
 def orphan_findings(counts: Mapping[Orphan, int]) -> Iterator[dict[str, Any]]:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from covey.bus.machine import Received, Send
 from covey.components.resources.health.classes import load_descriptions
@@ -20,6 +23,8 @@ from covey.components.resources.model.condition_definitions import BUILT_IN_COND
 from covey.components.resources.model.health_classes import CLUSTER_CLASSES
 from covey.components.resources.settings import Settings
 from covey.components.sections.departures import Departure
+from covey.config.conditions import load_conditions
+from covey.controllers.schema.selection import field_types
 
 DEFINITIONS = ConditionsChanged(
     {name: (condition, 0) for name, condition in BUILT_IN_CONDITIONS.items()}
@@ -175,3 +180,12 @@ def test_a_finding_resolves_only_once_it_was_checked(found: Any, name: str, blin
     assert node.history("error", name) == ["fired"]
     node.read("Finding", findings())
     assert node.history("error", name) == ["fired", "rearmed"]
+
+
+def test_the_manuals_examples_are_valid_and_keep_the_built_in_rules() -> None:
+    page = (Path(__file__).parents[4] / "docs" / "health.md").read_text()
+    attributes = {cls: [field_types(description)] for cls, description in load_descriptions().items()}
+    examples = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
+    replacements, _ = (load_conditions(text.encode(), "", attributes).plain("conditions") for text in examples)
+    for name, value in replacements.items():
+        assert msgspec.convert(value, Condition).rules_digest == BUILT_IN_CONDITIONS[name].rules_digest
