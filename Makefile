@@ -11,7 +11,7 @@ RELEASES := 52fbf17 6645589
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 
-.PHONY: etcd-test help demo test test-quick upgrade-test minimum-test ansible-test ha-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points clean
+.PHONY: etcd-test help demo test test-quick upgrade-test minimum-test ansible-test ha-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -30,6 +30,7 @@ help:
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
 	@echo "make ha-test       put PostgreSQL on three hosts with systemd through seeded faults (root; ROUNDS=, SEED=, WORKERS=; an hour)"
+	@echo "make monitoring-test  check that faults reach a receiver through Prometheus and the webhook (root; 15 minutes)"
 	@echo "make sim           simulate random registry faults, one minute per seed (SEEDS=, FIRST=)"
 	@echo "make sim-long      the same without pytest; lists every failure, writes totals to $(VENV)/storms.txt"
 	@echo "make sim-locks     simulate lock contenders under faults and clock drift, 1,000 seeds (ten minutes)"
@@ -168,6 +169,9 @@ failovers: $(INSTALLED)
 ha-test: $(INSTALLED) | $(COMPILED)
 	COVEY_HA_ROUNDS=$(ROUNDS) COVEY_HA_SEED=$(SEED) COVEY_HA_LOGS="$(CURDIR)/$(VENV)/ha-logs" \
 		$(BIN)/pytest -v --tb=short -n $(subst auto,4,$(WORKERS)) tests/ha/fault_rounds.py
+
+monitoring-test: $(INSTALLED) | $(COMPILED)
+	$(BIN)/pytest -v --tb=short tests/cluster/monitoring_faults.py
 
 crash-points: $(INSTALLED)
 	$(BIN)/python bench/checks/dcm_crashes.py
