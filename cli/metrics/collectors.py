@@ -12,6 +12,8 @@ from typing import Any, NamedTuple
 
 from ...bus.rpc.large_results import fetch_complete
 from ...components.failover.messages import SERVICES
+from ...components.resources.health.listings import registry_listing
+from ...components.resources.model.health_classes import CLUSTER_NODE, CLUSTER_SCOPE
 from ...controllers.schema.classes import from_wire
 from ...errors import CoveyError, NoService
 from ..core.options import Settings
@@ -25,7 +27,7 @@ DAEMON_TIMEOUT_SECONDS = 5.0
 """Time for the daemon to report its status, after which it counts as down."""
 
 COLLECTOR_TIMEOUT_SECONDS = 3.0
-"""Time for each collector, which then run concurrently. The sum stays below Prometheus's default timeout of 10 s."""
+"""Time for the collectors, which then run concurrently. The sum stays below Prometheus's default timeout of 10 s."""
 
 PLUGIN_STATES = ("found", "running", "blocked", "failed", "incompatible")
 SERVICE_STATES = ("running", "failing", "starting", "stopping", "waiting", "stopped", "paused", "blocked", "unknown")
@@ -182,8 +184,9 @@ class _Scrape:
             samples.add("covey_node_online", node["state"] == "online", node["name"])
 
     async def _collect_node_health(self, samples: Samples) -> None:
-        for row in (await self._call("resources", "ls", cls="ClusterNode"))["items"]:
-            if (state := row["attributes"].get("State")) is not None:
+        for row in (await self._call("resources", "ls", cls=CLUSTER_NODE))["items"]:
+            is_built_in = row["id"].startswith(f"{CLUSTER_SCOPE}-")  # A plugin's class of that name takes precedence.
+            if is_built_in and (state := row["attributes"].get("State")) is not None:
                 samples.add("covey_node_down", state == "down", row["key"]["Name"])
 
     async def _collect_registry(self, samples: Samples) -> None:
@@ -192,10 +195,9 @@ class _Scrape:
             name = names.get(server["number"], str(server["number"]))
             samples.add("covey_registry_primary", server["number"] == registry["primary"], name)
             samples.add("covey_registry_replica_lag_entries", server["lag"], name)
-        voters = [server for server in registry["servers"] if server["voter"]]
-        failed = sum(server["state"] not in ("primary", "follower") or "disk_full" in server for server in voters)
-        samples.add("covey_registry_voters", len(voters))
-        samples.add("covey_registry_failures_tolerated", max(registry["tolerates"] - failed, 0))
+        tolerance = registry_listing(registry).rows[0].values or {}
+        samples.add("covey_registry_voters", tolerance["Servers"])
+        samples.add("covey_registry_failures_tolerated", tolerance["FailuresTolerated"])
         samples.add("covey_registry_size_bytes", registry.get("size_bytes"))
         samples.add("covey_registry_quota_bytes", registry.get("quota_bytes"))
 

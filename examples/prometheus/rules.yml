@@ -122,7 +122,8 @@ groups:
       - alert: CoveyConditionFired
         expr: |
           cluster:covey_alerts:held{
-            condition!~"node-down|service-down|service-blocked|registry-at-risk|quorum-lost|state-disk-full"
+            condition!~"node-down|service-down|service-blocked|registry-at-risk|quorum-lost|state-disk-full",
+            condition!="resource-unreadable"
           } > 0
         annotations:
           summary: Condition {{ $labels.condition }} has {{ $value }} unresolved alerts.

@@ -52,6 +52,7 @@ def node(bus: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, covey: Any) 
     row = {"network": "fast", "service": "bulk", "messages_out": 1, "messages_in": 2, "bytes_out": 30, "bytes_in": 40}
     plugin = {"group": "covey.controllers", "name": "disks"}
     condition = {"name": "hot", "fired": [{}, {}], "gone": [], "evaluable": True, "responses": ["chat", "mail"]}
+    foreign = {"id": "1-a", "key": {"Host": "x"}, "attributes": {"State": "up"}}  # of a plugin's class ClusterNode
     bus.responses |= {
         ("dcm", "cluster_status"): STATUS,
         ("bus", "status"): {"losses": {"no_target": 3}},
@@ -61,7 +62,9 @@ def node(bus: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, covey: Any) 
         ("resources", "controllers"): [{"classes": ["Disk", "Tape"]}],
         ("resources", "class"): describe,
         ("resources", "select_local"): {"items": [{"key": {"Name": "a"}, "attributes": {"Up": True}, "age_s": 1}]},
-        ("resources", "ls"): {"items": [{"key": {"Name": "n3"}, "attributes": {"State": "down"}}]},
+        ("resources", "ls"): {
+            "items": [{"id": "0-a", "key": {"Name": "n3"}, "attributes": {"State": "down"}}, foreign]
+        },
         ("resources", "condition_ls"): [condition | {"pending": 3, "failing": [{"response": "chat", "alerts": 2}]}],
         ("failover", "ls"): [{"name": "db", "state": "blocked", "node": "n2", "enabled": True}],
     }
