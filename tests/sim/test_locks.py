@@ -114,7 +114,7 @@ def a_new_primary_expires_early(patch: pytest.MonkeyPatch) -> None:
 def a_renewal_needs_no_quorum(patch: pytest.MonkeyPatch) -> None:
     def renew(self: RegistryMachine, request: Any, waiter: Any) -> None:
         self._require_established_leader()
-        self._reply(waiter, self._execute_query(request))
+        self._execute_query(request, waiter)
 
     patch.setitem(RegistryMachine._request_handlers, messages.RenewLease, renew)
 
