@@ -37,7 +37,7 @@ REGISTRY_TARGETS = (
     Target("put latency / etcd", "put", "covey", 2, 1),
     Target("puts per second / etcd", "puts", "covey", 1.3, 3),
 )
-MEMORY_TARGETS_MB = {"process": (135, 110), "inline": (55, 45)}
+MEMORY_TARGETS_MB = {"process": (135, 100), "inline": (55, 45)}
 """Floor and goal in MB, by isolation mode."""
 
 PARTS = ("bus", "registry", "memory")

@@ -2,7 +2,7 @@ covey: 2
 controller: certs
 classes:
   Certificate:
-    version: 1
+    version: 2
     summary: A certificate file. If the file holds a chain, the attributes describe its first certificate.
     key: [Path]
     attributes:
