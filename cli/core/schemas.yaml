@@ -103,10 +103,16 @@ answers:
   registry.import: {file: text, dry_run: bool, created: [text], changed: [text], unchanged: int, transactions: int,
     revision~: int}
   registry.backup: {file: text, bytes: int, cluster: *named, taken_at: time, revision: int, incarnation: [int],
-    keys: int}
+    keys: int, consistency: text}
+  registry.backups: [{name: text, directory: text, every_seconds: number, keep: int, age_seconds~: number,
+    overdue: bool, copies: int, nodes: [{number: int, name: text, responded: bool, age_seconds~: number,
+      running_seconds: number, error: text, count: int, files: [&backup_file {file: text, schedule: text, node: text,
+        sequence: int, cluster_id: text, cluster_name: text, taken_at: time, incarnation: [int], revision: int,
+        keys: int, bytes: int}]}]}]
+  registry.backups DIRECTORY: {files: [*backup_file], unreadable: [text]}
   registry.restore: {file: text, node_file: text, state: text, cluster: *named, taken_at: time, keys: int,
     before: [int], incarnation: [int], node: {number: int, name: text}, replaces~: text, others: [int],
-    (etcd_prefix): text}
+    consistency: text, (etcd_prefix): text}
   registry.adopt: {node_file: text, state: text, cluster: *named, taken_at: time, keys: int, before: [int],
     incarnation: [int], node: {number: int, name: text}, replaces~: text, others: [int], etcd_prefix: text}
   registry.force: {cluster: *named, best: int, state: text, servers: [int], missing: [int], doubtful~: [int],

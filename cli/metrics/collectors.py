@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ...bus.rpc.large_results import fetch_complete
+from ...components.backups import SCHEDULES_PREFIX
 from ...components.failover.messages import SERVICES
 from ...components.resources.health.listings import registry_listing
 from ...components.resources.model.health_classes import CLUSTER_NODE, CLUSTER_SCOPE
@@ -101,6 +102,7 @@ class _Scrape:
             "node_health": self._collect_node_health,
             "registry": self._collect_registry,
             "failover": self._collect_failover,
+            "backups": self._collect_backups,
             "alerts": self._collect_alerts,
         }
         # Without a quorum, the node's knowledge of the cluster is outdated, and its requests would only wait.
@@ -201,14 +203,25 @@ class _Scrape:
         samples.add("covey_registry_size_bytes", registry.get("size_bytes"))
         samples.add("covey_registry_quota_bytes", registry.get("quota_bytes"))
 
-    async def _collect_failover(self, samples: Samples) -> None:
+    async def _list_on_demand(self, component: str, prefix: str) -> Any:
+        """Call `ls` on a component that has no process until a key exists under `prefix`."""
         try:
-            services = await self._call("failover", "ls")
-        except NoService:  # The component has no process until a service is defined.
-            if (await self._call("registry", "ls", prefix=SERVICES, limit=1))["items"]:
+            return await self._call(component, "ls")
+        except NoService:
+            if (await self._call("registry", "ls", prefix=prefix, limit=1))["items"]:
                 raise
-            return
-        for service in services:
+            return []
+
+    async def _collect_backups(self, samples: Samples) -> None:
+        for schedule in await self._list_on_demand("backups", SCHEDULES_PREFIX):
+            for field in ("age_seconds", "overdue", "copies"):
+                samples.add(f"covey_backup_{field}", schedule[field], schedule["name"])
+            for node in schedule["nodes"]:
+                if node["responded"]:
+                    samples.add("covey_backup_failing", bool(node["error"]), schedule["name"], node["name"])
+
+    async def _collect_failover(self, samples: Samples) -> None:
+        for service in await self._list_on_demand("failover", SERVICES):
             samples.add_states("covey_failover_service_state", SERVICE_STATES, service["state"], service["name"])
             samples.add("covey_failover_service_enabled", service.get("enabled", True), service["name"])
             if service["node"]:

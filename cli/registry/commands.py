@@ -18,6 +18,7 @@ from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import TRANSIENT_ERRORS
 from ..locks.lock import locks
 from . import bulk, recovery, servers
+from .backups import backups
 from .quota import format_size, quota
 from .servers import servers_table
 
@@ -31,7 +32,7 @@ command = CommandGroup(
     "a revision, from which a watch can resume without gaps. When a cluster starts, reads become available "
     "before writes.",
 )
-for subcommand in (*bulk.COMMANDS, *recovery.COMMANDS, *servers.COMMANDS, locks, quota):
+for subcommand in (*bulk.COMMANDS, *recovery.COMMANDS, *servers.COMMANDS, backups, locks, quota):
     command.add_command(subcommand)
 
 

@@ -7,22 +7,29 @@ import shlex
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import click
 
-from ...errors import InvalidFile, Refused, UsageError
+from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, Refused, UsageError
 from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName
 from ..core.options import Settings, settings
 from ..core.output import Block, Envelope, Fields, Table, print_note, print_result, timestamp, write_bytes
 from ..core.session import Session, command_schema, print_local_result, run_in_session, run_query
 from ..core.waiting import TRANSIENT_ERRORS, confirm, yes_option
+from .backups import read_newest
 from .bulk import TRANSFER_TIMEOUT_SECONDS
 
 ELECTION_WAIT_SECONDS = 5.0
 """Seconds to wait for a primary: an election takes two."""
+
+RETRIED_ERRORS: tuple[type[CoveyError], ...] = (*TRANSIENT_ERRORS, Busy)
+"""These include NotPrimary."""
+
+STALE_WARNING = "this is a stale backup of one replica, and may lack writes that were acknowledged before it was taken"
 
 
 node_file_option = click.option(
@@ -41,15 +48,29 @@ number_option = click.option(
 
 
 @standalone_command(
-    "backup", examples=["covey registry backup night.backup", "covey registry backup --check night.backup"]
+    "backup",
+    examples=[
+        "covey registry backup night.backup",
+        "covey registry backup --check night.backup",
+        "covey registry backup rescue.backup --consistency stale",
+    ],
 )
 @click.argument("file", type=FileName())
 @click.option("--check", is_flag=True, help="Verify an existing backup; does not need a running node.")
-def backup(file: str, check: bool) -> int:
+@click.option(
+    "--consistency",
+    type=click.Choice(["linear", "stale"]),
+    default="linear",
+    show_default=True,
+    help="linear: has every acknowledged write. stale: copies one replica and works without a quorum.",
+)
+def backup(file: str, check: bool, consistency: Literal["linear", "stale"]) -> int:
     """Back up the running registry to FILE.
 
     The backup includes every previously acknowledged write and can be taken from any node. FILE is created atomically
     and never overwritten. Use `covey registry restore` to rebuild a cluster from it.
+
+    A stale backup may lack recent writes. The file records that, and `restore` warns about it.
 
     Use - as FILE to write to standard output, or with --check to read standard input.
     """
@@ -59,29 +80,31 @@ def backup(file: str, check: bool) -> int:
         loaded, size = _read_backup(file)
         return print_local_result(_backup_summary(file, size, loaded.header), _render_backup)
     if file == "-":
-        return _backup_to_standard_output()
+        return _backup_to_standard_output(consistency)
     path = Path(file)
     files.check_absent(path)
 
     async def request(session: Session) -> Any:
-        label = files.write(path, await _download_snapshot(session), timestamp())
+        label = files.write(path, await _download_snapshot(session, consistency), timestamp(), consistency)
         return _backup_summary(str(path), path.stat().st_size, label)
 
     return run_query(request, _render_backup, timeout=TRANSFER_TIMEOUT_SECONDS)
 
 
-def _backup_to_standard_output() -> int:
+def _backup_to_standard_output(consistency: Literal["linear", "stale"]) -> int:
     from ...components.registry import administration as files
 
     if sys.stdout.isatty():
         raise UsageError("a backup is binary data and is not written to a terminal", "redirect it, or pass a file name")
     if settings().output not in (None, "table"):
         raise UsageError(f"the backup and -o {settings().output} cannot share standard output", "pass a file name")
-    record = run_in_session(_download_snapshot, timeout=TRANSFER_TIMEOUT_SECONDS)
-    label, line = files.make_header(record, timestamp(), "the backup")
+    record = run_in_session(partial(_download_snapshot, consistency=consistency), timeout=TRANSFER_TIMEOUT_SECONDS)
+    label, line = files.make_header(record, timestamp(), "the backup", consistency)
     write_bytes(line)
     write_bytes(record)
     print_note(f"backed up {label.keys} keys of {label.cluster_name} at revision {label.revision}")
+    if consistency == "stale":
+        print_note(STALE_WARNING)
     return 0
 
 
@@ -95,31 +118,34 @@ def _read_backup(file: str) -> tuple[Any, int]:
     return files.read_from(io.BytesIO(data), "standard input"), len(data)
 
 
-async def _download_snapshot(session: Session) -> bytes:
-    """Download a snapshot from the primary in chunks."""
-    transfer = await _begin_backup(session)
-    snapshot = bytearray()
-    for number in range(transfer["parts"]):
-        snapshot += await session.call(
-            "registry", "backup_part", node=transfer["node"], token=transfer["token"], part=number
-        )
+async def _download_snapshot(session: Session, consistency: str) -> bytes:
+    """Download a snapshot in chunks."""
+    from ...components.registry.administration import download
+
+    transfer = await _begin_backup(session, consistency)
+
+    def show_progress(number: int) -> None:
         if sys.stderr.isatty() and number % 16 == 15:
-            print_note(f"… {len(snapshot) * 100 // transfer['size']} %")
-    return bytes(snapshot)
+            print_note(f"… {(number + 1) * 100 // transfer['parts']} %")
+
+    return await download(partial(session.call, "registry"), transfer, show_progress)
 
 
-async def _begin_backup(session: Session) -> Any:
-    """Start a backup on the primary, waiting for an election if necessary."""
+async def _begin_backup(session: Session, consistency: str) -> Any:
+    """Start a backup, waiting for an election or for another backup if necessary."""
     import asyncio
 
     node: int | None = None
+    arguments = {"consistency": consistency} if consistency == "stale" else {}  # An older node lacks the argument.
     deadline = asyncio.get_running_loop().time() + ELECTION_WAIT_SECONDS
     while True:
         try:
-            return await session.call("registry", "backup", node=node)
-        except TRANSIENT_ERRORS as error:  # These include NotPrimary.
+            return await session.call("registry", "backup", node=node, **arguments)
+        except RETRIED_ERRORS as error:
             node = error.details.get("primary") or None
             if asyncio.get_running_loop().time() > deadline:
+                if isinstance(error, NoQuorum) and not arguments:
+                    error.hint = "`--consistency stale` copies one replica without a quorum"
                 raise
             if node is None:
                 await asyncio.sleep(0.1)
@@ -134,6 +160,7 @@ def _backup_summary(file: str, size: int, label: Any) -> dict[str, Any]:
         "revision": label.revision,
         "incarnation": list(label.incarnation),
         "keys": label.keys,
+        "consistency": label.consistency,
     }
 
 
@@ -143,7 +170,7 @@ def _render_backup(data: dict[str, Any]) -> list[Block]:
         "cluster": _format_cluster(data["cluster"]),
         "incarnation": _format_incarnation(data["incarnation"]),
     }
-    return [Fields(list(shown.items()))]
+    return [Fields(list(shown.items())), *([STALE_WARNING] if data["consistency"] == "stale" else [])]
 
 
 def _format_cluster(cluster: dict[str, Any]) -> str:
@@ -157,7 +184,7 @@ def _format_incarnation(incarnation: list[int] | None) -> str:
 @standalone_command(
     "restore",
     examples=[
-        "covey registry restore night.backup --node /etc/covey/node.yaml",
+        "covey registry restore /var/backups/covey --node /etc/covey/node.yaml",
         "covey registry restore night.backup --node n1.yaml --check",
     ],
 )
@@ -178,22 +205,27 @@ def restore(file: str, node_file: str, number: int | None, check: bool, yes: boo
 
     The `registry` section of the configuration file selects the engine, so this also moves a cluster to or from etcd.
 
-    Use - as FILE to read standard input.
+    If FILE is a directory of scheduled backups, the newest intact one is used. Use - to read standard input.
     """
     from ...components.dcm.recovery import restore_backup
     from ...components.registry.administration import check_install
 
-    loaded, _ = _read_backup(file)
+    if file != "-" and Path(file).is_dir():
+        file, loaded = read_newest(Path(file))
+    else:
+        loaded, _ = _read_backup(file)
+    if loaded.header.consistency == "stale":
+        print_note(f"warning: {STALE_WARNING}")
     config = _load_node_file(node_file)
     section = config.registry.model_dump(mode="json")
     host, plan = _plan_recovery(config, loaded, number, dry_run=check)
-    data = {"file": file, **_plan_summary(plan, config, node_file)}
+    data = {"file": file, "consistency": loaded.header.consistency, **_plan_summary(plan, config, node_file)}
     if check:
         check_install(section, plan.replica.cluster.id)
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
     confirm(f"{_describe_restore(data)} Restore it here?", yes)
     _apply_recovery(config, loaded, host, plan, lambda node, plan: restore_backup.restore(node, plan, section))
-    return _print_recovery(data)
+    return _print_recovery(data, config, host, plan)
 
 
 @standalone_command(
@@ -234,7 +266,7 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ye
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
     confirm(f"{_describe_restore(data)} Adopt it here?", yes)
     _apply_recovery(config, stored, host, plan, lambda node, plan: restore_backup.adopt(node, plan, section, stored))
-    return _print_recovery(data)
+    return _print_recovery(data, config, host, plan)
 
 
 def _load_node_file(node_file: str) -> Any:
@@ -262,10 +294,20 @@ def _plan_recovery(config: Any, backup: Any, number: int | None, dry_run: bool) 
         config, config.node.state_dir, installed_sources(PluginManager()), dry_run=dry_run, backup=backup
     )
     plan = restore_backup.plan_restore(backup, host, number)
-    if len(plan.replica.nodes.nodes) > 1 and (plan.replaces is None or plan.replaces.key != host.key):
-        next_step = "which then enrols again" if config.cluster and config.cluster.enrol else "then define it again"
-        print_note(f"the other nodes do not know this host's key: run `covey node forget` on each, {next_step}")
     return host, plan
+
+
+def _print_next_steps(config: Any, node_file: str, host: Any, plan: Any) -> None:
+    """Say how to start this node and, if the others do not know its key, how to bring them back."""
+    print_note(f"next: covey node start {shlex.quote(node_file)}, or start its systemd unit")
+    if len(plan.replica.nodes.nodes) > 1 and (plan.replaces is None or plan.replaces.key != host.key):
+        enrols = config.cluster and config.cluster.enrol
+        print_note("then start the other nodes, which do not know this host's key")
+        print_note(
+            "if any still has a state directory: run `covey node offline --wait` on all of those, and then "
+            f"`covey node forget {plan.replica.cluster.name}` on each"
+        )
+        print_note("they then enrol by themselves" if enrols else "finally, define them again with `covey node define`")
 
 
 def _apply_recovery(config: Any, backup: Any, host: Any, plan: Any, commit: Callable[[Any, Any], None]) -> None:
@@ -280,10 +322,9 @@ def _apply_recovery(config: Any, backup: Any, host: Any, plan: Any, commit: Call
         commit(stopped_node, plan)
 
 
-def _print_recovery(data: dict[str, Any]) -> int:
+def _print_recovery(data: dict[str, Any], config: Any, host: Any, plan: Any) -> int:
     exit_code = print_local_result(data, _render_plan)
-    if settings().output in (None, "table"):
-        print_note(f"next: covey node start {shlex.quote(data['node_file'])}")
+    _print_next_steps(config, data["node_file"], host, plan)
     return exit_code
 
 

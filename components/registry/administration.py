@@ -21,9 +21,11 @@ from .admin.backup import (
     make_header,
     read,
     read_from,
+    read_header,
     write,
     write_new,
 )
+from .admin.backup_download import download
 from .admin.forced_recovery import InspectedReplica, choose_replica, load_replica
 from .admin.generation import Conflict, NewReplica, next_generation
 from .etcd import layout, progress
@@ -50,6 +52,7 @@ __all__ = [
     "choose_replica",
     "cluster_definition",
     "create",
+    "download",
     "etcd_root",
     "inspect_replica",
     "install",
@@ -57,6 +60,7 @@ __all__ = [
     "next_generation",
     "read",
     "read_from",
+    "read_header",
     "read_stored",
     "stored_clusters",
     "write",

@@ -680,6 +680,7 @@ class RegistryMachine:
         messages.GrantLease: _handle_grant_lease,
         messages.RevokeLease: _handle_revoke_lease,
         messages.Backup: _handle_query,
+        messages.StaleBackup: _handle_query,
         messages.Watch: _handle_watch,
         messages.Status: _handle_status,
         messages.ChangeServers: _handle_change_servers,

@@ -479,3 +479,9 @@ class Backup(RegistryRequest[mmap], frozen=True):
     """Take a snapshot on the primary and return its record."""
 
     method = "backup"
+
+
+class StaleBackup(Backup, frozen=True):
+    """Take a snapshot of any replica. The field is not in `Backup`, which is also forwarded to older primaries."""
+
+    consistency: Literal["stale"] = "stale"

@@ -226,11 +226,12 @@ class RegistryService:
         return self._engine.execute(transaction, request)
 
     @verb(Role.OPERATOR)
-    async def backup(self, request: Request) -> Any:
-        """Take a snapshot on the primary. Returns the node that holds it, a token, its size and its part count."""
+    async def backup(self, request: Request, *, consistency: Consistency = "linear") -> Any:
+        """Take a snapshot on the primary, or a stale one on any server. Returns `{node, token, size, parts}`."""
         self._backup_download.check_idle()
-        snapshot = await self._engine.execute(messages.Backup(), request)
-        if isinstance(snapshot, dict):  # The request was forwarded, and the primary's node holds the snapshot.
+        backup = messages.StaleBackup() if consistency == "stale" else messages.Backup()
+        snapshot = await self._engine.execute(backup, request)
+        if isinstance(snapshot, dict):  # The request was forwarded, and the other node holds the snapshot.
             return snapshot
         return {"node": self._node, **self._backup_download.start(snapshot)}
 

@@ -10,7 +10,7 @@ from ...bus.rpc.client import Client
 from ...errors import CoveyError, KeyNotFound, NoVerb, Refused
 from ..registry.client import read_all
 
-FEATURES = ("controllers", "resources", "quota", "webhooks")
+FEATURES = ("controllers", "resources", "quota", "webhooks", "backups")
 """The stored settings that this version supports and a release does not."""
 
 FEATURES_PREFIX = "/features/"

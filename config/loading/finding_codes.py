@@ -193,6 +193,12 @@ FINDINGS: dict[str, str] = {
     "that has a new address updates its definition by itself once it reaches a majority of the registry servers.",
     "doctor.crash": "A component or controller crashed since the node joined. It restarts automatically. See the log "
     "and `core/` for the cause.",
+    "doctor.backup_failing": "A node's last attempt at a scheduled backup failed. It keeps retrying, and deletes no "
+    "older backup meanwhile. Fix the cause that the message gives.",
+    "doctor.backup_overdue": "No node that responds has a verified backup from the schedule's last interval. See "
+    "`covey registry backups`.",
+    "doctor.backup_single_copy": "Only one node is known to have a current backup, which would be lost with that host. "
+    "See `covey registry backups`.",
     "doctor.failover_blocked": "A failover service could not be stopped, so no node starts it. Stop its resources on "
     "that node, then run `covey failover clear NAME`.",
     "doctor.failover_degraded": "A failover service has failed on a node, no other node can take it over, or it was "

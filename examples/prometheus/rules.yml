@@ -11,6 +11,7 @@ groups:
             label_replace(group by (cluster) (up{job="covey"}), "collector", "membership", "", "")
             or label_replace(group by (cluster) (up{job="covey"}), "collector", "registry", "", "")
             or label_replace(group by (cluster) (up{job="covey"}), "collector", "failover", "", "")
+            or label_replace(group by (cluster) (up{job="covey"}), "collector", "backups", "", "")
             or label_replace(group by (cluster) (up{job="covey"}), "collector", "alerts", "", "")
           )
           unless on (cluster, collector) covey_collector_success == 1
@@ -32,6 +33,16 @@ groups:
         expr: |
           max by (cluster) (covey_registry_size_bytes / covey_registry_quota_bytes)
           or (cluster:covey_registry_quota_used:held and on (cluster) cluster:covey_collector:unknown{collector="registry"})
+
+      - record: cluster:covey_backup_overdue:held
+        expr: |
+          min by (cluster, schedule) (covey_backup_overdue)
+          or (cluster:covey_backup_overdue:held and on (cluster) cluster:covey_collector:unknown{collector="backups"})
+
+      - record: cluster:covey_backup_failing:held
+        expr: |
+          max by (cluster, schedule, name) (covey_backup_failing)
+          or (cluster:covey_backup_failing:held and on (cluster) cluster:covey_collector:unknown{collector="backups"})
 
       - record: cluster:covey_failover_service_blocked:held
         expr: |
@@ -101,6 +112,22 @@ groups:
         annotations:
           summary: The registry of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota.
           description: Delete keys, or raise the quota with `covey registry quota`.
+
+      - alert: CoveyBackupOverdue
+        expr: cluster:covey_backup_overdue:held == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The backup schedule {{ $labels.schedule }} of {{ $labels.cluster }} has no current backup.
+          description: Run `covey registry backups`.
+
+      - alert: CoveyBackupFailing
+        expr: cluster:covey_backup_failing:held == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The backup schedule {{ $labels.schedule }} fails on {{ $labels.name }}.
+          description: Run `covey registry backups`.
 
       - alert: CoveyServiceBlocked
         expr: cluster:covey_failover_service_blocked:held == 1

@@ -119,6 +119,28 @@ tests:
           - {labels: '{alertname="CoveyRegistryNearQuota"}', value: 1}
           - {labels: '{alertname="CoveyRegistryReplicaLagging", name="n3"}', value: 1}
 
+  - name: an overdue backup stays an alert while it cannot be checked
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", cluster="a", instance="1"}', values: '1x20'}
+      - {series: 'covey_quorate{job="covey", cluster="a", instance="1"}', values: '1x7 0x12'}
+      - series: 'covey_collector_success{job="covey", cluster="a", instance="1", collector="backups"}'
+        values: '1x7 0x12'
+      - {series: 'covey_backup_overdue{job="covey", cluster="a", instance="1", schedule="nightly"}', values: '1x7 stale'}
+      - {series: 'covey_backup_overdue{job="covey", cluster="a", instance="1", schedule="hourly"}', values: '0x7 stale'}
+      - series: 'covey_backup_failing{job="covey", cluster="a", instance="1", schedule="nightly", name="n2"}'
+        values: '1x7 stale'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="CoveyQuorumLost"}', value: 1}
+          - {labels: '{alertname="CoveyBackupOverdue", schedule="nightly"}', value: 1}
+          - {labels: '{alertname="CoveyBackupFailing", schedule="nightly", name="n2"}', value: 1}
+
   - name: a single registry server is not at risk
     interval: 1m
     input_series:

@@ -102,6 +102,8 @@ registry export $new/app.yaml
 registry import $new/app.yaml
 registry delete /app/a
 registry backup $new/all.backup
+registry backups
+registry backups $new
 registry define-server 2 --wait
 registry undefine-server 2
 network define fast registry=3

@@ -175,7 +175,8 @@ def check_empty(directory: StoppedNode) -> None:
         )
         raise AlreadyDefined(
             f"{directory.layout.state_dir} already contains a cluster: {names}",
-            "restore onto an empty state folder; nothing was changed",
+            "nothing was changed; if that cluster formed after the loss, or its data is no longer wanted, move this "
+            "directory's contents away and try again",
         )
 
 

@@ -118,7 +118,7 @@ class ClusterFileHandlers:
             try:
                 data |= await owner.dump()
             except NoService:
-                raise _not_running_error(owner) from None
+                raise _not_running_error(owner.sections[0]) from None
         return data
 
     async def read_settings(self, plugin_wait: float) -> Settings:
@@ -133,29 +133,34 @@ class ClusterFileHandlers:
 
         await self._host.wake_needed()
         await self._host.settled(plugin_wait)
-        settings: Settings = {
-            function.removeprefix(FUNCTION): {}
-            for declaration in self._host.dormant().values()
-            for function in declaration.offers
-            if function.startswith(FUNCTION)
-        }
+        settings: Settings = {section: {} for section in self._dormant_sections()}
         for sections in await asyncio.gather(*map(dump, self._active_owners())):
             settings |= sections
         return settings
 
     async def _section_owners(self, sections: Sequence[str] | None, text: str = "") -> list[Owner]:
-        """Return the owners. One that is dormant has nothing stored, so it is needed only if `text` may name it."""
+        """Return the owners. One that is dormant has nothing stored, so it is woken only if `text` has its section."""
+        from ....config.cluster_file import read_outline
+
         self._rpc.require_online("apply or dump a cluster file")
         await self._host.settled(PLUGIN_START_WAIT_SECONDS)
-        for plugin, declaration in self._host.dormant().items():
-            if any(
-                function.startswith(FUNCTION) and function.removeprefix(FUNCTION) in text
-                for function in declaration.offers
-            ):
-                self._host.wake(plugin)
+        dormant = self._dormant_sections()
+        # Searching the text first saves parsing it, but a name may also be part of a value such as /var/backups.
+        if any(section in text for section in dormant):
+            for section in (await asyncio.to_thread(read_outline, text, "", dormant))[0]:
+                self._host.wake(dormant[section])
         await self._host.wake_needed()
         await self._host.settled(PLUGIN_START_WAIT_SECONDS)
         return [owner for owner in self._active_owners() if sections is None or set(sections) & set(owner.sections)]
+
+    def _dormant_sections(self) -> dict[str, str]:
+        """Return the plugin of each section whose owner has no process yet."""
+        return {
+            function.removeprefix(FUNCTION): plugin
+            for plugin, declaration in self._host.dormant().items()
+            for function in declaration.offers
+            if function.startswith(FUNCTION)
+        }
 
     def _active_owners(self) -> list[Owner]:
         bus, node = self._local_node.bus, self._local_node.require_replica().node.number
@@ -178,8 +183,11 @@ class ClusterFileHandlers:
         """Merge the plans of the owners of a file's sections into one transaction. Raises InvalidFile, TooLarge."""
         from ....config.cluster_file import read_outline
 
-        known = [name for owner in owners for name in owner.sections]
+        dormant = self._dormant_sections()
+        known = [*(name for owner in owners for name in owner.sections), *dormant]
         present, findings = await asyncio.to_thread(read_outline, file.text, file.name, known)
+        if unowned := [section for section in present if section in dormant]:
+            raise _not_running_error(unowned[0])
         hidden = hidden_sections(self._host.graphs().offered_by)
         combined = Plan(findings, warnings=[f"{message}; the plugin must rename it" for message in hidden.values()])
         for owner in owners:
@@ -190,7 +198,7 @@ class ClusterFileHandlers:
                     )
                     combined.merge(await owner.plan(file))
             except NoService:
-                raise _not_running_error(owner) from None
+                raise _not_running_error(owner.sections[0]) from None
         if not any(finding.severity == "error" for finding in combined.findings):
             combined.findings += await check_failover_services(self._local_node.bus, file, combined)
         findings = _without_duplicates(combined.findings)
@@ -221,7 +229,7 @@ class ClusterFileHandlers:
             if not plan.changes:
                 return None, plan
             if request.role < plan.role:
-                hint = "controllers, networks, subnets and command or webhook responses need an admin; see --plan"
+                hint = "backups, controllers, networks, subnets and command or webhook responses need an admin"
                 raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
             return cast(Transaction, plan.transaction()), plan
 
@@ -254,8 +262,8 @@ def _without_duplicates(findings: list[Finding]) -> list[Finding]:
     return sort_findings(first.values())
 
 
-def _not_running_error(owner: Owner) -> NotOnline:
-    message = f"the component that owns the section '{owner.sections[0]}' is not running on this node"
+def _not_running_error(section: str) -> NotOnline:
+    message = f"the component that owns the section '{section}' is not running on this node"
     return NotOnline(message, "see `covey plugin ls`, or use another node")
 
 

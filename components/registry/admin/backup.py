@@ -1,8 +1,10 @@
 """Backup files: the full registry state in one self-describing file.
 
 A file is a header line, `covey-backup FORMAT DIGEST {…}`, followed by a snapshot record. The format is the store's: 1
-until the cluster grants its first lease, then 2. The digest covers the header's JSON, which holds the record's size and
-digest. The file is written under a temporary name and then hard-linked, because a link never replaces an existing file.
+until the cluster grants its first lease, then 2. A stale backup adds 100, so that a release which cannot warn about it
+refuses it. The digest covers the header's JSON, which holds the record's size and digest.
+
+The file is written under a temporary name and then hard-linked, because a link never replaces an existing file.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import msgspec
 from ....config.atomic_files import write_atomic
 from ....errors import BackupDamaged, CoveyError, Refused
 from ..keys import unpack_value
+from ..messages import Consistency
 from ..raft.replay import recover
 from ..settings import NEWEST_FORMAT, Settings
 from ..state import records
@@ -26,9 +29,14 @@ MAGIC = "covey-backup"
 MAX_HEADER_BYTES = 4096
 """Maximum header length. A typical header has about 400 bytes."""
 
+STALE_FORMAT_OFFSET = 100
 
-class BackupHeader(msgspec.Struct, frozen=True):
-    """A backup's header. `taken_at` is an RFC 3339 time from the host that wrote it."""
+
+class BackupHeader(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A backup's header. `taken_at` is an RFC 3339 time from the host that wrote it.
+
+    A stale backup is one replica's state, which may lack writes that were acknowledged before that time.
+    """
 
     cluster_id: str
     cluster_name: str
@@ -38,6 +46,7 @@ class BackupHeader(msgspec.Struct, frozen=True):
     taken_at: str
     size: int
     digest: str
+    consistency: Consistency = "linear"
 
 
 class Backup(msgspec.Struct, frozen=True):
@@ -63,23 +72,28 @@ def check_absent(path: Path) -> None:
         raise Refused(f"directory {path.parent} does not exist", "nothing was written; create the directory first")
 
 
-def write(path: Path, record: bytes, taken_at: str) -> BackupHeader:
+def write(path: Path, record: bytes, taken_at: str, consistency: Consistency = "linear") -> BackupHeader:
     """Verify a snapshot record, write it as a backup and return the header.
 
     Raises `BackupDamaged` if the record is corrupt; otherwise fails like `write_new`.
     """
     check_absent(path)
-    header, line = make_header(record, taken_at, str(path))
+    header, line = make_header(record, taken_at, str(path), consistency)
     write_new(path, line, record)
     return header
 
 
-def make_header(record: bytes, taken_at: str, name: str) -> tuple[BackupHeader, bytes]:
+def make_header(
+    record: bytes, taken_at: str, name: str, consistency: Consistency = "linear"
+) -> tuple[BackupHeader, bytes]:
     """Verify a snapshot record and return its header, also as the line that precedes it. Raises `BackupDamaged`."""
     store, _ = _decode_snapshot(record, name, 0)
-    header = _describe_store(store, record, taken_at)
+    header = _describe_store(store, record, taken_at, consistency)
     header_json = msgspec.json.encode(header)
-    return header, f"{MAGIC} {store.format} {_header_digest(header_json)} ".encode() + header_json + b"\n"
+    return (
+        header,
+        f"{MAGIC} {_file_format(store, header)} {_header_digest(header_json)} ".encode() + header_json + b"\n",
+    )
 
 
 def write_new(path: Path, *parts: bytes) -> None:
@@ -118,13 +132,22 @@ def read_from(file: BinaryIO, path: str, settings: Settings | None = None) -> Ba
             f"{path} is {defect}: {len(data)} bytes follow the header, expected {header.size}", _DAMAGED_HINT, path=path
         )
     store, last_digest = _decode_snapshot(data, path, len(line), settings)
-    actual = _describe_store(store, data, header.taken_at)
+    actual = _describe_store(store, data, header.taken_at, header.consistency)
     if actual != header:
         mismatched = [name for name in BackupHeader.__struct_fields__ if getattr(actual, name) != getattr(header, name)]
         raise BackupDamaged(f"{path}: the header does not match the contents: {', '.join(mismatched)}", _DAMAGED_HINT)
-    if not line.startswith(f"{MAGIC} {store.format} ".encode()):
+    if not line.startswith(f"{MAGIC} {_file_format(store, header)} ".encode()):
         raise BackupDamaged(f"{path}: the header does not match the contents: format", _DAMAGED_HINT)
     return Backup(header, store, last_digest)
+
+
+def read_header(file: BinaryIO, path: str) -> BackupHeader:
+    """Read only the header, without verifying the contents. Raises `BackupDamaged` or OSError."""
+    return _parse_header(path, file.readline(MAX_HEADER_BYTES))
+
+
+def _file_format(store: Store, header: BackupHeader) -> int:
+    return store.format + (STALE_FORMAT_OFFSET if header.consistency == "stale" else 0)
 
 
 _DAMAGED_HINT = "nothing was changed; use another copy of the file or another backup"
@@ -134,7 +157,7 @@ def _parse_header(path: str, line: bytes) -> BackupHeader:
     with contextlib.suppress(UnicodeDecodeError, ValueError, msgspec.MsgspecError):
         magic, format, digest, header_json = line.rstrip(b"\n").split(b" ", 3)
         if magic.decode() == MAGIC and digest.decode() == _header_digest(header_json):
-            if not 1 <= int(format) <= NEWEST_FORMAT:
+            if not any(1 <= int(format) - offset <= NEWEST_FORMAT for offset in (0, STALE_FORMAT_OFFSET)):
                 raise BackupDamaged(
                     f"{path} has format {format.decode()}; this version reads formats 1 to {NEWEST_FORMAT}",
                     _DAMAGED_HINT,
@@ -156,12 +179,20 @@ def _decode_snapshot(data: bytes, path: str, offset: int, settings: Settings | N
     return recovered.store, recovered.last_digest
 
 
-def _describe_store(store: Store, record: bytes, taken_at: str) -> BackupHeader:
+def _describe_store(store: Store, record: bytes, taken_at: str, consistency: Consistency) -> BackupHeader:
     cluster = cluster_definition(store)
     incarnation = (store.generation, store.epoch, store.index)
     digest = records.digest_of(record).hex()
     return BackupHeader(
-        cluster["id"], cluster["name"], incarnation, store.revision, len(store), taken_at, len(record), digest
+        cluster["id"],
+        cluster["name"],
+        incarnation,
+        store.revision,
+        len(store),
+        taken_at,
+        len(record),
+        digest,
+        consistency,
     )
 
 

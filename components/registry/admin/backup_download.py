@@ -1,9 +1,10 @@
-"""Serves a backup in chunks. Only one is held at a time, which bounds memory use."""
+"""Transfers a backup in chunks. A server holds only one at a time, which bounds memory use."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ....errors import Busy, NotFound
@@ -14,6 +15,17 @@ CHUNK_BYTES = 512 * 1024
 
 IDLE_TIMEOUT_SECONDS = 15.0
 """Seconds without a request after which the download is discarded."""
+
+
+async def download(
+    call: Callable[..., Awaitable[Any]], transfer: dict[str, Any], on_chunk: Callable[[int], None] = lambda _: None
+) -> bytes:
+    """Fetch the snapshot that the method `backup` has described. `call(method, …)` calls the registry."""
+    chunks = []
+    for number in range(transfer["parts"]):
+        chunks.append(await call("backup_part", node=transfer["node"], token=transfer["token"], part=number))
+        on_chunk(number)
+    return b"".join(chunks)
 
 
 class BackupDownload:

@@ -23,6 +23,7 @@ from .faults import Fault
 from .fence import Fence
 from .layout import EntryHeader, PrimaryRecord
 from .leases import Leases
+from .mirror import Mirror
 from .servers import Servers
 from .session import Session
 from .watches import Watches
@@ -31,6 +32,15 @@ CLEANUP_INTERVAL_SECONDS = 5.0
 """Seconds between deletions of the system entries that are no longer retained."""
 
 GROUP_NOT_FORMED = "the group sys.registry has not formed yet"
+
+
+async def take_snapshot(mirror: Mirror) -> mmap:
+    """Encode the mirror's current state in slices, so that other requests are served meanwhile."""
+    job = Job(snapshot_codec.encode(mirror.view(), records.INITIAL_DIGEST))
+    while not job.is_done:
+        await asyncio.sleep(mirror.settings.slice_pause_seconds)
+        job.advance(mirror.settings.slice_bytes)
+    return job.result
 
 
 class Primary:
@@ -69,16 +79,8 @@ class Primary:
                 return queries.execute(self._mirror, request, self.fence.epoch, self._mirror.settings.max_list_bytes)
             case messages.Backup():
                 await self.fence.confirm_epoch()
-                return await self._take_snapshot()
+                return await take_snapshot(self._mirror)
         raise UsageError(f"unsupported registry request {type(request).__name__}")
-
-    async def _take_snapshot(self) -> mmap:
-        settings = self._mirror.settings
-        job = Job(snapshot_codec.encode(self._mirror.view(), records.INITIAL_DIGEST))
-        while not job.is_done:
-            await asyncio.sleep(settings.slice_pause_seconds)
-            job.advance(settings.slice_bytes)
-        return job.result
 
     def _check_writable(self, request_id: str, system: bool = False) -> None:
         if request_id in self._mirror.outcomes:

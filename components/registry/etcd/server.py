@@ -29,7 +29,7 @@ from .connection import Connection, EtcdLeaseNotFound, RevisionCompacted
 from .faults import Fault
 from .mirror import Mirror
 from .options import Options
-from .primary import GROUP_NOT_FORMED, Primary
+from .primary import GROUP_NOT_FORMED, Primary, take_snapshot
 from .session import RestartSession, Session, load_mirror
 
 log = logging.getLogger(__name__)
@@ -252,7 +252,9 @@ class EtcdEngine:
         primary = self._primary
         if isinstance(request, TransactionBatch):
             self._submit_batch(request.transactions, cause, on_result)
-        elif isinstance(request, messages.Get | messages.List) and request.consistency == "stale":
+        elif (
+            isinstance(request, messages.Get | messages.List | messages.StaleBackup) and request.consistency == "stale"
+        ):
             if self._mirror is None:
                 on_result(NotPrimary(f"node {self._node} has no data: {self.read_only_reason}", primary=0))
             else:
@@ -314,12 +316,14 @@ class EtcdEngine:
         text = f"node {self._node} is not the primary registry server; {detail}"
         return NotPrimary(text, primary=primary, in_doubt=in_doubt)
 
-    async def _read_stale(self, request: messages.Get | messages.List) -> dict[str, Any]:
+    async def _read_stale(self, request: messages.Get | messages.List | messages.StaleBackup) -> Any:
         if self._primary is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SHORT_WAIT_SECONDS):
                     await self._primary.fence.wait_for_mirror()
         assert self._mirror is not None
+        if isinstance(request, messages.StaleBackup):
+            return await take_snapshot(self._mirror)
         return queries.execute(self._mirror, request, self._mirror.epoch, self._settings.max_list_bytes)
 
     async def _transfer_leadership(self, primary: Primary, target: int) -> dict[str, Any]:

@@ -51,6 +51,7 @@ def node(bus: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, covey: Any) 
     monkeypatch.setenv("COVEY_STATE", str(tmp_path))
     row = {"network": "fast", "service": "bulk", "messages_out": 1, "messages_in": 2, "bytes_out": 30, "bytes_in": 40}
     plugin = {"group": "covey.controllers", "name": "disks"}
+    writers = [{"name": "n1", "responded": True, "error": "full"}, {"name": "n2", "responded": False, "error": "down"}]
     condition = {"name": "hot", "fired": [{}, {}], "gone": [], "evaluable": True, "responses": ["chat", "mail"]}
     foreign = {"id": "1-a", "key": {"Host": "x"}, "attributes": {"State": "up"}}  # of a plugin's class ClusterNode
     bus.responses |= {
@@ -67,6 +68,7 @@ def node(bus: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, covey: Any) 
         },
         ("resources", "condition_ls"): [condition | {"pending": 3, "failing": [{"response": "chat", "alerts": 2}]}],
         ("failover", "ls"): [{"name": "db", "state": "blocked", "node": "n2", "enabled": True}],
+        ("backups", "ls"): [{"name": "nightly", "age_seconds": 90.0, "overdue": False, "copies": 1, "nodes": writers}],
     }
     return bus
 
@@ -95,6 +97,10 @@ def test_the_cluster_is_exported(node: Any, covey: Any) -> None:
     assert samples["covey_registry_replica_lag_entries", "n2"] == 7
     assert ("covey_registry_replica_lag_entries", "n3") not in samples
     assert [samples["covey_failover_service_state", *key] for key in (("blocked", "db"), ("db", "running"))] == [1, 0]
+    assert (
+        samples["covey_backup_age_seconds", "nightly"] == 90 and samples["covey_backup_failing", "n1", "nightly"] == 1
+    )
+    assert ("covey_backup_failing", "n2", "nightly") not in samples
     assert samples["covey_alerts", "fired", "hot", "warning"] == 2
     assert [samples["covey_notifications_failing", *key] for key in (("chat", "hot"), ("hot", "mail"))] == [2, 0]
     assert samples["covey_plugin_state", "covey.controllers", "disks", "failed"] == 1
@@ -119,7 +125,7 @@ def test_classes_can_be_chosen(node: Any, covey: Any) -> None:
     assert listed("--class", "Disk", "--class", "Dsik") == {"Disk": 1, "Dsik": 0}
 
 
-@pytest.mark.parametrize(("words", "quorate", "failed"), [(["--node-only"], True, 0), ([], False, 5)])
+@pytest.mark.parametrize(("words", "quorate", "failed"), [(["--node-only"], True, 0), ([], False, 6)])
 def test_the_cluster_is_not_queried_without_quorum_or_on_request(
     node: Any, covey: Any, words: list[str], quorate: bool, failed: int
 ) -> None:

@@ -19,7 +19,7 @@ GROUPS = {
     "history diff rollback drift",
     "cluster secret": "new rotate retire",
     "registry": "status get put delete ls txn watch define-server undefine-server online offline export import backup "
-    "restore adopt force accept-rollback locks quota",
+    "backups restore adopt force accept-rollback locks quota",
     "failover": "define undefine ls why move pause resume clear stop start standby unstandby history",
     "lease": "grant renew revoke show ls",
     "network": "define modify undefine ls priority explain traffic measure",

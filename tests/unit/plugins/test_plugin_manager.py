@@ -37,7 +37,7 @@ def of(manager: PluginManager, name: str, package: str = "") -> PluginStatus:
 
 def others(results: list[tuple[str, Any]]) -> list[str]:
     """Return the names of the fake plugins that gave a result, excluding built-in ones."""
-    shipped = {"dcm", "registry", "liveness", "groups", "resources", "failover"}
+    shipped = {"dcm", "registry", "liveness", "groups", "resources", "failover", "backups"}
     return [name for name, _ in results if name not in shipped]
 
 
@@ -165,8 +165,8 @@ def test_builtin_plugins_run_first_despite_tryfirst(install: Install) -> None:
     manager = PluginManager()
     manager.load(COMPONENTS)
     names = [name for name, _ in manager.call("covey_component")]
-    assert set(names[:6]) == {"dcm", "registry", "liveness", "groups", "resources", "failover"}
-    assert names[6:] == ["early", "middle", "late"]
+    assert set(names[:7]) == {"dcm", "registry", "liveness", "groups", "resources", "failover", "backups"}
+    assert names[7:] == ["early", "middle", "late"]
 
 
 def test_async_hook_is_a_wrong_type_and_leaves_no_warning(install: Install) -> None:
@@ -237,7 +237,15 @@ def test_blocked_plugin_is_not_imported_and_unknown_blocks_are_reported(install:
 def test_safe_mode_loads_only_builtin_plugins(install: Install) -> None:
     component(install, "good", GOOD)
     manager = PluginManager(safe=True)
-    assert set(manager.load(COMPONENTS)) == {"dcm", "registry", "liveness", "groups", "resources", "failover"}
+    assert set(manager.load(COMPONENTS)) == {
+        "dcm",
+        "registry",
+        "liveness",
+        "groups",
+        "resources",
+        "failover",
+        "backups",
+    }
     assert of(manager, "good").reason.startswith("safe mode")
 
 

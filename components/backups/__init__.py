@@ -1,0 +1,25 @@
+"""Scheduled backups of the registry. A plugin component that has no process until a schedule exists.
+
+Each writer takes, verifies and rotates its own files, and they are its only state. Nothing is coordinated, so a restart
+or a new primary needs no handling. This module only declares the component, so that importing it is cheap.
+"""
+
+from __future__ import annotations
+
+import covey
+
+SCHEDULES_PREFIX = "/backups/"
+
+
+@covey.hookimpl
+def covey_component() -> covey.Component:
+    """Declare the component."""
+    needs = ("registry.writes",)
+    return covey.Component(
+        name="backups",
+        summary="Backs up the registry on a schedule.",
+        main="covey.components.backups.service:main",
+        offers={"backups": needs, "section.backups": needs, "doctor.backups": needs},
+        data=("dcm", "registry"),
+        on_demand=SCHEDULES_PREFIX,
+    )

@@ -1,0 +1,90 @@
+"""The `backups` section of `covey cluster apply`."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Annotated, Any
+
+import covey
+import msgspec
+from pydantic import AfterValidator, BaseModel, Field
+
+from ...config.fields.quantities import format_seconds
+from ...config.loading.error_messages import validation_error
+from ...config.loading.findings import quoted
+from ..sections.features import require_feature
+from . import SCHEDULES_PREFIX
+from .files import call_detached, check_directory
+from .messages import Schedule
+
+MAX_SCHEDULES = 8
+MAX_KEEP = 1000
+MAX_DIRECTORY_BYTES = 1024
+
+CHECK_TIMEOUT_SECONDS = 3.0
+"""Seconds to wait for a file system that does not respond."""
+
+
+def _validate_directory(text: str) -> str:
+    if not text.isprintable() or len(text.encode()) > MAX_DIRECTORY_BYTES:
+        raise validation_error("bad_value", f"a directory must be printable text of up to {MAX_DIRECTORY_BYTES} bytes")
+    if not text.startswith("/") or ".." in Path(text).parts:
+        message = f"{quoted(text)} is not an absolute path without '..'"
+        raise validation_error("bad_value", message, "for example /var/backups/covey")
+    return text
+
+
+class ScheduleEntry(BaseModel, extra="forbid", frozen=True):
+    """A schedule of registry backups."""
+
+    directory: Annotated[str, AfterValidator(_validate_directory)] = Field(
+        description="Where each node writes its backups. It is created if necessary.", examples=["/var/backups/covey"]
+    )
+    every: Annotated[covey.Duration, covey.between("1s", "366d")] = Field(
+        default=24 * 3600.0, description="Time between backups."
+    )
+    keep: int = Field(default=14, ge=1, le=MAX_KEEP, description="Backups that each node keeps.")
+
+
+class BackupSection(covey.Section):
+    """Validates and stores schedules."""
+
+    name = "backups"
+    entry = ScheduleEntry
+    prefix = SCHEDULES_PREFIX
+
+    def __init__(self, context: covey.ComponentContext) -> None:
+        self._context = context
+
+    def encode(self, entry: ScheduleEntry) -> Any:
+        return msgspec.to_builtins(Schedule(entry.directory, entry.every, entry.keep))
+
+    def decode(self, value: Any) -> Any:
+        return value | {"every": format_seconds(value["every"])}
+
+    async def check(self, draft: covey.SectionDraft) -> None:
+        """Check the changed schedules. The other nodes check their directories before each backup."""
+        changed = [name for name in draft.changed if name in draft.entries]
+        if not changed:
+            return
+        if len(draft.after) > MAX_SCHEDULES:
+            draft.error((), f"there would be {len(draft.after)} schedules; the limit is {MAX_SCHEDULES}")
+            return
+        try:
+            await require_feature(self._context.bus, "backups", "the section `backups`")
+        except covey.Refused as error:
+            draft.error((), error.message, error.hint)
+        local = await self._context.refresh()
+        if len(local.nodes) == 1:
+            draft.warn("the cluster has one node, so copy its backups to another host")
+        for name in changed:
+            directory = Path(draft.entries[name].directory)
+            try:
+                async with asyncio.timeout(CHECK_TIMEOUT_SECONDS):
+                    await call_detached(check_directory, directory, Path(local.state_dir))
+            except covey.Refused as error:
+                draft.error((name, "directory"), f"on {local.node_name}, {error.message}", error.hint)
+            except OSError as error:
+                reason = error.strerror or "it does not respond"
+                draft.error((name, "directory"), f"on {local.node_name}, {directory} cannot be used: {reason}")

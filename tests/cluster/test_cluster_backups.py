@@ -1,0 +1,108 @@
+"""Scheduled backups on real daemons, and the recovery from them that docs/backups.md describes."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from covey.testing import Node
+from support.dcm.enrolling_nodes import configure, formed, generating_keys
+from support.failover.flags import Flags
+
+pytestmark = pytest.mark.cluster
+
+
+def backed_up(node: Node, generation: int | None = None) -> list[dict[str, Any]]:
+    """Wait until three nodes have a backup, of this generation if one is given. Return the newest of each."""
+
+    def holds(schedules: Any) -> bool:
+        if not schedules or schedules[0]["copies"] != 3:
+            return False
+        return all(generation in (None, each["files"][0]["incarnation"][0]) for each in schedules[0]["nodes"])
+
+    return [each["files"][0] for each in node.wait("three backups", holds, 90, ask=("backups", "ls"))[0]["nodes"]]
+
+
+def apply(node: Node, path: Path, **sections: Any) -> None:
+    path.write_text(json.dumps({"covey": 1, **sections}))
+    result = node.covey("cluster", "apply", str(path))
+    assert result.code == 0, result.err
+
+
+def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags) -> None:
+    flags: Flags = start_flags(3, up=False)
+    cluster, directory, file = flags.cluster, flags.folder / "backups", flags.folder / "cluster.yaml"
+    generating_keys(cluster)
+    configure(cluster, servers=3)
+    first, second, third = cluster
+    for node in cluster:
+        node.start()
+    original = formed(first, "n1 n2 n3", "n1 n2 n3")["id"]
+    for node in cluster:
+        node.wait_discovered()
+    first.call("registry", "put", key="/app/kept", value=42)
+    service = {"resources": [{"class": "Flag", "key": "a"}], "nodes": ["n2", "n3"], "lease": "8s", "stop_timeout": "1s"}
+    settings = {
+        "failover": {"web": service},
+        "conditions": {"raised": {"class": "Flag", "event": 'Name == "b" && Running', "responses": ["mark"]}},
+        "responses": {"mark": {"command": ["touch", str(flags.folder / "alerted")]}},
+    }
+    apply(first, file, **settings)
+    flags.wait(first, "running", "n2")
+    schedule = {"nightly": {"directory": str(directory), "every": "24h", "keep": 1}}
+    apply(first, file, **settings, backups=schedule)
+    good = backed_up(first)
+    assert all(Path(each["file"]).name in first.covey("registry", "backups").out for each in good)
+    dumped = first.covey("cluster", "dump").out
+
+    # The keys are lost too. The daemons restart and form an empty cluster, which somebody gives the same schedule.
+    for node in cluster:
+        flags.power_off(node)
+        shutil.rmtree(node.state)
+    for node in cluster:
+        node.start()
+    assert formed(first, "n1 n2 n3", "n1 n2 n3")["id"] != original
+    apply(first, file, backups=schedule)
+    empty = backed_up(first)
+    assert {str(path) for path in directory.iterdir()} == {each["file"] for each in good + empty}
+
+    # Each refusal names the next step.
+    first.stop()
+    options = ("--node", str(first.file), "--yes")
+    choices = re.findall(r"(/\S+\.backup):", first.covey("registry", "restore", str(directory), *options).err)
+    assert len(choices) == 2 and choices[0] in [each["file"] for each in good]
+    assert "move this directory's contents away" in first.covey("registry", "restore", choices[0], *options).err
+    shutil.rmtree(first.state)
+    restored = first.covey("registry", "restore", choices[0], *options)
+    assert restored.code == 0, restored.err
+    first.start()
+
+    # The other two are still running in the empty cluster, and get the commands of the hint in its order.
+    commands = re.findall(r"`covey (node .*?)`", restored.err)
+    assert commands == ["node offline --wait", "node forget prod"]
+    for command in commands:
+        for node in (second, third):
+            result = node.covey(*command.split(), *(["--yes"] if "forget" in command else []))
+            assert result.code == 0, result.err
+    assert formed(first, "n1 n2 n3", "n1 n2 n3")["id"] == original
+
+    assert third.call("registry", "get", key="/app/kept")["value"] == 42
+    assert first.covey("cluster", "dump").out == dumped
+    flags.wait_for_row(first, lambda row: row["state"] == "running" and len(flags.active) == 1)
+    (flags.folder / "on" / "n3.b").touch()
+    first.wait("the alert's response", lambda _: (flags.folder / "alerted").exists())
+    backed_up(first, first.call("registry", "status")["incarnation"][0])
+    assert all(Path(each["file"]).exists() for each in good)
+    assert not [finding for finding in first.call("dcm", "doctor", timeout=60) if "backup" in finding["code"]]
+
+    # Without a quorum, only a stale backup is possible.
+    flags.power_off(second)
+    flags.power_off(third)
+    rescue = str(flags.folder / "rescue.backup")
+    assert first.covey("registry", "backup", rescue, "--consistency", "stale").code == 0
+    assert first.covey("registry", "backup", "--check", rescue, "-o", "json").data["consistency"] == "stale"
+    assert "warning: this is a stale backup" in first.covey("registry", "restore", rescue, "--check", *options).err

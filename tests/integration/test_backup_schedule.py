@@ -1,0 +1,122 @@
+"""The `backups` section and its writers, on nodes with a virtual clock."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import stat
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from covey.components.registry import administration
+from covey.components.sections import features
+from covey.errors import InvalidFile
+from covey.testing import HostedNode, clock, cluster, node  # noqa: F401
+
+# ruff: noqa: F811
+
+
+def apply(node: HostedNode, directory: Path | str, **settings: Any) -> Any:
+    text = json.dumps({"covey": 1, "backups": {"nightly": {"directory": str(directory), **settings}}})
+    return node.call("dcm", "cluster_apply", text=text)
+
+
+def wait_for(node: HostedNode, holds: Callable[[Any], bool]) -> Any:
+    """Return the schedule's report once it satisfies a condition."""
+    for _ in range(600):
+        if holds(report := node.call("backups", "ls")[0]):
+            return report
+        node.clock.advance(0.5)
+    raise AssertionError(report)
+
+
+def wait_for_files(node: HostedNode, *sequences: int) -> list[Path]:
+    report = wait_for(node, lambda report: tuple(file["sequence"] for file in report["nodes"][0]["files"]) == sequences)
+    return [Path(file["file"]) for file in report["nodes"][0]["files"]]
+
+
+def findings(node: HostedNode) -> set[str]:
+    return {finding["code"].removeprefix("doctor.backup_") for finding in node.call("backups", "findings")}
+
+
+def test_the_section_is_planned_dumped_and_rolled_back(node: HostedNode, tmp_path: Path, monkeypatch) -> None:
+    def state() -> str:
+        return next(row["state"] for row in node.call("dcm", "plugins") if row["name"] == "backups")
+
+    node.call("dcm", "cluster_apply", text="covey: 1\nresponses: {note: {event: app.backups}}")
+    with pytest.raises(InvalidFile, match="did you mean 'backups'"):
+        node.call("dcm", "cluster_apply", text="covey: 1\nbackup: {}")
+    assert state() != "running" and "backups" not in node.call("dcm", "cluster_dump")
+
+    for directory, problem in {"relative": "not an absolute path", node.state / "b": "inside the state"}.items():
+        with pytest.raises(InvalidFile, match=problem):
+            apply(node, directory)
+    with monkeypatch.context() as patch, pytest.raises(InvalidFile, match="needs all nodes upgraded"):
+        patch.setattr("covey.components.dcm.rpc.features.FEATURES", set(features.FEATURES) - {"backups"})
+        apply(node, tmp_path)
+
+    assert "has one node" in apply(node, tmp_path, every="12h")["warnings"][0]
+    assert node.call("dcm", "cluster_dump")["backups"] == {
+        "nightly": {"directory": str(tmp_path), "every": "12h", "keep": 14}
+    }
+    assert not apply(node, tmp_path, every="720m", keep=14)["changed"]
+    (path,) = wait_for_files(node, 1)
+    assert node.call("dcm", "cluster_history")[-1]["changes"] == [
+        {"section": "backups", "name": "nightly", "action": "create"}
+    ]
+    node.call("dcm", "cluster_rollback", version=1)
+    node.clock.jump("2d")
+    node.clock.advance("2m")
+    assert node.call("backups", "ls") == [] and list(tmp_path.iterdir()) == [path]
+
+
+def test_backups_rotate_through_clock_steps_and_lost_files(node: HostedNode, tmp_path: Path) -> None:
+    directory = tmp_path / "new" / "covey"
+    apply(node, directory, every="1m", keep=2)
+    (first,) = wait_for_files(node, 1)
+    assert [stat.S_IMODE(path.stat().st_mode) for path in (directory, first)] == [0o700, 0o600]
+    assert administration.read(first).store.get("/backups/nightly")
+    assert findings(node) == {"single_copy"}
+    strangers = [directory / first.name.replace(*pair) for pair in (("@n1.", "@n2."), ("nightly", "other"))]
+    strangers.append(directory / "manual.backup")
+    for path in strangers:
+        shutil.copy(first, path)
+
+    node.clock.jump("30d")
+    wait_for_files(node, 2, 1)
+    node.clock.jump(-60 * 86400)
+    node.clock.advance("30s")
+    assert 30 <= wait_for(node, bool)["age_seconds"] < 60
+    node.clock.advance("30s")
+    newest, _ = wait_for_files(node, 3, 2)
+
+    # A new writer, as after a restart, finds the newest file corrupt and the one before it in the future.
+    content = newest.read_bytes()
+    newest.write_bytes(content[:-9] + bytes([content[-9] ^ 1]) + content[-8:])
+    apply(node, directory, every="1h", keep=2)
+    quarantined = newest.with_suffix(".corrupt")
+    wait_for(node, lambda report: quarantined.exists() and report["copies"] == 1)
+    kept = wait_for_files(node, 3, 2)
+    apply(node, directory, every="2h", keep=2)
+    node.clock.advance("10s")
+    assert wait_for_files(node, 3, 2) == kept
+    assert set(directory.iterdir()) == {*kept, quarantined, *strangers}
+
+    shutil.rmtree(directory)
+    wait_for_files(node, 1)
+
+
+def test_a_full_disk_is_reported_and_deletes_nothing(node: HostedNode, tmp_path: Path, monkeypatch) -> None:
+    apply(node, tmp_path, every="10s", keep=1)
+    wait_for(node, lambda report: report["copies"] == 1)
+    full = shutil.disk_usage(tmp_path)._replace(free=0)
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "disk_usage", lambda _: full)
+        report = wait_for(node, lambda report: report["overdue"] and report["nodes"][0]["error"])
+        assert "has 0 bytes free" in report["nodes"][0]["error"] and report["age_seconds"] > 20
+        assert findings(node) == {"overdue", "failing"}
+        (path,) = tmp_path.iterdir()
+        assert str(path) == report["nodes"][0]["files"][0]["file"]
+    wait_for(node, lambda report: not report["overdue"] and not report["nodes"][0]["error"])
