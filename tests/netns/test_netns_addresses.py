@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from covey.testing import _START, Node
+from covey.testing import Node
 from support.nodes.netns_cluster import NetCluster, NetNode, can_build_network, ip
 
 pytestmark = pytest.mark.skipif(not can_build_network(), reason="needs root, ip(8), bridges and veth")
@@ -76,18 +76,9 @@ def test_detection_on_an_ipv6_host_and_on_a_bridged_host() -> None:
 class NamedNode(NetNode):
     """A node that sees the file `hosts` beside its node file as /etc/hosts."""
 
-    def start(self) -> None:
-        with_hosts_file = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"']
-        daemon = [sys.executable, "-P", "-c", _START, "node", "start", self.file]
-        with self.log.open("ab") as log:
-            self._child = subprocess.Popen(
-                ["ip", "netns", "exec", self.namespace, *with_hosts_file, self.file.with_name("hosts"), *daemon],
-                env=self.environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+    def command_prefix(self) -> list[str]:
+        script = 'mount --bind hosts /etc/hosts && exec "$@"'
+        return [*super().command_prefix(), "unshare", "--mount", "sh", "-c", script, "sh"]
 
 
 @contextmanager

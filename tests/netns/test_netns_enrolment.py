@@ -43,7 +43,7 @@ def wait_for_complete_cluster(hosts: Hosts) -> tuple[str, dict[str, str]]:
 
 
 def test_five_hosts_form_a_cluster_and_survive_renumbering() -> None:
-    with closing(Hosts()) as hosts:
+    with closing(Hosts(extra_settings="isolation: inline\n")) as hosts:
         try:
             hosts.up()
             start_in_any_order(hosts)

@@ -6,12 +6,9 @@ Each has a host name, a machine-id, an empty /var/lib, a `docker0` with the same
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import uuid
 
 from covey.config import cluster_secret
-from covey.testing import _START
 
 from .netns_cluster import NetCluster, NetNode, ip
 
@@ -35,26 +32,16 @@ exec "$@"
 class Host(NetNode):
     """Runs `covey node start node.yaml` with its own view of the files."""
 
-    def start(self) -> None:
-        prefix = ["ip", "netns", "exec", self.namespace, "unshare", "--uts", "--mount", "sh", "-ec", _BOOT, self.name]
-        with self.log.open("ab") as log:
-            self._child = subprocess.Popen(
-                [*prefix, sys.executable, "-P", "-c", _START, "node", "start", self.file],
-                cwd=self.file.parent,
-                env={name: value for name, value in self.environment.items() if name != "COVEY_STATE"},
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+    def command_prefix(self) -> list[str]:
+        return [*super().command_prefix(), "unshare", "--uts", "--mount", "sh", "-ec", _BOOT, self.name]
 
 
 class Hosts(NetCluster):
     """The first `count` hosts of `NAMES`, on one switch. `up` creates them and starts no daemon."""
 
-    def __init__(self, count: int = len(NAMES)) -> None:
+    def __init__(self, count: int = len(NAMES), extra_settings: str = "") -> None:
         super().__init__(count, 3, node_type=Host)
-        (self.folder / "node.yaml").write_text(NODE_FILE)
+        (self.folder / "node.yaml").write_text(NODE_FILE + extra_settings)
         cluster_secret.create(self.folder / "cluster.secret")
         for host, name in zip(self, NAMES[:count], strict=True):
             host.name, host.file = name, self.folder / "node.yaml"

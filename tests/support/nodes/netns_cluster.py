@@ -8,14 +8,15 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from covey.testing import _START, Cluster, Node
+from covey.testing import Cluster, Node, _short_temp_directory
+
+from .namespaced import fork_covey
 
 FIRST_SUBNET = "10.78.1"
 PORT = 7400
@@ -50,15 +51,14 @@ class NetNode(Node):
     namespace = ""
 
     def start(self) -> None:
+        words = ["node", "start", str(self.file)]
+        environment = {name: value for name, value in self.environment.items() if name != "COVEY_STATE"}
         with self.log.open("ab") as log:
-            self._child = subprocess.Popen(
-                ["ip", "netns", "exec", self.namespace, sys.executable, "-P", "-c", _START, "node", "start", self.file],
-                env=self.environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+            self._child = fork_covey(self.command_prefix(), words, environment, log, self.file.parent)
+
+    def command_prefix(self) -> list[str]:
+        """Return a command that runs its arguments in the daemon's namespaces. It starts beside the node file."""
+        return ["ip", "netns", "exec", self.namespace]
 
 
 class NetCluster(Cluster):
@@ -74,7 +74,7 @@ class NetCluster(Cluster):
     ) -> None:
         self.servers = servers
         self.networks = range(1, networks + 1)
-        self.folder = Path(tempfile.mkdtemp(prefix="cv", dir="/tmp"))
+        self.folder = Path(tempfile.mkdtemp(prefix="cv", dir=_short_temp_directory()))
         self._nodes = []
         self.namespaces = {number: f"cv{os.getpid()}r{number}" for number in range(nodes + 1)}
         self._repairs: list[list[str]] = []
