@@ -361,21 +361,25 @@ class Node:
         arguments: dict[str, Any],
     ) -> Any:
         last_result: Any = "nothing"
+        started_at = time.monotonic()
+
+        async def pause() -> None:
+            """Short waits end promptly, and long ones use little CPU time."""
+            await asyncio.sleep(min(max((time.monotonic() - started_at) / 4, 0.05), 0.5))
+
         while True:
             try:
                 async with self.connect() as bus:
-                    delay = 0.05
                     while time.monotonic() < deadline:
                         last_result = await bus.call(*method, timeout=5.0, **arguments)
                         if predicate(last_result):
                             return last_result
-                        await asyncio.sleep(delay)
-                        delay = min(1.4 * delay, 0.5)
+                        await pause()
             except CoveyError as error:
                 last_result = f"{error.code}: {error}"
             if time.monotonic() > deadline or self.ended is not None:
                 raise AssertionError(f"{self.name}: waited for {what}, last saw {last_result}; {self.last_words()}")
-            await asyncio.sleep(0.05)
+            await pause()
 
     def prepared(self) -> dict[str, Any]:
         """Return the arguments of `dcm.node_define` for this node: its address and, in mode curve, a new join token."""

@@ -13,6 +13,9 @@ TIMEOUT_SECONDS = 90.0
 
 MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.001, 0.05
 
+MAX_SLOW_POLL_SECONDS = 2.0
+"""The longest delay for a condition that itself takes long, for example because it runs a command."""
+
 
 async def wait_until(
     condition: Callable[[], Any], what: str = "the condition", timeout: float = TIMEOUT_SECONDS
@@ -37,8 +40,11 @@ def block_until(condition: Callable[[], Any], what: str = "the condition", timeo
 
 
 def _poll_delays(clock: Callable[[], float], what: str, timeout: float) -> Iterator[float]:
-    """Yield a tenth of the time waited so far, so that short waits end promptly and long ones use little CPU."""
-    started_at = clock()
+    """Yield a fifth of the time waited so far, so that short waits end promptly and long ones use little CPU."""
+    started_at = woken_at = clock()
     while (elapsed := clock() - started_at) < timeout:
-        yield min(max(elapsed / 10, MIN_POLL_SECONDS), MAX_POLL_SECONDS)
+        longest = min(max(5 * (clock() - woken_at), MAX_POLL_SECONDS), MAX_SLOW_POLL_SECONDS)
+        delay = min(max(elapsed / 5, MIN_POLL_SECONDS), longest)
+        woken_at = clock() + delay
+        yield delay
     raise AssertionError(f"timed out after {timeout:g} s waiting for {what}")
