@@ -33,8 +33,9 @@ def console(lab: Cluster) -> Iterator[Console]:
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     """Playwright keeps an event loop running in this thread, so it must not outlive the module."""
-    if not (chromium := shutil.which("chromium")):
-        pytest.skip("chromium is not installed")
+    # The headless shell has the same engine, and opens a tab with a quarter of the CPU time.
+    if not (chromium := shutil.which("chromium-headless-shell") or shutil.which("chromium")):
+        pytest.skip("neither chromium-headless-shell nor chromium is installed")
     expect.set_options(timeout=TIMEOUT_SECONDS * 1000)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=chromium, args=CHROMIUM_FLAGS)
