@@ -221,7 +221,9 @@ def test_a_renamed_node_follows_the_declarations_for_its_new_name(node: HostedNo
 def test_many_changes_do_not_keep_a_discovery_repeating(node: HostedNode, world: Any) -> None:
     world.faults.add("slow")
     apply(node, {f"user{index}": account(Name=f"user{index}")["ann"] for index in range(80)})
-    node.clock.advance("2.5s")
+    deadline = node.clock.now + 60
+    while not world.calls and node.clock.now < deadline:  # The controller's thread sleeps in real time.
+        node.clock.advance("0.1s")
     assert 0 < len(world.calls) <= 48
     world.discoveries.clear()
     node.call("resources", "declared", fresh=True)

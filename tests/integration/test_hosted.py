@@ -9,6 +9,7 @@ from pathlib import Path
 
 import covey
 import pytest
+from covey.components.dcm.process import test_harness
 from covey.testing import Clock, HostedCluster, HostedNode, clock, cluster, node
 from support.nodes.fake_packages import put_controller
 
@@ -50,12 +51,14 @@ def test_a_hosted_cluster_runs_the_authors_controller(
     assert two[2].call("registry", "get", key="/app/x")["value"] == 1
 
 
-def test_a_coroutine_that_never_finishes_times_out(node: HostedNode) -> None:
+def test_a_coroutine_that_never_finishes_times_out(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(test_harness, "STUCK_AFTER_SECONDS", 90.0)
+
     async def wait_for_nothing() -> None:
         async for _ in node.bus.subscribe("app.never"):
             pass
 
-    with pytest.raises(covey.Timeout, match="3600 s of virtual time"):
+    with pytest.raises(covey.Timeout, match="90 s of virtual time"):
         node.run(wait_for_nothing())
     with pytest.raises(TimeoutError):
         node.run(_late())
