@@ -25,6 +25,9 @@ from hypothesis import HealthCheck, settings
 ASYNC_TEST_TIMEOUT_SECONDS = 120.0
 TESTS = Path(__file__).parent
 
+MEMORY = Path("/dev/shm")
+MIN_FREE_MEMORY_BYTES = 2 * 2**30
+
 LAST_START = {"ha": 0.3, "netns": 0.7, "cluster": 0.85}
 """For directories with long tests, the fraction of a parallel run by which their last test starts."""
 
@@ -94,6 +97,16 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
         return (yield)
     finally:
         pyfuncitem.obj = test
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _state_directories_in_memory(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Unless TMPDIR is set, let `tempfile` use memory. A cluster then starts a quarter faster, as it syncs no disk."""
+    tmp_path_factory.getbasetemp()  # `tmp_path` stays on disk, because hosts with a systemd have their own /dev.
+    if "TMPDIR" not in os.environ and os.access(MEMORY, os.W_OK):
+        status = os.statvfs(MEMORY)
+        if status.f_bavail * status.f_frsize >= MIN_FREE_MEMORY_BYTES and not status.f_flag & os.ST_NOEXEC:
+            tempfile.tempdir = str(MEMORY)
 
 
 @pytest.fixture(scope="session")

@@ -28,7 +28,7 @@ SCRIPT = Path(__file__).parents[1] / "support" / "nodes" / "as_other_user.py"
 def call_as_user(node: Node, *calls: tuple[str, str, dict[str, Any]], uid: int = NOBODY) -> list[dict[str, Any]]:
     """Make calls on a node's bus as another user, and return the result or error of each."""
     for directory in (node.state, *node.state.parents):
-        if not directory.stat().st_mode & 0o001 and str(directory).startswith("/tmp/"):
+        if not directory.stat().st_mode & 0o001 and str(directory).startswith(("/tmp/", "/dev/shm/")):
             directory.chmod(directory.stat().st_mode | 0o011)  # Only root can enter the temporary directory.
     argv = [word for service, method, arguments in calls for word in (service, method, json.dumps(arguments))]
     process = subprocess.run(
