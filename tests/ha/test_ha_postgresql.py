@@ -29,6 +29,7 @@ def cluster(tmp_path: Path) -> Iterator[DatabaseCluster]:
 
 
 def test_database_that_does_not_stop_is_killed_before_the_takeover(cluster: DatabaseCluster) -> None:
+    """Afterwards, the checker that has found nothing must report planted violations."""
     run_round(cluster, Round.stuck_stop_and_partition, "short")
 
     cluster.run_covey("n1", f"failover undefine {SERVICE} --yes")
@@ -36,8 +37,11 @@ def test_database_that_does_not_stop_is_killed_before_the_takeover(cluster: Data
     cluster.define_service(UNIT)
     run_round(cluster, Round.ineffective_stop_and_move, "short")
 
+    check_planted_violations(cluster)
 
-def test_checker_reports_planted_violations(cluster: DatabaseCluster) -> None:
+
+def check_planted_violations(cluster: DatabaseCluster) -> None:
+    """Violate each of the checker's rules. This leaves the cluster unusable."""
     checker, violations = cluster.checker, cluster.checker.violations
     cluster.run_covey("n1", f"failover pause {SERVICE}")  # covey must not repair what is planted.
     standby = cluster.hosts[next(name for name in NAMES if name != cluster.owner)]
