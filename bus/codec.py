@@ -32,6 +32,12 @@ MAX_BODY_BYTES = 16 * 1024 * 1024
 MAX_COUNTER = 1 << 53
 """Largest counter accepted from a sender, so that sums remain encodable."""
 
+DECODE_ERRORS = (msgspec.MsgspecError, ValueError, TypeError, RecursionError)
+"""What msgspec's decoders raise for invalid input.
+
+Invalid UTF-8 is a ValueError. In msgspec 0.19, so is a timestamp out of range, and a map as a key is a TypeError.
+"""
+
 _EVENT, _CONTROL = Kind.EVENT, Kind.CONTROL  # Looking up an enum member costs as much as a function call.
 _VERSION = bytes([PROTOCOL])
 encode = msgspec.msgpack.Encoder(enc_hook=models.encode).encode
@@ -68,7 +74,7 @@ def decode_header(frame: bytes) -> Header:
         raise Malformed(f"a header of {len(frame)} bytes, at most {MAX_HEADER_BYTES} are allowed", kind="huge")
     try:
         return _header_decoder.decode(frame[1:])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except DECODE_ERRORS as error:
         kind = "deep" if isinstance(error, RecursionError) else "header"
         raise Malformed(f"invalid header: {error}", kind=kind) from None
 
@@ -220,7 +226,7 @@ def decode_body(data: bytes | memoryview, compressed: bool = False) -> Any:
     """Read a body into plain data (dict, list, str, bytes, numbers, None); raises Malformed."""
     try:
         return _any_decoder.decode(unpack_body(data, compressed))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except DECODE_ERRORS as error:
         raise Malformed(f"invalid body: {error}") from None
 
 
@@ -259,5 +265,5 @@ def decode_error_body(data: bytes | memoryview | msgspec.Raw) -> ErrorBody:
     """Decode the body of an ERROR message without building an exception; raises Malformed."""
     try:
         return _error_decoder.decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except DECODE_ERRORS as error:
         raise Malformed(f"invalid error body: {error}") from None

@@ -308,7 +308,7 @@ class DirectLinks:
             if header.topic != HELLO or len(frame) > codec.MAX_HEADER_BYTES:
                 raise msgspec.DecodeError("no hello")
             return _hello_decoder.decode(frame).node
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except codec.DECODE_ERRORS:
             count_malformed(self.counters, "hello")
             return None
 

@@ -17,6 +17,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from ...errors import CoveyError
+from ..codec import DECODE_ERRORS
 from ..machine import Asked, Message, Publish, Reply, Send
 from .client import Client
 
@@ -177,7 +178,7 @@ class PeerDecoder:
         """Return the decoded message, or None if it is unknown or invalid."""
         try:
             return self._decoder.decode(body)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        except DECODE_ERRORS as error:
             self.undecodable[node] += 1
             # Only counts that are powers of two are logged, so that a peer cannot flood the log.
             if (count := self.undecodable[node]).bit_count() == 1:

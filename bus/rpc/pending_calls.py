@@ -55,7 +55,7 @@ class PendingCalls:
             data = codec.unpack_body(body, header.compressed)
             try:
                 results = [_item_decoder.decode(data)] if header.count == 1 else _batch_decoder.decode(data)
-            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            except codec.DECODE_ERRORS as error:
                 raise Malformed(f"invalid response: {error}") from None
             if len(results) != len(ids):
                 raise Malformed(f"{len(results)} responses to {len(ids)} requests")

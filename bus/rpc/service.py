@@ -19,7 +19,7 @@ import msgspec
 
 from ...errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
 from .. import models
-from ..codec import check_body, split_items
+from ..codec import DECODE_ERRORS, check_body, split_items
 from ..messages import MAX_CONCURRENT_REQUESTS, Header, Role, split_address
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -217,7 +217,7 @@ class Verb:
                 decoded = [signature.item_decoder.decode(body)] if count == 1 else signature.batch_decoder.decode(body)
                 if len(decoded) == count:
                     return decoded if self.handles_batches else list(map(msgspec.structs.asdict, decoded))
-            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, CoveyError):
+            except (*DECODE_ERRORS, CoveyError):
                 pass
         # Decoding item by item is slower, but keeps unknown keywords, and lets an invalid request fail alone.
         return [self._decode_item(item) for item in split_items(body, count)]
@@ -244,7 +244,7 @@ class Verb:
                 arguments = msgspec.msgpack.decode(item) | arguments
                 if bound := _bound_keywords(self.function).intersection(arguments):
                     raise msgspec.ValidationError(f"`{min(bound)}` is set by the service")
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        except DECODE_ERRORS as error:
             try:
                 check_body(item)
             except Malformed as malformed:

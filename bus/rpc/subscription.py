@@ -282,7 +282,7 @@ class Subscription:
         data, count, first_sequence = codec.unpack_body(body, header.compressed), header.count, header.sequence
         try:
             bodies = [_any_decoder.decode(data)] if count == 1 else _list_decoder.decode(data)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        except codec.DECODE_ERRORS as error:
             raise Malformed(f"a body that does not decode: {error}") from None
         if len(bodies) != count:
             raise Malformed(f"a batch of {len(bodies)} events, its header says {count}")

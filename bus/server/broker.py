@@ -364,7 +364,7 @@ class Broker:
             if len(body) > codec.MAX_HEADER_BYTES:
                 raise msgspec.DecodeError("too long")
             return _hello_decoder.decode(body)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except codec.DECODE_ERRORS:
             self._count_malformed("body")
             return None
 

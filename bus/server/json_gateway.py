@@ -204,7 +204,7 @@ def _parse_json(frame: Any, expected: Any = Any) -> Any:
         raise TooLarge(f"the JSON text has more than {MAX_VALUES} commas and opening brackets", "send it in parts")
     try:
         return msgspec.json.decode(text, type=expected)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except codec.DECODE_ERRORS as error:
         raise UsageError(f"invalid JSON: {error}") from None
 
 

@@ -283,5 +283,5 @@ def _decode_status(item: Any) -> _Status | None:
     """Return the response to `bus.status`, or None if it is an error."""
     try:
         return msgspec.msgpack.decode(item, type=_Status)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except codec.DECODE_ERRORS:
         return None

@@ -502,7 +502,7 @@ class Router:
     def _resolve_name(self, client: LocalClient, body: Any) -> list[Output]:
         try:
             name = msgspec.msgpack.decode(body[: codec.MAX_HEADER_BYTES], type=Resolve).name
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except codec.DECODE_ERRORS:
             count_malformed(self.counters, "body")
             return []
         client.follows_nodes |= name == ALL_NODES
@@ -632,7 +632,7 @@ class Router:
         """Return a subscription with the number of its node; raises UsageError, UnknownNode."""
         try:
             request = msgspec.msgpack.decode(bytes(body), type=_SubscriptionRequest)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        except codec.DECODE_ERRORS as error:
             count_malformed(self.counters, "body")
             raise UsageError(f"invalid subscription: {error}") from None
         node = request.node or 0
@@ -668,7 +668,7 @@ class Router:
         """Pass another node's confirmation of a subscription to the local subscribers."""
         try:
             topic = _subscribe_decoder.decode(bytes(body)).topic
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except codec.DECODE_ERRORS:
             count_malformed(self.counters, "body")
             return []
         subscribers = self.fanout.exact_subscribers(node, topic)
@@ -681,7 +681,7 @@ class Router:
 
     def _reject_foreign_subscription(self, peer: InboundPeer, header: Header, body: Any) -> list[Output]:
         """Reject a subscription from a node of another cluster."""
-        with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        with suppress(*codec.DECODE_ERRORS):
             topic = _subscribe_decoder.decode(bytes(body)).topic[:MAX_NAME_LENGTH]
             message = (
                 f"node {self.node.number} is in cluster {self.node.cluster_id} and rejects subscribers from others"

@@ -28,6 +28,7 @@ from contextlib import suppress
 
 import msgspec
 
+from ...bus.codec import DECODE_ERRORS
 from ...bus.transport.traffic import Traffic
 from .messages import Heartbeat, HeartbeatAck
 from .topology import Networks
@@ -326,7 +327,7 @@ class ProbeTransport:
             return
         try:
             message = _decoder.decode(body)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except DECODE_ERRORS:
             self.counters["malformed"] += 1
             return
         # The key decides the type, so that a datagram with a probe's MAC cannot count as an acknowledgement.

@@ -7,10 +7,11 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from ....bus.codec import DECODE_ERRORS
 from ....bus.transport.trust import RateLimit, rate_limit_key
 from ..model.join_token import NONCE_BYTES
 from ..settings import HELLO_RATE_LIMIT, HELLO_RESEND_SECONDS, HELLO_TIMEOUT_SECONDS, MAX_HELLO_BYTES
@@ -18,9 +19,10 @@ from .messages import Announcement, Greeting, Hello, Rejection, Status, make_hel
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 _request_decoder = msgspec.msgpack.Decoder(Hello | Announcement)
 _response_decoder = msgspec.msgpack.Decoder(Greeting | Rejection)
-_DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 _REJECTION_TEXTS = {
     "wrong_secret": "refused this node's secret as a wrong secret (compare the files that `cluster.secret` names)",
@@ -95,14 +97,16 @@ class HelloListener:
     def _on_readable(self, sock: socket.socket) -> None:
         try:
             data, sender = sock.recvfrom(MAX_HELLO_BYTES)
-            request = _request_decoder.decode(data)
+            request = decode_request(data)
+            if request is None:
+                return
             if not self._rate_limits[type(request)].allow(self._loop.time(), rate_limit_key(sender[0])):
                 return
             if isinstance(request, Announcement):
                 self._on_announcement(request, *sender[:2])
             else:
                 sock.sendto(msgspec.msgpack.encode(self._respond(request, sender[0])), sender)
-        except (OSError, *_DECODE_ERRORS) as error:
+        except OSError as error:
             log.debug("dropped an enrolment datagram: %s", error)
 
 
@@ -136,10 +140,27 @@ async def _receive_response(sock: socket.socket) -> Greeting | Rejection | None:
     try:
         async with asyncio.timeout(HELLO_RESEND_SECONDS):
             data = await asyncio.get_running_loop().sock_recv(sock, MAX_HELLO_BYTES)
-        response: Greeting | Rejection = _response_decoder.decode(data)
-    except (TimeoutError, *_DECODE_ERRORS):
+    except TimeoutError:
         return None
-    return response
+    return decode_response(data)
+
+
+def decode_request(data: bytes) -> Hello | Announcement | None:
+    """Decode a datagram that a listener has received, or return None if it is invalid."""
+    return _decode(_request_decoder, data)
+
+
+def decode_response(data: bytes) -> Greeting | Rejection | None:
+    """Decode the response to a `Hello`, or return None if it is invalid."""
+    return _decode(_response_decoder, data)
+
+
+def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T | None:
+    try:
+        return decoder.decode(data)
+    except DECODE_ERRORS as error:
+        log.debug("dropped an enrolment datagram: %s", error)
+        return None
 
 
 def _socket_address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from ....bus.codec import DECODE_ERRORS
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....config.cluster import ClusterSection
@@ -76,7 +77,7 @@ class SponsorHandlers:
         try:
             application = msgspec.msgpack.decode(body, type=Application)
             intent = msgspec.msgpack.decode(body, type=Intent)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        except DECODE_ERRORS as error:
             await self._definer.audit_rejection("malformed", caller_key)
             raise BadArguments(f"invalid application: {error}") from None
         section = self._state.section

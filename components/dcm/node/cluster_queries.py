@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from ....bus.codec import DECODE_ERRORS
 from ....bus.machine import Message
 from ....bus.rpc.client import Client
 from ....bus.transport.trust import MAX_REVOKED_KEYS
@@ -175,7 +176,7 @@ def decode_define_message(body: bytes) -> DefineMessage:
     try:
         message: DefineMessage = _decoder.decode(body)
         return message
-    except (msgspec.MsgspecError, UnicodeDecodeError, TypeError) as error:
+    except DECODE_ERRORS as error:
         raise BadArguments(f"invalid define message: {error}") from error
 
 

@@ -219,7 +219,7 @@ class PeerTransport:
         stats = self._stats[number]
         try:
             message = _decoder.decode(codec.unpack_body(body, header.compressed))
-        except (Malformed, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        except (Malformed, *codec.DECODE_ERRORS) as error:
             if not stats.malformed:
                 log.warning("malformed registry message from node %d: %s", number, error)
             stats.malformed += 1
