@@ -12,11 +12,13 @@ import re
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Annotated, Any, BinaryIO, NamedTuple
+
+import msgspec
 
 from ...errors import InvalidFile, Malformed
 from .. import codec
-from ..messages import Header, Kind
+from ..messages import Header, Kind, NodeInfo
 from . import pcapng
 from .record import CapturedMessage, Record
 
@@ -32,7 +34,53 @@ END_TOPIC = "tap.end"
 GAP_TOPIC = "tap.gap"
 """`{node, since, until, reason, counted}`: a time during which the node could not be reached."""
 
+MAX_TIME = 253_370_764_800
+"""The latest Unix time in a recording: the start of the year 9999, which can be shown in any time zone."""
+
 _LENGTH_BYTES = 2
+
+
+class _Field(msgspec.Struct):
+    name: str
+    type: str
+    unit: str = ""
+    fields: list[_Field] = []
+    values: _Field | None = None
+
+
+class _Action(msgspec.Struct):
+    name: str
+    arguments: list[_Field] = []
+    result: list[_Field] = []
+
+
+class _Class(msgspec.Struct):
+    name: str
+    version: int
+    attributes: list[_Field]
+    actions: list[_Action] = []
+    nodes: list[int] = []
+
+
+class _State(msgspec.Struct):
+    """The parts of a `STATE_TOPIC` body that readers rely on."""
+
+    node: NodeInfo
+    nodes: dict[int, str]
+    classes: list[_Class]
+
+
+class _Gap(msgspec.Struct):
+    """The body of `GAP_TOPIC`."""
+
+    node: int
+    since: Annotated[float, msgspec.Meta(ge=0, le=MAX_TIME)]
+    until: Annotated[float, msgspec.Meta(ge=0, le=MAX_TIME)]
+    reason: str
+    counted: bool
+
+
+_METADATA_TYPES = {STATE_TOPIC: ("segment header", _State), GAP_TOPIC: ("gap marker", _Gap)}
 
 
 class RecordedMessage(NamedTuple):
@@ -167,8 +215,8 @@ def read(file: BinaryIO) -> Iterator[RecordedMessage | pcapng.Cut]:
             case pcapng.Packet(interface):
                 if interface >= len(nodes):
                     raise InvalidFile("the recording has an invalid packet: unknown interface")
-                if (node := nodes[interface]) is not None:
-                    yield _decode_packet(block, node)
+                if (node := nodes[interface]) is not None and (recorded := _decode_packet(block, node)):
+                    yield recorded
             case pcapng.Cut():
                 yield block
     # Only now is it certain that no section has a node's interface, as a merged file would.
@@ -181,7 +229,7 @@ def _node_of_interface(interface: pcapng.Interface) -> int | None:
     return int(match[1]) if match and interface.link_type == pcapng.LINK_TYPE else None
 
 
-def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage:
+def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage | None:
     data = packet.data
     body_start = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
     try:
@@ -190,5 +238,20 @@ def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage:
         raise InvalidFile(f"the recording has an invalid packet: {error.message}") from None
     # If the packet ends after the header but was originally longer, its body was not captured.
     body = data[body_start:] if len(data) > body_start or packet.size == body_start else None
+    if packet.at > MAX_TIME:
+        raise InvalidFile("the recording has an invalid packet: its time is out of range")
+    if header.welcome and header.topic in _METADATA_TYPES:
+        if not header.source.startswith("bus@"):
+            return None  # A client's retained event has the same topic as one of the recorder's.
+        _check_metadata(header, body)
     message = CapturedMessage(packet.at, node, packet.direction, header, header.source, body, packet.size - body_start)
     return RecordedMessage(message, packet.lost, header.welcome)
+
+
+def _check_metadata(header: Header, body: bytes | None) -> None:
+    """Check one of the recorder's own events, so that readers can use its body as plain data."""
+    noun, expected = _METADATA_TYPES[header.topic]
+    try:
+        msgspec.convert(codec.decode_body(body or b""), expected)
+    except (Malformed, *codec.DECODE_ERRORS) as error:
+        raise InvalidFile(f"the recording has an invalid {noun}: {error}") from None

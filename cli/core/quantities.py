@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 _SIZE_UNITS = ("KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
@@ -30,7 +31,7 @@ def format_duration(seconds: float) -> str:
     """Return a time in its two largest units: `1h57m`, `3d4h`, `12.5s`."""
     if seconds < 0:
         return f"-{format_duration(-seconds)}"
-    if seconds < 60:
+    if seconds < 60 or not math.isfinite(seconds):
         return f"{seconds:.3g}s"
     parts: list[str] = []
     remaining = round(seconds)

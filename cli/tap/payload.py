@@ -30,6 +30,8 @@ _ACTION_SECTIONS = {"values": "arguments", "arguments": "arguments", "result": "
 _IDENTITY_FIELDS = frozenset({"class", "id", "key"})
 """The fields that identify a resource."""
 
+_MAX_NODE_DIGITS = 10
+
 MAX_PENDING_REQUESTS = 10_000
 """Maximum pending requests remembered. Responses to evicted ones are shown without units."""
 
@@ -120,7 +122,7 @@ class Payloads:
         if not record.topic.startswith(_RESOURCE_TOPICS):
             return None
         node = record.source.rpartition("@")[2]
-        context = _Context(node=int(node) if node.isdecimal() else 0)
+        context = _Context(node=int(node) if node.isdecimal() and len(node) <= _MAX_NODE_DIGITS else 0)
         key = record.node, record.source if record.kind == "request" else record.destination, record.id
         if record.kind != "request":
             return replace(self._pending_requests.pop(key, context), node=context.node)

@@ -121,15 +121,11 @@ def _handle_metadata(view: View, message: CapturedMessage) -> None:
     import msgspec
 
     from ...bus.capture.capture_file import GAP_TOPIC
-    from ...errors import InvalidFile
 
-    if message.header.topic != GAP_TOPIC:
+    if message.header.topic == GAP_TOPIC:
+        view.gap(msgspec.msgpack.decode(message.body, type=Gap))
+    else:
         view.load_metadata(message)
-        return
-    try:
-        view.gap(msgspec.msgpack.decode(message.body or b"", type=Gap))
-    except (msgspec.DecodeError, ValueError, OverflowError) as error:
-        raise InvalidFile(f"the recording has an invalid gap marker: {error}") from None
 
 
 def read_messages(path: str) -> Iterator[RecordedMessage]:

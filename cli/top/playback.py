@@ -7,7 +7,9 @@ them the state is unknown until an event reports it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
 
 from ..tap.recordings import read_messages
 from .sampling import Sample, mark_changes, request_rates
@@ -20,6 +22,38 @@ _CONTROLLER_TOPICS = "controller."
 _MAX_HEADER_LAG_SECONDS = 1.0
 """The header state applies if the first message is at most this many seconds older."""
 
+T = TypeVar("T")
+
+
+class _ReadRequest(msgspec.Struct):
+    cls: str
+    key: dict[str, Any]
+
+
+class _ReadResponse(msgspec.Struct):
+    attributes: dict[str, Any]
+
+
+class _Member(msgspec.Struct):
+    number: int
+    name: str
+    state: str = "offline"
+
+
+class _View(msgspec.Struct):
+    members: list[_Member] = []
+
+
+class _Node(msgspec.Struct):
+    number: int = 0
+    name: str = ""
+    cluster_name: str = ""
+
+
+class _State(msgspec.Struct):
+    node: _Node = msgspec.field(default_factory=_Node)
+    nodes: dict[int, str] = {}
+
 
 class RecordingSampler:
     """Produces one sample per `seconds` of a recording."""
@@ -31,7 +65,7 @@ class RecordingSampler:
         self._latencies = Latencies()
         self._pending_requests: dict[tuple[str, int], Record] = {}
         self._resources: dict[str, dict[str, Any]] = {}
-        self._last_events: dict[str, Mapping[str, Any]] = {}  # The last event of each topic.
+        self._last_events: dict[str, Record] = {}  # The last event of each topic.
         self._number: int | None = None
         self._samples = self._generate_samples(read_messages(file))
 
@@ -81,58 +115,64 @@ class RecordingSampler:
                     and record.topic.endswith(".read")
                     and record.kind == "reply"
                 ):
-                    self._record_read(_body(request), _body(record))
+                    self._record_read(_body(request, _ReadRequest), _body(record, _ReadResponse))
         elif record.kind == "event" and (
             not from_header or record.topic not in self._last_events
         ):  # A header lists the newest event first.
-            self._last_events[record.topic] = _body(record)
+            self._last_events[record.topic] = record
 
-    def _record_read(self, request: Mapping[str, Any], response: Mapping[str, Any]) -> None:
-        if "cls" in request and "attributes" in response:
-            resource = {"class": request["cls"], "key": request["key"], "attributes": response["attributes"]}
-            resource["id"] = f"{resource['class']} {resource['key']}"
-            self._resources[resource["id"]] = resource
+    def _record_read(self, request: _ReadRequest | None, response: _ReadResponse | None) -> None:
+        if request and response:
+            name = f"{request.cls} {request.key}"
+            resource = {"class": request.cls, "key": request.key, "attributes": response.attributes}
+            self._resources[name] = resource | {"id": name}
+
+    def _last_text(self, topic: str, field: str) -> str | None:
+        """Return a string from the last event of a topic."""
+        value = (_body(self._last_events.get(topic), dict[str, Any]) or {}).get(field)
+        return value if isinstance(value, str) else None
 
     def _make_sample(self, at: float, histograms: Mapping[str, Any], values: Mapping[str, Mapping[str, Any]]) -> Sample:
         from datetime import UTC, datetime
 
         from ...bus.capture.capture_file import STATE_TOPIC
 
-        state = self._last_events.get(STATE_TOPIC, {})
-        node = state.get("node", {})
+        state = _body(self._last_events.get(STATE_TOPIC), _State) or _State()
         for key in [key for key, item in self._pending_requests.items() if item.at + item.budget < at]:
             self._latencies.record_unanswered(self._pending_requests.pop(key).topic, 1)
         before = {name: item["attributes"] for name, item in values.items()}
         return {
             "at": datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
-            "cluster": node.get("cluster_name") or None,
-            "state": self._last_events.get("dcm.state", {}).get("state"),
-            "registry": self._last_events.get("registry.phase", {}).get("phase"),
-            "nodes": self._nodes({**state.get("nodes", {}), node.get("number", 0): node.get("name", "")}),
+            "cluster": state.node.cluster_name or None,
+            "state": self._last_text("dcm.state", "state"),
+            "registry": self._last_text("registry.phase", "phase"),
+            "nodes": self._nodes({**state.nodes, state.node.number: state.node.name}),
             "services": request_rates(self._latencies.state(), histograms, self._seconds),
             "resources": mark_changes(self._resources.values(), before),
         }
 
     def _nodes(self, names: Mapping[int, str]) -> list[dict[str, Any]]:
         """Return the known nodes with their state in the latest view."""
-        view = self._last_events.get("liveness.view")
-        members = {member["number"]: member for member in (view or {}).get("members", ())}
-        names = {**names, **{number: member["name"] for number, member in members.items()}}
+        view = _body(self._last_events.get("liveness.view"), _View)
+        members = view.members if view else []
+        names = {**names, **{member.number: member.name for member in members}}
+        states = {member.number: member.state for member in members}
         other = "unknown" if view is None else "offline"
         return [
-            {"number": number, "name": name, "state": members.get(number, {}).get("state", other)}
+            {"number": number, "name": name, "state": states.get(number, other)}
             for number, name in sorted(names.items())
             if number
         ]
 
 
-def _body(record: Record) -> Mapping[str, Any]:
-    """Return a message's payload, or an empty map if it is missing or malformed."""
-    from ...bus.codec import decode_body
+def _body(record: Record | None, expected: type[T]) -> T | None:
+    """Return a message's payload, or None if it is missing, malformed or of another type. Any client can send those."""
+    from ...bus.codec import DECODE_ERRORS, unpack_body
     from ...errors import Malformed
 
+    if record is None or record.body is None:
+        return None
     try:
-        body = decode_body(record.body, record.compressed) if record.body is not None else None
-    except Malformed:
-        body = None
-    return body if isinstance(body, dict) else {}
+        return msgspec.msgpack.decode(unpack_body(record.body, record.compressed), type=expected)
+    except (Malformed, *DECODE_ERRORS):
+        return None

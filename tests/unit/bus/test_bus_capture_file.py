@@ -20,7 +20,7 @@ def state(node: int) -> dict[str, Any]:
     return {
         "node": {"number": node, "name": f"n{node}"},
         "nodes": {1: "n1", 2: "n2"},
-        "classes": [{"name": "Disk", "attributes": []}],
+        "classes": [{"name": "Disk", "version": 1, "attributes": []}],
         "records": [{name: getattr(retained, name) for name in Record.__struct_fields__}],
     }
 
@@ -104,3 +104,18 @@ def test_files_from_other_programs_are_refused() -> None:
     packet = pcapng.packet(pcapng.Packet(0, 1.0, b"\0\2xx", 4))
     with pytest.raises(InvalidFile, match="an invalid packet"):
         list(capture_file.read(io.BytesIO(section + pcapng.interface("node 1") + packet)))
+
+
+@pytest.mark.parametrize("topic", [STATE_TOPIC, capture_file.GAP_TOPIC])
+def test_a_clients_retained_event_cannot_pose_as_the_recorders(topic: str, tmp_path: Path) -> None:
+    snapshot = state(1)
+    snapshot["records"][0] |= {"source": "client-1@1", "topic": topic}
+    segments = Segments(tmp_path / "a.pcapng")
+    segments.open({1: snapshot})
+    segments.write(request(1))
+    segments.close()
+    headers = [recorded.message.header for recorded in read(segments.paths[0])]
+    assert [(header.source, header.topic) for header in headers] == [
+        ("bus@1", STATE_TOPIC),
+        ("client-1@1", "store.put"),
+    ]
