@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from ...bus.codec import DECODE_ERRORS
 from ...errors import BadArguments, BadKey, ReservedKey, TooLarge
 from .messages import Prefix
 from .settings import MAX_KEY_BYTES, MAX_PREFIXES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, MAX_VALUE_DEPTH, MIN_TTL_SECONDS
@@ -117,6 +118,22 @@ def pack_value(key: str, value: object) -> bytes:
 def unpack_value(packed: bytes) -> Any:
     """Return the JSON value of packed bytes."""
     return _unpack(packed)
+
+
+class _ServerList(msgspec.Struct):
+    servers: list[int] = []
+    learners: list[int] = []
+    stopped: list[int] = []
+
+
+def unpack_server_list(packed: bytes) -> dict[str, Any]:
+    """Return the value of `SERVERS_KEY`. Raises ValueError if it is not a server list."""
+    try:
+        value: dict[str, Any] = _unpack(packed)
+        msgspec.convert(value, _ServerList)
+    except DECODE_ERRORS as error:
+        raise ValueError(f"{SERVERS_KEY} is invalid: {error}") from None
+    return value
 
 
 def _check_text(text: str, noun: str) -> None:

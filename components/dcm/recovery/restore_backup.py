@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from ....bus.codec import DECODE_ERRORS
 from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
@@ -97,14 +98,9 @@ def plan_restore(backup: Backup, host: HostIdentity, number: int | None = None) 
     contains no cluster.
     """
     store = backup.store
-    nodes = _node_entries(backup)
-    servers = store.get(SERVERS_KEY)
-    definition = store.get("/cluster/definition")
-    if not nodes or servers is None or definition is None:
-        raise BackupDamaged("the backup is intact but contains no cluster", "use another backup")
-    cluster = msgspec.convert(unpack_value(definition.value), ClusterDefinition)
+    cluster, nodes, servers = _read_cluster(backup)
     if number is None:
-        number = _own_number(nodes, host) or min(unpack_value(servers.value)["servers"])
+        number = _own_number(nodes, host) or min(servers)
     old = nodes.pop(number, None)
     for entry in nodes.values():
         _check_no_conflict(entry.definition, host)
@@ -126,6 +122,19 @@ def plan_restore(backup: Backup, host: HostIdentity, number: int | None = None) 
     table = NodeTable({**{other: entry.definition for other, entry in sorted(nodes.items())}, number: node}, revision)
     replica = Replica(cluster, node, ServerList((number,), number, revision), table)
     return RestorePlan(backup.header, replica, copy, old.definition if old else None)
+
+
+def _read_cluster(backup: Backup) -> tuple[ClusterDefinition, dict[int, NodeEntry], list[int]]:
+    """Return the cluster's definition, its nodes and its registry servers. Raises BackupDamaged."""
+    definition, server_list = backup.store.get("/cluster/definition"), backup.store.get(SERVERS_KEY)
+    try:
+        nodes = _node_entries(backup)
+        servers = unpack_value(server_list.value).get("servers") if server_list else None
+        if nodes and servers and definition:
+            return msgspec.convert(unpack_value(definition.value), ClusterDefinition), nodes, servers
+    except DECODE_ERRORS as error:
+        raise BackupDamaged(f"the backup is intact but its cluster is invalid: {error}", "use another backup") from None
+    raise BackupDamaged("the backup is intact but contains no cluster", "use another backup")
 
 
 def _node_entries(backup: Backup) -> dict[int, NodeEntry]:

@@ -15,6 +15,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from ....bus.codec import DECODE_ERRORS
 from ....config.atomic_files import write_atomic
 from ....errors import BackupDamaged, CoveyError, Refused
 from ..keys import unpack_value
@@ -60,8 +61,10 @@ class Backup(msgspec.Struct, frozen=True):
 def cluster_definition(store: Store) -> dict[str, Any]:
     """Return the cluster id and name recorded in a store."""
     item = store.get("/cluster/definition")
-    value = unpack_value(item.value) if item else {}
-    return {"id": store.cluster_id, "name": str(value.get("name", "")) if isinstance(value, dict) else ""}
+    with contextlib.suppress(*DECODE_ERRORS):
+        value = unpack_value(item.value) if item else {}
+        return {"id": store.cluster_id, "name": str(value.get("name", "")) if isinstance(value, dict) else ""}
+    return {"id": store.cluster_id, "name": ""}
 
 
 def check_absent(path: Path) -> None:
@@ -154,7 +157,7 @@ _DAMAGED_HINT = "nothing was changed; use another copy of the file or another ba
 
 
 def _parse_header(path: str, line: bytes) -> BackupHeader:
-    with contextlib.suppress(UnicodeDecodeError, ValueError, msgspec.MsgspecError):
+    with contextlib.suppress(*DECODE_ERRORS):
         magic, format, digest, header_json = line.rstrip(b"\n").split(b" ", 3)
         if magic.decode() == MAGIC and digest.decode() == _header_digest(header_json):
             if not any(1 <= int(format) - offset <= NEWEST_FORMAT for offset in (0, STALE_FORMAT_OFFSET)):

@@ -9,10 +9,8 @@ servers that an operator has taken offline. They remain voters or learners, so s
 
 from __future__ import annotations
 
-from typing import Any
-
 from ....errors import Refused
-from ..keys import SERVERS_KEY, unpack_value
+from ..keys import SERVERS_KEY, unpack_server_list
 from ..messages import Change
 from ..state.entries import Configuration
 from ..state.store import Store
@@ -36,7 +34,7 @@ def all_servers(servers: Configuration) -> tuple[int, ...]:
 def read_from_store(store: Store) -> Configuration:
     """Return the membership recorded in the store, which is empty for an empty store."""
     item = store.get(SERVERS_KEY)
-    value: Any = unpack_value(item.value) if item else {}
+    value = unpack_server_list(item.value) if item else {}
     return Configuration(*(tuple(value.get(name, ())) for name in ("servers", "learners", "stopped")))
 
 

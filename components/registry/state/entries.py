@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from ....bus.codec import DECODE_ERRORS
 from . import records
 from .lease_table import Lease
 
@@ -174,6 +175,6 @@ def decode(record: records.Record) -> Entry:
         raise UnknownEntry(f"entry {record.index} has unknown kind {record.kind}")
     try:
         time, body = decoder.decode(record.payload)
-    except msgspec.MsgspecError as error:
+    except DECODE_ERRORS as error:
         raise UnknownEntry(f"entry {record.index} cannot be read: {error}") from error
     return Entry(record.term, record.index, time, body)

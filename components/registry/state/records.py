@@ -11,8 +11,11 @@ from __future__ import annotations
 import struct
 from hashlib import blake2b
 from mmap import mmap
+from typing import TypeVar
 
 import msgspec
+
+from ....bus.codec import DECODE_ERRORS
 
 MAGIC = b"CVR1"
 HEADER = struct.Struct(">4sIBQQ")
@@ -21,6 +24,8 @@ KIND_OFFSET = 8
 MAX_COPIED_PAYLOAD_BYTES = 4096
 DIGEST_BYTES = 16
 INITIAL_DIGEST = bytes(DIGEST_BYTES)  # The first entry of a log is chained to this.
+
+T = TypeVar("T")
 
 Encoded = bytes | mmap
 """An encoded record. A snapshot stays in the buffer that it was built in, because a copy would block for too long."""
@@ -59,6 +64,12 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     end: int
 
 
+class _Vote(msgspec.Struct, frozen=True):
+    """The payload of a HARD_STATE record."""
+
+    voted_for: int | None
+
+
 def compute_digest(previous_digest: bytes, *parts: bytes | memoryview) -> bytes:
     """Return the BLAKE2b digest of `previous_digest` followed by `parts`."""
     hasher = blake2b(previous_digest, digest_size=DIGEST_BYTES)
@@ -77,13 +88,21 @@ def encode(kind: int, term: int, index: int, payload: bytes, previous_digest: by
 
 def encode_hard_state(current_term: int, voted_for: int = 0) -> bytes:
     """Encode the current term and vote (0 for none)."""
-    payload = msgspec.msgpack.encode({"voted_for": voted_for or None})
+    payload = msgspec.msgpack.encode(_Vote(voted_for or None))
     return encode(HARD_STATE, current_term, 0, payload, SEEDS[HARD_STATE])
 
 
 def decode_vote(hard_state: Record) -> int:
-    """Return the vote in a hard-state record, or 0."""
-    return int(msgspec.msgpack.decode(hard_state.payload)["voted_for"] or 0)
+    """Return the vote in a hard-state record, or 0. Raises `BadRecord`."""
+    return decode_payload(hard_state, _Vote).voted_for or 0
+
+
+def decode_payload(record: Record, expected: type[T]) -> T:
+    """Decode a record's MessagePack payload. Raises `BadRecord`."""
+    try:
+        return msgspec.msgpack.decode(record.payload, type=expected)
+    except DECODE_ERRORS as error:
+        raise BadRecord(record.position, f"the record is intact but cannot be read: {error}") from None
 
 
 def encode_truncation(index: int, term: int, digest: bytes) -> bytes:

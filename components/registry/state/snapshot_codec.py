@@ -113,11 +113,14 @@ def decode_payload(payload: memoryview, settings: Settings) -> Steps[tuple[Store
             else:
                 start, position = position, _skip_value(payload, position)
                 other_fields += payload[start:position]
+        image = _image_decoder.decode(_array_header(field_count) + other_fields)
     except IndexError:
         raise ValueError("the snapshot is truncated") from None
+    except RecursionError:
+        raise ValueError("the snapshot is nested too deeply") from None
     if position != len(payload):
         raise ValueError("the snapshot does not end where its record does")
-    store.finish_loading(_image_decoder.decode(_array_header(field_count) + other_fields))
+    store.finish_loading(image)
     return store, bytes(payload[: records.DIGEST_BYTES])
 
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
 from ....errors import Compacted
-from ..keys import SERVERS_KEY
+from ..keys import SERVERS_KEY, unpack_server_list
 from ..settings import BASE_FORMAT, LEASE_FORMAT, Settings
 from .entries import (
     BatchedTransactions,
@@ -42,7 +42,9 @@ MAX_REHASHED_VALUE_BYTES = 2048
 
 _HASH_MASK = (1 << 128) - 1
 _pack = msgspec.msgpack.Encoder().encode
-_unpack = msgspec.msgpack.Decoder().decode
+
+Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+"""A counter in a snapshot. The bound is far from any real value, and leaves room to advance within 64 bits."""
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -87,12 +89,12 @@ class Image(msgspec.Struct, array_like=True, frozen=True):
     """
 
     cluster_id: str
-    generation: int
-    epoch: int
-    index: int
+    generation: Count
+    epoch: Count
+    index: Count
     time: int
     writes_opened_index: int
-    revision: int
+    revision: Count
     state_hash: bytes
     items: list[tuple[str, Item]]
     system: list[tuple[str, str, list[RetainedEntry]]]
@@ -142,7 +144,7 @@ class Store:
     # --- applying entries ---
 
     def apply(self, entry: Entry) -> tuple[Outcome, ...]:
-        """Apply the next entry and return a result per request. Raises ValueError if it is out of order."""
+        """Apply the next entry and return a result per request. Raises ValueError if that is impossible."""
         if entry.index != self.index + 1 or entry.term < self.epoch:
             raise ValueError(f"entry {entry.term}.{entry.index} cannot follow applied entry {self.epoch}.{self.index}")
         self.index, self.epoch, self.time = entry.index, entry.term, max(self.time, entry.time)
@@ -177,7 +179,7 @@ class Store:
 
     def _server_list(self) -> dict[str, Any]:
         item = self._items.get(SERVERS_KEY)
-        return dict(_unpack(item.value)) if item else {}
+        return unpack_server_list(item.value) if item else {}
 
     def _record_primary(self, primary: int) -> None:
         """Record the primary in the server list, creating a revision only if it changed."""
@@ -186,6 +188,8 @@ class Store:
             self._apply_operations(((SERVERS_KEY, _pack({**value, "primary": primary})),))
 
     def _apply_configuration(self, body: Configuration) -> None:
+        if not body.voters:
+            raise ValueError(f"entry {self.index} leaves no voter")
         primary = self._server_list().get("primary", 0)
         value = {
             "servers": list(body.voters),

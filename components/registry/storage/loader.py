@@ -6,9 +6,10 @@ can be replayed without it. Any corruption of the log other than a torn tail mar
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-
-import msgspec
+from typing import TypeVar
 
 from ..state import records
 from .contents import Damage, Identity, Loaded
@@ -16,6 +17,8 @@ from .layout import DISTRUSTED_FILE, HARD_STATE_FILE, IDENTITY_FILE, snapshot_in
 from .wal_segments import Scan, scan_segments, segment_path
 from .wal_sync_mark import SYNC_MARK_FILE as MARK_NAME
 from .wal_sync_mark import MarkFile
+
+T = TypeVar("T")
 
 
 def load(directory: Path, cluster_id: str) -> tuple[Loaded, Scan | None]:
@@ -30,9 +33,10 @@ def load(directory: Path, cluster_id: str) -> tuple[Loaded, Scan | None]:
         )
     identity = _read_identity(directory, cluster_id, damaged)
     hard_state = _read_record_file(directory / HARD_STATE_FILE, records.HARD_STATE, damaged)
+    voted_for = _decode(directory / HARD_STATE_FILE, hard_state, records.decode_vote, damaged)
     mark, _, mark_damage = MarkFile.read(directory / MARK_NAME)
     (repaired if mark else damaged).extend(mark_damage)
-    if identity is None or mark is None or hard_state is None:
+    if identity is None or mark is None or hard_state is None or voted_for is None:
         return Loaded(identity=identity, damaged=tuple(damaged)), None
     log_scan = scan_segments(directory, identity.cluster_id, identity.generation, mark)
     damaged.extend(log_scan.damaged)
@@ -46,7 +50,7 @@ def load(directory: Path, cluster_id: str) -> tuple[Loaded, Scan | None]:
     loaded = Loaded(
         identity,
         current_term,
-        voted_for=records.decode_vote(hard_state) if hard_state.term == current_term else 0,
+        voted_for=voted_for if hard_state.term == current_term else 0,
         commit_index=max(base, log_scan.commit_index),
         snapshot=snapshot,
         entries=entries,
@@ -69,12 +73,21 @@ def _read_record_file(path: Path, kind: int, damaged: list[Damage]) -> records.R
     return None
 
 
+def _decode(
+    path: Path, record: records.Record | None, decode: Callable[[records.Record], T], damaged: list[Damage]
+) -> T | None:
+    """Decode the payload of a file's record. None means that either is damaged."""
+    try:
+        return decode(record) if record else None
+    except records.BadRecord as error:
+        damaged.append(Damage(str(path), error.position, error.reason))
+        return None
+
+
 def _read_identity(directory: Path, cluster_id: str, damaged: list[Damage]) -> Identity | None:
     record = _read_record_file(directory / IDENTITY_FILE, records.IDENTITY, damaged)
-    if record is None:
-        return None
-    identity = msgspec.msgpack.decode(record.payload, type=Identity)
-    if identity.cluster_id != cluster_id:
+    identity = _decode(directory / IDENTITY_FILE, record, partial(records.decode_payload, expected=Identity), damaged)
+    if identity is not None and identity.cluster_id != cluster_id:
         reason = f"it belongs to cluster {identity.cluster_id}, this node's cluster is {cluster_id}"
         damaged.append(Damage(str(directory / IDENTITY_FILE), 0, reason))
         return None

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -45,7 +45,7 @@ class _BatchHeader(msgspec.Struct, frozen=True, array_like=True):
     """The payload of a BATCH record, whose `index` is the next entry's before any truncation in the batch."""
 
     number: int
-    length: int
+    length: Annotated[int, msgspec.Meta(ge=0)]
     digest: bytes
 
 
@@ -176,9 +176,9 @@ def _find_log_start(directory: Path, serials: list[int], cluster_id: str, genera
             data = file.read(_MAX_HEADER_BYTES)
         try:
             record = records.decode(data, 0, records.SEEDS[records.SEGMENT], records.SEGMENT)
+            header = records.decode_payload(record, SegmentHeader)
         except records.BadRecord:
             continue
-        header = msgspec.msgpack.decode(record.payload, type=SegmentHeader)
         if (header.cluster_id, header.generation, header.serial, header.previous_batches) == (
             cluster_id,
             generation,
@@ -187,6 +187,11 @@ def _find_log_start(directory: Path, serials: list[int], cluster_id: str, genera
         ):
             return position
     return 0
+
+
+def _kind_at(data: bytes, offset: int) -> int:
+    """Return the kind of the record at `offset`, or 0 if the file ends before it."""
+    return data[offset + records.KIND_OFFSET] if offset + records.KIND_OFFSET < len(data) else 0
 
 
 class _TornBatch(records.BadRecord):
@@ -245,7 +250,7 @@ class _SegmentReader:
         """Read and verify a segment's header, and return the offset after it."""
         result = self._result
         record = records.decode(data, 0, records.SEEDS[records.SEGMENT], records.SEGMENT)
-        header = msgspec.msgpack.decode(record.payload, type=SegmentHeader)
+        header = records.decode_payload(record, SegmentHeader)
         if (header.cluster_id, header.generation) != (self._cluster_id, self._generation):
             raise records.BadRecord(
                 0, f"belongs to cluster {header.cluster_id} generation {header.generation}, not to this one"
@@ -285,7 +290,7 @@ class _SegmentReader:
             record = records.decode(data, position, result.salt, records.BATCH)
         except records.BadRecord as error:
             raise _TornBatch(error.position, error.reason) from None
-        header = msgspec.msgpack.decode(record.payload, type=_BatchHeader)
+        header = records.decode_payload(record, _BatchHeader)
         end = record.end + header.length
         if end > len(data):
             raise _TornBatch(position, f"truncated: the batch ends at byte {end}, the file at byte {len(data)}")
@@ -308,7 +313,7 @@ class _SegmentReader:
         start = offset
         try:
             while offset < end:
-                kind = data[offset + records.KIND_OFFSET] if offset + records.KIND_OFFSET < end else 0
+                kind = _kind_at(data, offset)
                 record = records.decode(data, offset, records.SEEDS.get(kind, digest))
                 offset = record.end
                 digest = (
@@ -325,7 +330,7 @@ class _SegmentReader:
         """
         entries, digest = self._result.entries, self._last_digest
         expected_index = self._result.last_index + 1
-        while offset < end and data[offset + records.KIND_OFFSET] < records.SEGMENT:
+        while offset + records.KIND_OFFSET < end and data[offset + records.KIND_OFFSET] < records.SEGMENT:
             record = records.decode(data, offset, digest)
             if record.index != expected_index:
                 raise records.BadRecord(offset, f"expected entry {expected_index}, found {record.index}")
@@ -337,7 +342,7 @@ class _SegmentReader:
     def _read_control_record(self, data: bytes, offset: int) -> int:
         """Apply a truncation or a commit hint in a verified batch, and return the offset after it."""
         result = self._result
-        kind = data[offset + records.KIND_OFFSET]
+        kind = _kind_at(data, offset)
         record = records.decode(data, offset, records.SEEDS.get(kind, self._last_digest))
         if kind == records.TRUNCATION:
             self._apply_truncation(record)

@@ -30,9 +30,6 @@ class SyncMark(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes
 
 
-_decoder = msgspec.msgpack.Decoder(SyncMark)
-
-
 def _encode_slot(serial: int, mark: SyncMark) -> bytes:
     payload = msgspec.msgpack.encode(mark)
     return records.encode(records.SYNC_MARK, serial, mark.index, payload, records.SEEDS[records.SYNC_MARK])
@@ -63,7 +60,7 @@ class MarkFile:
         for position in (0, SLOT_BYTES):
             try:
                 record = records.decode(data, position, records.SEEDS[records.SYNC_MARK], records.SYNC_MARK)
-                marks.append((record.term, _decoder.decode(record.payload)))
+                marks.append((record.term, records.decode_payload(record, SyncMark)))
             except records.BadRecord as error:
                 damage.append(Damage(str(path), position, f"a slot of the sync mark cannot be read: {error.reason}"))
         if not marks:
