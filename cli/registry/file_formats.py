@@ -37,7 +37,7 @@ _HEADER = """\
 _FORMAT_1_HEADERS = (b"# What a covey registry holds below ", b"# Export of the covey registry keys under ")
 """How generated exports begin. Unlike hand-written files, they always end with a line break."""
 _FORMAT_2 = re.compile(rb"^covey: 2\r?$", re.MULTILINE)
-_END = re.compile(rb"^end *:(?: *\{[^}]*\}|\s+keys:)", re.MULTILINE)
+_END = re.compile(rb"^end *:(?: *\{[^{}]*\}|\s+keys:)", re.MULTILINE)
 _DAMAGED_HINT = "nothing was changed; export it again, or if you edited it on purpose, change `covey: 2` to `covey: 1`"
 
 

@@ -157,7 +157,7 @@ class ErrorLocator:
         key, parent = str(located.path[-1]), located.path[:-1]
         section = self._subtree(parent)
         allowed = self._fields_at(parent)
-        present = set(section.items) if isinstance(section, Section) else set()
+        present = {name for name in allowed if isinstance(section, Section) and name in section.items}
         text = error_messages.unknown_key(key, parent, allowed, present, section_allowing(key, self.model))
         fix = self._to_fix(located.path, True, text.repair)
         self._report(self._position_of(located.path, at_key=True), text.code, text.message, text.hint, fix=fix)

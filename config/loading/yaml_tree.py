@@ -31,6 +31,8 @@ MAX_DEPTH = 32
 MAX_NODES = 50_000
 MAX_EXPANSION = 16 * 1024 * 1024
 """Characters that aliases may add to the largest file."""
+MAX_ALIAS_NODES = 100_000
+"""Values that aliases may add to the two per character that a file can have without them."""
 
 
 class Limits(NamedTuple):
@@ -150,6 +152,7 @@ def parse(
     padding = _NOT_LINE_BREAK.sub(" ", source.text[:offset])  # Blank padding makes positions refer to the joined text.
     result: tuple[Tree | None, list[Finding]] = (None, [])
     text = replace_insignificant_tabs(text)
+    limits = limits._replace(nodes=min(limits.nodes, 2 * len(text) + MAX_ALIAS_NODES))
     for loader in _LOADERS:
         result = _Builder(source, env, limits).build(loader, padding + text)
         if result[0] is not None:
