@@ -41,9 +41,9 @@ def _digest(data: bytes) -> str:
 def _parse_entry(line: bytes) -> dict[str, Any] | None:
     """Parse a line; return None if it is not a valid entry."""
     try:
-        # msgspec also rejects values that a bus message could not carry.
         entry = msgspec.json.decode(line)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        msgspec.msgpack.encode(entry)  # A value that no response can carry would hide all other entries.
+    except (msgspec.DecodeError, UnicodeError, RecursionError, OverflowError):
         return None
     complete = isinstance(entry, dict) and all(isinstance(entry.get(name), str) for name in _STRING_FIELDS)
     valid = complete and isinstance(entry.get("uid"), int | None) and isinstance(entry.get("with", {}), dict)

@@ -24,6 +24,7 @@ HOSTILE = [
     b'{"at": "x", "who": "x", "what": "x", "outcome": "\\ud800", "previous": ""}',
     b'{"at": "x", "who": "x", "uid": "root", "what": "x", "outcome": "done", "previous": ""}',
     b'{"at": "x", "who": "x", "what": "x", "outcome": "done", "with": [1], "previous": ""}',
+    b'{"at": "x", "who": "x", "uid": 99999999999999999999, "what": "x", "outcome": "done", "previous": ""}',
     b"[" * 100_000,
     b"\xff\xfe",
 ]
