@@ -11,7 +11,7 @@ RELEASES := 52fbf17 6645589
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 
-.PHONY: etcd-test help demo test test-quick upgrade-test minimum-test ansible-test ha-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points clean
+.PHONY: etcd-test help demo test test-quick upgrade-test minimum-test ansible-test ha-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -19,6 +19,8 @@ HOURS ?= 20
 WORKERS ?= auto
 ROUNDS ?= 100
 SEED ?= 0
+DURATION ?= 60
+TARGETS ?= $(sort $(basename $(notdir $(wildcard tests/fuzz/targets/*.py))))
 
 help:
 	@echo "make demo          run a three-node cluster on this host"
@@ -42,6 +44,7 @@ help:
 	@echo "make moves         move a node between clusters 200 times, with load and random kills (ten minutes)"
 	@echo "make failovers     put a floating address through 100 kills, partitions and moves (root; half an hour)"
 	@echo "make crash-points  kill a daemon at each step of define, join, move, undefine, modify and reload (minutes)"
+	@echo "make fuzz          fuzz the parsers with atheris, one minute per target (DURATION= in seconds, TARGETS=)"
 	@echo "make clean         remove $(VENV) and all build output"
 
 # Type checkers cannot follow this editable install, so plugin authors get the sources as a stub package (PEP 561).
@@ -175,6 +178,17 @@ monitoring-test: $(INSTALLED) | $(COMPILED)
 
 crash-points: $(INSTALLED)
 	$(BIN)/python bench/checks/dcm_crashes.py
+
+$(VENV)/.atheris: | $(INSTALLED)
+	$(BIN)/pip install --quiet --disable-pip-version-check 'atheris>=3,<4'
+	@touch $@
+
+fuzz: $(INSTALLED) $(VENV)/.atheris
+	@failed=; for target in $(TARGETS); do \
+		echo "fuzzing $$target for $(DURATION) s"; \
+		PYTHONPATH=tests $(BIN)/python -m fuzz.run $$target $(DURATION) $(VENV)/fuzz || failed="$$failed $$target"; \
+	done; \
+	test -z "$$failed" || { echo "failed:$$failed; the inputs are in $(VENV)/fuzz"; exit 1; }
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
