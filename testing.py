@@ -150,7 +150,7 @@ def _preloaded_client() -> ForkServer:
 
 _LOCAL_WORK_WORDS = frozenset(
     {"lab", "config", "check", "start", "init", "install", "restore", "force", "txn", "import", "export", "balance"}
-)
+) | {"support-bundle"}
 """Words of the commands that run a node or validate a file themselves."""
 
 

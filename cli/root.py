@@ -52,6 +52,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "metrics": ("metrics.commands", "Serve this node's metrics to Prometheus."),
     "reload": ("config.reload", "Reload this node's configuration file."),
     "doctor": ("diagnostics.doctor", "Diagnose problems in this node and its cluster."),
+    "support-bundle": ("support.command", "Collect logs, status and settings in one archive."),
     "explain": ("diagnostics.explain", "Explain an error code, exit code or JSON output schema."),
     "version": ("diagnostics.version", "Print the versions of covey and its dependencies."),
 }

@@ -45,7 +45,7 @@ class _Pool:
     def add(self, secret: str | bytes) -> None:
         spellings = self.spellings.pop(secret, None)
         if spellings is None:
-            spellings = _spellings(secret)
+            spellings = spellings_of(secret)
             self._characters += sum(map(len, spellings))
         self.spellings[secret] = spellings
         while len(self.spellings) > MAX_SECRETS or (self._characters > MAX_CHARACTERS and len(self.spellings) > 1):
@@ -140,7 +140,7 @@ def _scalars(value: Any) -> Iterator[str | bytes]:
             yield from _scalars(item)
 
 
-def _spellings(secret: str | bytes) -> frozenset[str]:
+def spellings_of(secret: str | bytes) -> frozenset[str]:
     """Return the forms that Python, JSON, a shell or a URL give to a secret."""
     data = secret if isinstance(secret, bytes) else secret.encode(errors="replace")
     text = secret if isinstance(secret, str) else secret.decode(errors="replace")

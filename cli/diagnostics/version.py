@@ -16,8 +16,14 @@ _LIBRARIES = ("pyzmq", "msgspec", "pydantic", "PyYAML", "pluggy", "lz4", "click"
 def command() -> int:
     """Print the versions of covey, Python and covey's dependencies.
 
-    Describes this installation, not the running daemon. Include the output in bug reports.
+    Describes this installation, not the running daemon. For a bug report, `covey support-bundle` collects this output
+    with the status and logs of all nodes.
     """
+    return print_local_result(installed_versions(), _render)
+
+
+def installed_versions() -> dict[str, Any]:
+    """Return the versions of this installation."""
     import platform
     from importlib import metadata
 
@@ -32,7 +38,7 @@ def command() -> int:
             data["libraries"][name] = metadata.version(name)
         except metadata.PackageNotFoundError:
             data["libraries"][name] = None
-    return print_local_result(data, _render)
+    return data
 
 
 def _render(data: dict[str, Any]) -> list[Block]:

@@ -29,7 +29,7 @@ def list_drop_ins(path: str | os.PathLike[str]) -> list[Path]:
 
 
 def parse_with_drop_ins(
-    path: str | os.PathLike[str], data: bytes, source: Source, env: Mapping[str, str]
+    path: str | os.PathLike[str], data: bytes, source: Source, env: Mapping[str, str] | None
 ) -> tuple[Tree | None, list[Finding]]:
     """Like `parse`, but merge the file's drop-ins into the tree."""
     root, findings = parse(data, source, env)

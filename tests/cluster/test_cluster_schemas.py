@@ -187,6 +187,7 @@ top --count 1 --every 100ms
 metrics --once
 reload --plan
 doctor
+support-bundle $new/bundle.tar.gz
 explain
 explain 6
 explain covey/node.ls/1

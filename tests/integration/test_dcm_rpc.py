@@ -26,7 +26,7 @@ ROLES = {
         network_modify network_priority network_undefine node_define node_forget node_modify node_move node_prepare
         node_send node_tokens node_tokens_cancel node_undefine plugin_block plugin_unblock registry_define_server
         registry_offline registry_online registry_undefine_server reload subnet_define subnet_modify subnet_undefine
-        node_readmit registry_quota plugin_restart plugin_log_level
+        node_readmit registry_quota plugin_restart plugin_log_level support_report
     """,
     "component": """
         network_try doctor_report

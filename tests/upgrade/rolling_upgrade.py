@@ -21,6 +21,7 @@ from covey import errors
 from covey.testing import PATIENCE, Cluster, Node
 from support.failover.flags import Flags, has_guard
 from support.nodes.backup_package import KEY, SECOND, put_backup
+from support.nodes.bundles import OpenedBundle
 from support.nodes.fake_packages import put_package
 from support.registry.etcd import needs_etcd, running_etcd
 from support.waiting import block_until
@@ -683,3 +684,21 @@ def test_an_upgraded_node_reports_the_health_of_old_nodes_and_their_primary(rele
         block_until(lambda: "rearmed" in notes.read_text(), "the recovery")
         assert notes.read_text().splitlines() == ["n1 fired", "n1 rearmed"]
         assert [row["name"] for row in old.call("resources", "condition_ls")] == ["node-down"]
+
+
+def test_a_support_bundle_covers_the_nodes_of_each_release(tmp_path: Path) -> None:
+    planted = "Zq7planted-value"
+    with nodes_of(FIRST, LATEST, CURRENT, isolation="inline") as cluster:
+        nodes = form_with_three_servers(cluster)
+        nodes[0].call("registry", "put", key="/app/planted", value=planted)
+        for node in nodes:
+            node.file.write_text(f"{node.file.read_text()}password: Zq7quoted-value: x\n")
+            assert "Zq7quoted-value" in node.covey("reload").err
+        for node in nodes:
+            assert node.covey("support-bundle", str(tmp_path / node.name)).code == 0
+            bundle = OpenedBundle(tmp_path / node.name)
+            assert bundle.find([planted, "Zq7quoted-value"]) == []
+            assert {each.message.node for each in bundle.messages() if not each.is_metadata} == {1, 2, 3}
+            for number, name in itertools.product((1, 2, 3), ("node-log", "audit-log", "boot-log", "bus-status")):
+                assert bundle[f"nodes/{number}/{name}.json"]
+            assert "older release" in bundle.missing["nodes/1/version.json"]

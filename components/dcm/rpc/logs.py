@@ -1,4 +1,4 @@
-"""RPC methods for `covey log audit` and `covey log show`. Files are streamed and responses are bounded."""
+"""RPC methods for `covey log` and `covey support-bundle`. Files are streamed and responses are bounded."""
 
 from __future__ import annotations
 
@@ -61,6 +61,21 @@ class LogHandlers:
         the lines that follow.
         """
         return await asyncio.to_thread(read_log_lines, self._local_node.layout.node_log, select, level, last, after)
+
+    @verb(Role.ADMIN)
+    async def support_report(self, *, output: bool = False) -> dict[str, Any]:
+        """Return this node's `files` for `covey support-bundle` without secrets, and why others are `missing`.
+
+        With `output`, exception messages and the text of plugins and programs are kept.
+        """
+        from ..support.node_report import read_node
+        from ..support.redactor import Redactor
+
+        local_node, redactor = self._local_node, Redactor(output)
+        redactor.allow(node.name for node in local_node.nodes.values())
+        config = local_node.config
+        report = await asyncio.to_thread(read_node, local_node.layout.state_dir, config.file, config, redactor)
+        return {"files": report.files, "missing": report.missing}
 
 
 def read_log_lines(

@@ -35,7 +35,9 @@ GROUPS = {
     "bus": "services status",
     "log": "audit show",
 }
-STANDALONE_COMMANDS = "lock components call publish subscribe ping tap top web metrics reload doctor explain version"
+STANDALONE_COMMANDS = (
+    "lock components call publish subscribe ping tap top web metrics reload doctor support-bundle explain version"
+)
 
 
 def walk(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:

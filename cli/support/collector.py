@@ -1,0 +1,291 @@
+"""Fills a support bundle. A part that fails or is late is listed as missing, and never stops the others."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+import msgspec
+
+from ...bus.capture.record import Record
+from ...components.dcm.health.probes import stopped_node_findings
+from ...components.dcm.hosting.inspector import run_on_daemon_thread
+from ...components.dcm.support.node_report import NodeReport, describe_failure, read_node
+from ...components.dcm.support.settings import CLUSTER_FILE, NODE_FILE, redact_settings
+from ...errors import NoService, NotFound, NoVerb, WrongCluster
+from ..config.daemon_view import as_daemon
+from ..core.options import Settings
+from ..core.output import to_plain
+from ..core.session import Session
+from ..diagnostics.version import installed_versions
+from ..web.connections import Connections
+from ..web.queries import run_command
+from . import traffic
+from .archive import Bundle, encode_json
+
+T = TypeVar("T")
+
+DEFAULT_TIMEOUT_SECONDS = 60.0
+CALL_TIMEOUT_SECONDS = 10.0
+
+PROBE_TIMEOUT_SECONDS = 5.0
+"""A node that does not respond in this time is not asked for anything else."""
+
+LOCAL_READ_SECONDS = 15.0
+"""Time for reading this node's files, which is also allowed after the timeout."""
+
+MAX_CONCURRENT_NODES = 8
+
+MAX_APP_KEYS = 10_000
+MAX_APP_BYTES = 1024 * 1024
+
+CLUSTER_COMMANDS = (
+    "doctor",
+    "cluster/status",
+    "cluster/history",
+    "cluster/views",
+    "node/ls",
+    "registry/status",
+    "liveness/status",
+    "liveness/paths",
+    "network/ls",
+    "condition/ls",
+    "group/ls",
+    "resource/classes",
+)
+"""Commands whose output has no values of resources, options or registry keys."""
+
+NODE_COMMANDS = ("bus/status", "components", "node/show", "node/verdict", "plugin/ls")
+
+SUBSTITUTES = {
+    "node-log.json": ("log/show", {"last": "1000"}),
+    "audit-log.json": ("log/audit", {"last": "1000"}),
+    "boot-log.json": ("node/boot-log", {}),
+}
+"""The commands that replace parts of a node's report for an older release, or for a user who is not an admin."""
+
+
+class Collector:
+    """Collects through the local daemon, and from the local files whatever that daemon does not provide."""
+
+    def __init__(self, bundle: Bundle, settings: Settings, root: click.Group, node_file: Path | None) -> None:
+        self._bundle = bundle
+        self._settings = settings
+        self._root = root
+        self._node_file = node_file
+        self._connections = Connections(settings)
+        self._timeout = settings.timeout_or(DEFAULT_TIMEOUT_SECONDS)
+        self._probe_timeout = min(PROBE_TIMEOUT_SECONDS, self._timeout / 3)
+        self._deadline = 0.0
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_NODES)
+        self._own_number: int | None = None
+        self._has_own_report = False
+        self._known_options: set[int | None] = set()  # The nodes whose options were read; None is this one.
+        self._names: dict[int, str] = {}
+        self._traffic: dict[int, list[Record]] = {}
+
+    async def run(self) -> None:
+        """Collect everything. Raises WrongCluster if `--cluster` does not match."""
+        bundle = self._bundle
+        self._deadline = asyncio.get_running_loop().time() + self._timeout
+        bundle.add("version.json", installed_versions())
+        try:
+            async with asyncio.timeout(self._probe_timeout):
+                session = await self._connections.session(True, self._timeout)
+        except WrongCluster:
+            raise
+        except Exception as error:
+            reason = f"cannot connect to the local daemon: {describe_failure(error)}"
+            bundle.missing |= dict.fromkeys(("cluster/", "nodes/*/", "traffic.pcapng"), reason)
+            bundle.not_searched_for.append("values under /app/")
+        else:
+            await self._collect_from_daemon(session)
+        finally:
+            await self._connections.close()
+        if not self._has_own_report:
+            await self._collect_from_files()
+        if "cluster/cluster-file.json" not in bundle:
+            bundle.not_searched_for.append("values in the cluster file")
+
+    async def _collect_from_daemon(self, session: Session) -> None:
+        own = session.bus.node
+        self._own_number, self._names = own.number, {own.number: own.name}
+        local = await self._attempt("nodes/*/", partial(self._call, None, "dcm", "local"), self._probe_timeout)
+        self._names |= {int(number): node["name"] for number, node in (local["nodes"] if local else {}).items()}
+        self._bundle.redactor.allow([own.cluster_name, *self._names.values()])
+        await asyncio.gather(
+            *map(self._collect_node, self._names),
+            *(self._add(f"cluster/{_file_name(path)}", partial(self._query, path)) for path in CLUSTER_COMMANDS),
+            self._add("cluster/cluster-file.json", self._cluster_file),
+            self._add("cluster/failover-ls.json", partial(self._failover, "ls")),
+            self._add("cluster/failover-history.json", partial(self._failover, "history")),
+            self._collect_app_values(),
+        )
+        if unknown := sorted(self._names.keys() - self._known_options - {own.number}):
+            self._bundle.not_searched_for.append(f"values in the file of node {', '.join(map(str, unknown))}")
+        try:
+            self._bundle.add("traffic.pcapng", traffic.encode_recording(self._traffic, self._names))
+        except OSError as error:
+            self._bundle.missing["traffic.pcapng"] = describe_failure(error)
+
+    async def _collect_node(self, number: int) -> None:
+        directory, target = self._directory(number), None if number == self._own_number else number
+        if await self._attempt(directory, partial(self._call, target, "bus", "status"), self._probe_timeout) is None:
+            return
+        async with self._slots:
+            # The traffic comes first, before the other requests displace some of it.
+            limit = traffic.MAX_RECORDS // len(self._names)
+            read = partial(traffic.read_headers, partial(self._call, target, "bus"), number, limit)
+            self._traffic[number] = await self._attempt(f"traffic.pcapng, node {number}", read) or []
+            await asyncio.gather(
+                self._collect_report(directory, target),
+                *(
+                    self._add(directory + _file_name(path), partial(self._query, path, target))
+                    for path in NODE_COMMANDS
+                ),
+            )
+
+    async def _collect_report(self, directory: str, target: int | None) -> None:
+        async def fetch() -> NodeReport:
+            try:
+                report = await self._call(target, "dcm", "support_report", output=self._bundle.includes_output)
+            except NoVerb:
+                raise NoVerb("the node runs an older release, which does not provide it") from None
+            return msgspec.convert(report, NodeReport)
+
+        # These are read from every node, because the cluster's status and the logs of other nodes may quote them.
+        partial_name = f"{directory}config-partial.json"
+        settings, report = await asyncio.gather(
+            self._attempt(partial_name, partial(self._component_settings, target)), self._attempt(directory, fetch)
+        )
+        if settings is not None:
+            self._known_options.add(target)
+        if report is not None:
+            self._add_report(directory, report)
+            self._has_own_report |= target is None
+            return
+        reason = self._bundle.missing.pop(directory)
+        for name in ("version.json", "config.json", "config-findings.json", "crashes.json", "failover-guard-log.json"):
+            self._bundle.missing[directory + name] = reason
+        if settings is not None:
+            self._bundle.add(partial_name, settings)
+        await asyncio.gather(
+            *(
+                self._add(directory + name, partial(self._query, path, target, **parameters))
+                for name, (path, parameters) in SUBSTITUTES.items()
+            ),
+        )
+        if target is not None and f"{directory}node-log.json" in self._bundle:
+            self._bundle.not_searched_for.append(f"the secret files of node {target}")
+
+    async def _collect_from_files(self) -> None:
+        state_dir, directory = self._settings.state_directory, self._directory(self._own_number)
+
+        def read() -> NodeReport:
+            with as_daemon(str(self._node_file)) if self._node_file and self._node_file.is_file() else nullcontext():
+                report = read_node(state_dir, self._node_file, None, self._bundle.redactor)
+            if self._own_number is None:
+                report.add("doctor.json", partial(stopped_node_findings, state_dir))
+            else:
+                del report.files["version.json"]  # The daemon may run another version than this command.
+            return report
+
+        try:
+            # A thread that a hung disk has blocked must not keep the command from ending.
+            report = await asyncio.wait_for(
+                asyncio.wrap_future(run_on_daemon_thread(read, "files")), LOCAL_READ_SECONDS
+            )
+        except Exception as error:
+            report = NodeReport(missing={"": describe_failure(error)})
+        self._add_report(directory, report)
+        if "config.json" not in report.files:
+            self._bundle.not_searched_for.append("values in this node's file")
+
+    def _add_report(self, directory: str, report: NodeReport) -> None:
+        for name, content in report.files.items():
+            self._bundle.add(directory + Path(name).name, content)
+        for name, reason in report.missing.items():
+            if directory + name not in self._bundle:
+                self._bundle.missing[directory + name] = reason
+
+    async def _collect_app_values(self) -> None:
+        """Read the values under /app/, to include them or else to search the logs for them."""
+        bundle, name = self._bundle, "cluster/app-values.json"
+        values: dict[str, Any] = {}
+
+        async def read() -> bool:
+            after, size = "", 0
+            while len(values) < MAX_APP_KEYS and size < MAX_APP_BYTES:
+                page = await self._call(
+                    None, "registry", "ls", prefix="/app/", consistency="stale", after=after, limit=500
+                )
+                if not page["items"]:
+                    return True
+                for item in page["items"]:
+                    size += len(msgspec.msgpack.encode(item["value"]))
+                    if size < MAX_APP_BYTES:
+                        values[item["key"]] = item["value"]
+                after = page["items"][-1]["key"]
+            raise NotFound(
+                f"only the first {len(values)} keys were read, because of the limit on their number and size"
+            )
+
+        is_complete = await self._attempt(name, read)
+        if bundle.includes_app_values:
+            # They are encoded here, because the redactor must not alter them.
+            if values or is_complete:
+                bundle.add(name if is_complete else "cluster/app-values-partial.json", encode_json(to_plain(values)))
+            return
+        bundle.redactor.withhold(values)
+        if not is_complete:
+            bundle.not_searched_for.append(f"values under /app/ ({bundle.redactor.clean(bundle.missing.pop(name))})")
+
+    async def _cluster_file(self) -> Any:
+        return redact_settings(await self._call(None, "dcm", "cluster_dump"), CLUSTER_FILE, self._bundle.redactor)
+
+    async def _component_settings(self, target: int | None) -> Any:
+        """Return the part of a node's settings that its components get."""
+        settings = (await self._call(target, "dcm", "local"))["settings"]
+        sections = {name: settings[name] for name in ("liveness", "controllers", "components") if name in settings}
+        return redact_settings(sections, NODE_FILE, self._bundle.redactor)
+
+    async def _failover(self, method: str) -> Any:
+        """Call the component directly, because `covey failover` would start it."""
+        try:
+            return await self._call(None, "failover", method)
+        except NoService:
+            raise NoService("failover is not running on this node, which is normal if no service is defined") from None
+
+    async def _query(self, path: str, node: int | None = None, **parameters: str) -> Any:
+        """Return what a command prints with `-o json`."""
+        parameters |= {} if node is None else {"node": str(node)}
+        return await run_command(self._connections, True, self._root, path, parameters)
+
+    async def _call(self, node: int | None, service: str, method: str, **arguments: Any) -> Any:
+        session = await self._connections.session(True, CALL_TIMEOUT_SECONDS)
+        return await session.call(service, method, node=node, **arguments)
+
+    async def _add(self, name: str, fetch: Callable[[], Awaitable[Any]]) -> None:
+        if (content := await self._attempt(name, fetch)) is not None:
+            self._bundle.add(name, content)
+
+    async def _attempt(self, name: str, fetch: Callable[[], Awaitable[T]], timeout: float = float("inf")) -> T | None:
+        """Return the result of `fetch`, or else list `name` as missing and return None."""
+        try:
+            async with asyncio.timeout_at(min(self._deadline, asyncio.get_running_loop().time() + timeout)):
+                return await fetch()
+        except Exception as error:
+            self._bundle.missing[name] = describe_failure(error)
+            return None
+
+    def _directory(self, number: int | None) -> str:
+        return f"nodes/{number or 'local'}/"
+
+
+def _file_name(command: str) -> str:
+    return f"{command.replace('/', '-')}.json"

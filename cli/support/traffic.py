@@ -1,0 +1,47 @@
+"""Reads the headers in the flight recorders for a support bundle. Bodies are never requested."""
+
+from __future__ import annotations
+
+import tempfile
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from ...bus.capture.capture_file import Segments
+from ...bus.capture.record import Record
+
+RECENT_SECONDS = 3600.0
+
+MAX_RECORDS = 200_000
+"""Messages in a bundle. Each node has an equal share, for its newest messages."""
+
+
+async def read_headers(call: Callable[..., Awaitable[Any]], node: int, limit: int) -> list[Record]:
+    """Return up to `limit` of a node's newest messages. `call` calls a method of its broker."""
+    tap = (await call("tap_attach", last=RECENT_SECONDS))["tap"]
+    records: deque[Record] = deque(maxlen=limit)
+    while True:
+        batch = await call("tap_next", tap=tap)
+        records.extend(Record(**{**fields, "node": node}) for fields in batch["records"])
+        if not batch["counters"]["past"]:
+            break
+    await call("tap_detach", tap=tap)
+    return list(records)
+
+
+def encode_recording(records: Mapping[int, list[Record]], names: Mapping[int, str]) -> bytes:
+    """Return one recording of all nodes, in the order of their own clocks. Raises OSError."""
+    states = {
+        node: {"node": {"number": node, "name": names[node]}, "nodes": names, "classes": [], "records": []}
+        for node in sorted(records)
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        segments = Segments(Path(directory) / "traffic.pcapng")
+        try:
+            segments.open(states)
+            for record in sorted((each for part in records.values() for each in part), key=lambda each: each.at):
+                segments.write(record)
+        finally:
+            segments.close()
+        return segments.paths[0].read_bytes()
