@@ -350,7 +350,7 @@ class Listener:
     def _identify(self, sender: tuple[Any, str], frame: Any) -> Incoming:
         """Find the connection of a sender's first message."""
         self._monitor.drain(at_least=sys.maxsize)
-        host, uid, pid = _parse_address(frame.get("Peer-Address"))
+        host, uid, pid = parse_peer_address(frame.get("Peer-Address"))
         connection = self._by_fd.get(frame.get(zmq.SRCFD))
         descriptor = connection.descriptor if connection else None
         # If the peers differ, the sender has disconnected and another connection has its descriptor number.
@@ -373,7 +373,7 @@ class Listener:
             self._finish_closing()
 
 
-def _parse_address(address: str) -> tuple[str, int, int]:
+def parse_peer_address(address: str) -> tuple[str, int, int]:
     """Return host, uid and pid from `Peer-Address`: an IP address, or `[localhost]:uid:gid:pid` on a Unix socket."""
     credentials = address.split(":")[1:]
     if len(credentials) == 3 and all(field.isdecimal() for field in credentials):

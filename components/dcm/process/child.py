@@ -27,6 +27,7 @@ from ....bus.rpc.client import Client, connect, opened
 from ....bus.rpc.component_context import ComponentContext, Local
 from ....bus.server.broker import BrokerSettings
 from ....bus.server.broker_service import run_broker
+from ....bus.transport.credentials_check import check_peer_credentials
 from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import usable_addresses
 from ....config.known_secrets import scrub
@@ -279,11 +280,13 @@ def load_core_components(plugins: PluginManager) -> None:
 
 
 def broker_settings(config: Any, plugins: PluginManager) -> BrokerSettings:
-    """Return the broker settings from the node file. Raises KeyFileError or CoveyError. Blocks."""
+    """Return the broker settings from the node file, if a broker can run here. Raises CoveyError otherwise. Blocks."""
+    directory = Path(config.node.state_dir).absolute() / "run"
+    check_peer_credentials(directory)
     reserved = [plugin.name for plugin in plugins.candidates("covey.components")]
     curve = config.security.mode == "curve"
     return BrokerSettings(
-        folder=str(Path(config.node.state_dir).absolute() / "run"),
+        folder=str(directory),
         adapters=usable_addresses(config.node.adapters, loopback_only=not curve or config.lab).present,
         port=config.node.port,
         roles=roles_by_uid(config),

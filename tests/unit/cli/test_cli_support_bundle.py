@@ -135,7 +135,7 @@ def test_a_file_beyond_the_size_limit_is_listed_as_missing(monkeypatch: pytest.M
         ("start: exit code 6 (not configured): SECRET", "start: exit code 6 (not configured): <redacted>"),
         ("read: KeyError: 'SECRET'\nSECRET", "read: KeyError: <redacted>"),
         (
-            'Traceback (most recent call last):\n  File "a.py", line 3, in f\n    g("SECRET")\nOSError: [Errno 28] SECRET',
+            'Traceback (most recent call last):\n  File "a.py", line 3, in f\n    SECRET\nOSError: [Errno 28] SECRET',
             'Traceback (most recent call last):<redacted>\nFile "a.py", line 3, in f\nOSError\nErrno 28',
         ),
         (
