@@ -12,6 +12,7 @@ import pytest
 from support.mutation import assert_violates
 from support.registry import mutants, schedules
 from support.registry import reconfiguration_schedules as changes
+from support.registry import slice_schedules as slices
 
 CAUGHT_BY: dict[mutants.Mutant, tuple[Callable[[], None], str]] = {
     mutants.send_before_the_sync: (schedules.vote_waits_for_the_disk, "INV-7: 1 campaigns in term 2"),
@@ -62,15 +63,12 @@ CAUGHT_BY: dict[mutants.Mutant, tuple[Callable[[], None], str]] = {
         schedules.reordered_and_duplicated_messages,
         "INV-9: an old append truncated the log",
     ),
-    mutants.skip_the_first_entry_of_a_term: (
-        schedules.read_before_the_first_commit,
-        "INV-10: read before the epoch's first",
-    ),
+    mutants.skip_the_first_entry_of_a_term: (schedules.read_before_the_first_commit, "INV-10: a read at revision"),
     mutants.keep_old_proposals: (schedules.proposals_of_a_deposed_leader, "INV-13: user entry proposed"),
     mutants.write_without_the_group: (schedules.writes_wait_for_the_group, "INV-13: writes opened without the group"),
-    mutants.read_without_a_quorum: (schedules.deposed_primary_reads, "INV-10: a deposed primary reads"),
-    mutants.reject_old_terms_as_a_mismatch: (schedules.append_from_an_earlier_term, "INV-10: a deposed primary reads"),
-    mutants.join_the_round_in_flight: (schedules.response_to_an_older_round, "INV-10: a deposed primary reads"),
+    mutants.read_without_a_quorum: (schedules.deposed_primary_reads, "INV-10: a read at revision"),
+    mutants.reject_old_terms_as_a_mismatch: (schedules.append_from_an_earlier_term, "INV-10: a read at revision"),
+    mutants.join_the_round_in_flight: (schedules.response_to_an_older_round, "INV-10: a read at revision"),
     mutants.retain_no_outcomes: (changes.retry_after_a_failover, "INV-5: 2 counts revision"),
     mutants.snapshot_without_outcomes: (changes.retry_at_a_rebuilt_replica, "INV-5: 3 counts revision"),
     mutants.ignore_evicted_outcomes: (changes.retry_after_its_outcome_is_evicted, "INV-5: 1 counts revision"),
@@ -91,6 +89,12 @@ CAUGHT_BY: dict[mutants.Mutant, tuple[Callable[[], None], str]] = {
     ),
     mutants.accept_responses_of_earlier_runs: (changes.lost_acknowledgement, "INV-8: a lost replica's acknowledgement"),
     mutants.rebuild_before_the_damage_record: (changes.lost_vote_in_a_later_term, "INV-3: two entries 3.4"),
+    mutants.read_before_the_backlog: (slices.read_behind_a_backlog, "INV-10: a read at revision"),
+    mutants.lead_before_the_backlog: (slices.leader_elected_with_a_backlog, "INV-10: a revoked lease is renewed"),
+    mutants.renew_until_the_expiry_is_applied: (slices.renewal_behind_an_expiry, "INV-35: an expired lease is renewed"),
+    mutants.change_shared_blocks: (slices.snapshot_overtaken_by_entries, "INV-5: 2 wrote an invalid snapshot"),
+    mutants.snapshot_with_the_committed_digest: (slices.snapshot_overtaken_by_entries, "INV-5: the snapshot of 2"),
+    mutants.write_an_overtaken_snapshot: (slices.snapshot_overtaken_by_an_installation, "INV-5: 2 writes the snapshot"),
 }
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from support.registry import reconfiguration_schedules, schedules
+from support.registry import reconfiguration_schedules, schedules, slice_schedules
 
-SCHEDULES = (*schedules.SCHEDULES, *reconfiguration_schedules.SCHEDULES)
+SCHEDULES = (*schedules.SCHEDULES, *reconfiguration_schedules.SCHEDULES, *slice_schedules.SCHEDULES)
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES, ids=lambda schedule: schedule.__name__)

@@ -45,6 +45,11 @@ SETTINGS = Settings(
 )
 
 
+def with_tiny_slices(settings: Settings) -> Settings:
+    """Return settings that apply one entry per slice, and pause long enough for faults to fall between slices."""
+    return msgspec.structs.replace(settings, slice_bytes=1, slice_pause_seconds=0.04)
+
+
 def initial_snapshot(servers: Iterable[int], nodes: Iterable[int], generation: int = 0, extra: str = "") -> bytes:
     """Return the snapshot of a newly bootstrapped registry with these servers."""
     numbers = list(servers)

@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from covey.bus.machine import Effect, Notify, Persist, Reply, Send
+from covey.bus.machine import Asked, Effect, Notify, Persist, Reply, Send
 from covey.components.registry import messages
 from covey.components.registry.raft import peer_messages
 from covey.components.registry.raft.states import State
-from covey.components.registry.state import entries, records
-from covey.errors import CoveyError, NotPrimary
+from covey.components.registry.state import entries, records, snapshot_codec
+from covey.components.registry.state.jobs import Job
+from covey.errors import CoveyError, KeyNotFound, NotPrimary
 
 from support.registry.reference_model import ReferenceModel
 from support.registry.simulated_disk import ReplicaDisk, ReplicaModel
@@ -41,6 +42,8 @@ class InvariantChecker:
         self._commit_indexes: dict[int, int] = {}
         self._leading_terms: dict[int, int] = {}  # By node.
         self._damaged: dict[int, bool] = {}
+        self._backlogged: set[int] = set()  # The servers with committed entries that they have not applied.
+        self._min_revisions: dict[int, int] = {}  # What was committed when a linearizable read arrived, by request.
 
     # --- servers ---
 
@@ -55,6 +58,9 @@ class InvariantChecker:
         self._commit_indexes.pop(node, None)
         self._leading_terms.pop(node, None)
         self._damaged.pop(node, None)
+        if node in self._backlogged:
+            self._backlogged.remove(node)
+            self.counts["restarts with a backlog"] += 1
 
     def _on_durable(self, node: int, data: bytes, kind: int) -> None:
         if kind < records.SEGMENT:
@@ -69,6 +75,8 @@ class InvariantChecker:
         raft = machine.raft
         if isinstance(event, messages.DiskSpaceExhausted):
             self._on_disk_full(node, machine)
+        elif isinstance(event, Asked) and getattr(event.question, "consistency", "") == "linear":
+            self._min_revisions[event.request] = self.model.revisions[-1]
         for effect in effects:
             if isinstance(effect, Persist):
                 self._check_persist(node, machine, effect)
@@ -77,6 +85,7 @@ class InvariantChecker:
                 self._check_new_leader(node, machine)
         elif self._leading_terms.pop(node, 0):
             self.counts["leaderships ended"] += 1
+            self.counts["leaderships ended with a backlog"] += node in self._backlogged
         if raft.log.commit_index != self._commit_indexes.get(node):
             self._check_commit(node, machine)
         self._check_state(node, machine)
@@ -88,6 +97,8 @@ class InvariantChecker:
                 self._check_reply(effect)
             elif isinstance(effect, Notify):
                 self.counts[f"notified {effect.what}"] += 1
+                if effect.what == "snapshot":
+                    self._check_local_snapshot(node, machine, bytes(effect.body))
 
     # --- disk writes ---
 
@@ -134,6 +145,23 @@ class InvariantChecker:
             f"INV-6: {node} discards the entries up to {durable.last_index} for a snapshot at {record.index}"
         )
 
+    def _check_local_snapshot(self, node: int, machine: Any, snapshot: bytes) -> None:
+        """INV-5: a snapshot holds the state and the digest of its index, whatever happened while it was encoded."""
+        index = records.index_of(snapshot)
+        assert machine.raft.state is not State.DAMAGED and index >= machine.raft.log.base.index, (
+            f"INV-5: {node} writes the snapshot at {index} of a replica that it no longer has"
+        )
+        try:
+            store, digest = Job(snapshot_codec.decode(snapshot, machine.settings)).finish()
+        except ValueError as error:
+            raise AssertionError(f"INV-5: {node} wrote an invalid snapshot: {error}") from None
+        if store.generation == self.model.generation:
+            expected = (index, self.model.digest_at(index), self._states[index])
+            assert (store.index, digest, (store.state_hash, store.revision)) == expected, (
+                f"INV-5: the snapshot of {node} is not the state at {index}"
+            )
+        self.counts["snapshots overtaken by entries"] += index < machine.store.index
+
     def _check_appended_entry(self, node: int, machine: Any, replica: ReplicaModel, data: bytes, kind: int) -> None:
         term, digest, _ = replica.log[-1]
         position = (replica.generation, term, replica.last_index)
@@ -167,6 +195,7 @@ class InvariantChecker:
         assert other == node, f"INV-1: {other} and {node} both lead in term {term} of generation {raft.generation}"
         assert raft.generation == self.model.generation, f"INV-17: {node} leads in generation {raft.generation}"
         self.counts["leaders elected"] += 1
+        self.counts["leaders elected with a backlog"] += node in self._backlogged
         if self.leader_history and self.leader_history[-1][1] != node:
             self.counts["changes of primary"] += 1
         self.leader_history.append((term, node))
@@ -205,6 +234,11 @@ class InvariantChecker:
     def _check_state(self, node: int, machine: Any) -> None:
         """INV-5: the state at an applied index is the same everywhere."""
         store, index = machine.store, machine.store.index
+        if index < machine.raft.log.commit_index:
+            self._backlogged.add(node)
+            self.counts["steps with a backlog"] += 1
+        else:
+            self._backlogged.discard(node)
         if machine.raft.generation != self.model.generation or not index:
             return
         state = (store.state_hash, store.revision)
@@ -308,8 +342,11 @@ class InvariantChecker:
     # --- responses ---
 
     def _check_reply(self, effect: Reply) -> None:
-        """INV-7, INV-9 and INV-14: an acknowledged write is committed, and the response matches its outcome."""
+        """INV-7, INV-9, INV-14: an acknowledged write is committed with this outcome. INV-10: a read is current."""
         request, result = self.requests.get(effect.request), effect.result
+        if (min_revision := self._min_revisions.pop(effect.request, 0)) and isinstance(result, dict | KeyNotFound):
+            revision = (result if isinstance(result, dict) else result.details).get("revision", min_revision)
+            assert revision >= min_revision, f"INV-10: a read at revision {revision} arrived after {min_revision}"
         if isinstance(request, messages.Transact) and isinstance(result, list):  # It was sent in a `TransactionBatch`.
             assert all(str(item) == str(result[0]) for item in result), "INV-5: one write has two results"
             result = result[0]

@@ -23,7 +23,7 @@ from covey.components.registry.machine import RegistryMachine
 from covey.errors import Timeout
 
 from support.registry import clients
-from support.registry.cluster import CLIENT_NODES, SETTINGS, RegistryCluster
+from support.registry.cluster import CLIENT_NODES, SETTINGS, RegistryCluster, with_tiny_slices
 from support.registry.nemesis import PROFILES, RegistryNemesis
 
 DURATION_SECONDS = 20.0
@@ -141,9 +141,10 @@ class LockCluster(RegistryCluster):
 
     def __init__(self, seed: int, rates: list[float], link: Link | None = None, max_hold: float = 6.0) -> None:
         machine = partial(DriftingServer, dict(enumerate(rates, 1)))
-        super().__init__(
-            seed, len(rates), link=link, machine=machine, settings=COMPACTING_SETTINGS if seed % 3 == 0 else SETTINGS
-        )
+        settings = COMPACTING_SETTINGS if seed % 3 == 0 else SETTINGS
+        if seed % 2 == 0:
+            settings = with_tiny_slices(settings)
+        super().__init__(seed, len(rates), link=link, machine=machine, settings=settings)
         self.contenders: list[Contender] = []
         self.counts: Counter[str] = Counter()
         self.hold_time = lambda: self.random.uniform(max_hold / 20, max_hold)

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.bus.machine import Notify
 from covey.components.registry import messages
 from covey.components.registry.machine import RegistryMachine
 from covey.components.registry.raft import membership, peer_messages, replay
@@ -18,9 +19,12 @@ from covey.components.registry.raft.leader import Leadership
 from covey.components.registry.raft.leader_election import Election
 from covey.components.registry.raft.memory_log import Log
 from covey.components.registry.raft.node import Raft
+from covey.components.registry.raft.snapshot_jobs import SnapshotJobs
 from covey.components.registry.raft.states import State, Trigger
+from covey.components.registry.requests.lease_timers import LeaseTimers
 from covey.components.registry.requests.read_index import ReadIndex
-from covey.components.registry.state import entries, records
+from covey.components.registry.state import entries, records, snapshot_codec
+from covey.components.registry.state.sorted_map import SortedMap
 from covey.components.registry.state.store import Store, View
 
 Patch = pytest.MonkeyPatch
@@ -435,6 +439,62 @@ def rebuild_before_the_damage_record(patch: Patch) -> None:
     patch.setattr(Leadership, "_maybe_send_snapshot", mutant)
 
 
+# --- slices -----------------------------------------------------------------------------------------------------------
+
+
+def read_before_the_backlog(patch: Patch) -> None:
+    """A linearizable read does not wait for the committed entries to be applied."""
+    original = RegistryMachine._read_linearizably
+    patch.setattr(RegistryMachine, "_read_linearizably", lambda *arguments, **_: original(*arguments, is_renewal=True))
+
+
+def lead_before_the_backlog(patch: Patch) -> None:
+    """A new leader is established once its first entry is committed, although it has not applied the earlier ones."""
+    original = RegistryMachine._apply_committed
+
+    def mutant(self: RegistryMachine, max_cost: float) -> None:
+        original(self, max_cost)
+        log = self.raft.log
+        if self.state is State.NEW_LEADER and log.commit_index == log.last_index:
+            self._on_own_entry_committed(log.entry_at(log.last_index))
+
+    patch.setattr(RegistryMachine, "_apply_committed", mutant)
+
+
+def renew_until_the_expiry_is_applied(patch: Patch) -> None:
+    """A lease can be renewed for as long as the store has it."""
+    patch.setattr(LeaseTimers, "remaining", lambda self, now, lease_id: 1.0)
+
+
+def change_shared_blocks(patch: Patch) -> None:
+    """An entry changes a block of keys that a snapshot in progress still needs."""
+    patch.setattr(SortedMap, "_unshare", lambda self, position: self._blocks[position])
+
+
+def snapshot_with_the_committed_digest(patch: Patch) -> None:
+    """A snapshot has the digest of the last committed entry instead of the last applied one."""
+
+    def mutant(self: SnapshotJobs, store: Store) -> Any:
+        log = self._raft.log
+        return snapshot_codec.encode(store.view(), log.position_at(log.commit_index).digest)
+
+    patch.setattr(SnapshotJobs, "encode", mutant)
+
+
+def write_an_overtaken_snapshot(patch: Patch) -> None:
+    """A snapshot is written although the replica was replaced while it was encoded."""
+
+    def write(self: SnapshotJobs, encoding: Any) -> Any:
+        record = yield from encoding
+        self._raft.effects.append(Notify("snapshot", record))
+
+    def mutant(self: SnapshotJobs, store: Store) -> None:
+        self.schedule.on_started(store.index)
+        self._start(write(self, self.encode(store)))
+
+    patch.setattr(SnapshotJobs, "start_snapshot", mutant)
+
+
 def _patch_message_handler(patch: Patch, kind: Any, mutant: Any) -> None:
     patch.setitem(Election.handlers if kind in Election.handlers else Raft._handlers, kind, mutant)
 
@@ -483,4 +543,10 @@ MUTANTS: tuple[Mutant, ...] = (
     damaged_replicas_vote,
     accept_responses_of_earlier_runs,
     rebuild_before_the_damage_record,
+    read_before_the_backlog,
+    lead_before_the_backlog,
+    renew_until_the_expiry_is_applied,
+    change_shared_blocks,
+    snapshot_with_the_committed_digest,
+    write_an_overtaken_snapshot,
 )

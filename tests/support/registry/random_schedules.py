@@ -29,6 +29,8 @@ class RandomSchedule:
             append_bytes=random.choice([1, 400]),
             snapshot_chunk_bytes=random.choice([200, 100_000]),
             max_promotion_lag=random.choice([0, 4]),
+            slice_bytes=random.choice([1, SETTINGS.slice_bytes]),
+            slice_pause_seconds=random.choice([0.03, 0.3]),
         )
         self.stepper = Stepper(random.choice([2, 3, 3, 3, 4, 5]), random.choice([0, 0, 1, 2]), settings=settings)
         self.stepper.random.randomize = random.random() < 0.5

@@ -415,6 +415,8 @@ class Stepper:
             ):
                 state = self.machines[number].state.value
                 return f"{number} is {state}, at {own_log.commit_index} of {own_log.last_index}"
+            if self.machines[number].store.index < log.last_index:
+                return f"{number} has a backlog"
         return ""
 
     def value(self, key: str = "/app/a") -> Any:

@@ -20,7 +20,7 @@ from typing import Any
 from covey.bus.sim.linearizability import NotLinearizable
 from covey.bus.sim.simulation import Link
 
-from support.registry.cluster import CLIENT_NODES, SETTINGS, RegistryCluster
+from support.registry.cluster import CLIENT_NODES, SETTINGS, RegistryCluster, with_tiny_slices
 from support.registry.nemesis import PROFILES, RegistryNemesis
 
 DURATION_SECONDS = 60.0
@@ -44,6 +44,8 @@ def run_simulation(
         [Link(), Link(loss=0.02, duplicate=0.02, reorder=0.05), Link(low=0.001, high=0.02, reorder=0.2)]
     )
     settings = SETTINGS if random.random() < 0.7 else _stress_settings(random)
+    if seed % 3 == 1:
+        settings = with_tiny_slices(settings)
     generation, old = (1, [3]) if size == 3 and random.random() < 0.15 else (0, [])
     cluster = RegistryCluster(
         seed, size, spares, link=link, settings=settings, generation=generation, old=old, **machines
@@ -115,6 +117,10 @@ EXPECTED_EVENTS = (
     "answered registry.request_expired",
     "watches compacted",
     "operations of unknown outcome",
+    "leaders elected with a backlog",
+    "leaderships ended with a backlog",
+    "restarts with a backlog",
+    "snapshots overtaken by entries",
 )
 """The events that a set of runs must reach, or it has tested too little."""
 
