@@ -234,7 +234,7 @@ class RegistryMachine:
             revision, change_count, size = store.revision, store.change_count, raft.log.size_at(entry.index)
             outcomes = store.apply(entry)
             max_cost -= size + ROW_COST_BYTES * (store.change_count - change_count)
-            self._snapshots.schedule.count_applied(size)
+            self._snapshots.count_applied(size)
             if proposal:
                 outcomes = outcomes or (Outcome(entry.index, entry.term, store.revision, True),)
                 for write, outcome in zip(proposal.writes, outcomes, strict=False):

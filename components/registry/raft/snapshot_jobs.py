@@ -19,6 +19,9 @@ from .node import Raft
 from .replay import Recovered
 from .snapshots import SnapshotSchedule
 
+CATCH_UP_FACTOR = 4
+"""The extra work for each applied byte while a snapshot is overdue. Encoding costs about twice a snapshot's size."""
+
 
 class SnapshotJobs:
     """A queue of jobs, of which only the first advances. `Raft` holds the jobs of snapshot transfers."""
@@ -30,6 +33,7 @@ class SnapshotJobs:
         self.queue: deque[Job[None]] = deque()
         self._raft = raft
         self._is_taking_backup = False
+        self._catch_up_bytes = 0  # What the next slice does in addition.
 
     def _start(self, steps: Steps[None]) -> None:
         """Queue a job. If none is waiting, do its first slice now, which is all that a small registry needs."""
@@ -37,9 +41,16 @@ class SnapshotJobs:
         if self.queue or not job.advance(self._raft.settings.slice_bytes):
             self.queue.append(job)
 
+    def count_applied(self, size: int) -> None:
+        """Count an applied entry. The log stays in memory until a snapshot is done, so writes must not outrun it."""
+        self.schedule.count_applied(size)
+        if self.queue and self.schedule.has_grown:
+            self._catch_up_bytes += CATCH_UP_FACTOR * size
+
     def run_slice(self) -> None:
         """Advance the first job."""
-        if self.queue and self.queue[0].advance(self._raft.settings.slice_bytes):
+        max_bytes, self._catch_up_bytes = self._raft.settings.slice_bytes + self._catch_up_bytes, 0
+        if self.queue and self.queue[0].advance(max_bytes):
             self.queue.popleft()
 
     def encode(self, store: Store) -> Steps[mmap]:

@@ -71,9 +71,14 @@ class SnapshotSchedule:
         self._log_bytes += size
 
     @property
+    def has_grown(self) -> bool:
+        """Whether the log has grown enough for another snapshot since the last one was started."""
+        return self._log_bytes >= max(self._min_log_bytes, self._snapshot_bytes // 2)
+
+    @property
     def is_due(self) -> bool:
         """Whether a snapshot should be taken now."""
-        return not self._writing_index and self._log_bytes >= max(self._min_log_bytes, self._snapshot_bytes // 2)
+        return not self._writing_index and self.has_grown
 
     def on_started(self, index: int) -> None:
         """Record that a snapshot is being encoded, and will then be written."""

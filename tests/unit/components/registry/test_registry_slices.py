@@ -183,6 +183,19 @@ def test_a_snapshot_is_taken_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     counter.check(min_total=5 * KEYS)
 
 
+def test_a_snapshot_keeps_up_with_writes_that_are_larger_than_a_slice() -> None:
+    """The log stays in memory until a snapshot is written, so it must not grow to a multiple of the data meanwhile."""
+    sim = Stepper(1, settings=replace(SETTINGS, slice_bytes=32_000, snapshot_interval_bytes=100_000))
+    sim.run(0.1)
+    log, longest = sim.raft(1).log, 0
+    for number in range(100):  # Ten entries replace all the data, and one slice runs after each.
+        then = tuple(Operation("put", f"/app/{number % 10}/{n}", "x" * 10_000) for n in range(10))
+        assert sim.result_of(sim.submit(1, Transact(f"write{number}", (), then, ())))["succeeded"]
+        sim.run(0.02)
+        longest = max(longest, log.last_index - log.base.index)
+    assert longest <= 40
+
+
 def test_a_backup_is_taken_in_slices_while_writes_continue(monkeypatch: pytest.MonkeyPatch) -> None:
     sim = _filled_cluster()
     expected, counter = sim.machines[1].store.to_image(), RowCounter(monkeypatch)
