@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import sys
 from collections.abc import Callable, Iterator
@@ -22,6 +23,7 @@ from covey.controllers.builtin.exec import Exec
 from covey.errors import Busy, InvalidFile, Unsupported
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
+from support.waiting import wait_until
 
 __all__ = ["clock", "cluster"]  # fixtures
 
@@ -220,14 +222,22 @@ def test_a_renamed_node_follows_the_declarations_for_its_new_name(node: HostedNo
 
 def test_many_changes_do_not_keep_a_discovery_repeating(node: HostedNode, world: Any) -> None:
     world.faults.add("slow")
-    apply(node, {f"user{index}": account(Name=f"user{index}")["ann"] for index in range(80)})
-    deadline = node.clock.now + 60
-    while not world.calls and node.clock.now < deadline:  # The controller's thread sleeps in real time.
-        node.clock.advance("0.1s")
-    assert 0 < len(world.calls) <= 48
-    world.discoveries.clear()
-    node.call("resources", "declared", fresh=True)
-    node.clock.advance("10s")
+    text = file_text({f"user{index}": account(Name=f"user{index}")["ann"] for index in range(80)})
+
+    async def discover_during_the_changes() -> None:
+        await wait_until(lambda: world.calls)
+        assert len(world.calls) <= 48, "at least two batches of changes remain"
+        world.discoveries.clear()
+        await node.bus.call("resources", "declared", fresh=True)
+        await wait_until(lambda: len(world.accounts["n1"]) == 80)
+
+    async def story() -> None:
+        # The changes begin before the apply returns, by as long as the disk takes.
+        applying = node.bus.call("dcm", "cluster_apply", text=text, file="c.yaml")
+        await asyncio.gather(applying, discover_during_the_changes())
+
+    node.clock.run(story())
+    node.clock.advance("3s")
     assert (len(world.calls), states(node)) == (80, {})
     assert len(world.discoveries) in (1, 2), "a discovery is repeated once if it overlaps a change"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,9 @@ from covey.bus.messages import Header, Kind
 from covey.bus.peers.direct_links import READY_SECONDS, DirectLinks
 from covey.bus.transport.keys import Keys
 from covey.components.registry.messages import Leading
+from covey.components.registry.raft.leader import IDLE_HEARTBEAT_FACTOR
+from covey.components.registry.runtime import server
+from covey.components.registry.settings import Settings
 from support.faults.tcp_proxy import Proxy
 from support.registry.real_nodes import Node, Servers, three_nodes, write_key_file
 from support.waiting import wait_until
@@ -87,11 +91,13 @@ async def test_replication_bypasses_the_brokers(folder: Path, curve: bool) -> No
         await servers.start_all()
         await wait_for_direct_links(servers)
         counters = [BrokerCounter(node) for node in servers.nodes]
-        before = await link_status(servers, 1)
-        for number in range(50):
-            await put(servers, 1 + number % 3, number)
-        after = await link_status(servers, 1)
-        assert [element.count for element in counters] == [0, 0, 0]
+        while True:  # A pause of this process makes the links look silent, and the brokers take over for a moment.
+            before, brokered = await link_status(servers, 1), [counter.count for counter in counters]
+            for number in range(50):
+                await put(servers, 1 + number % 3, number)
+            after = await link_status(servers, 1)
+            if [counter.count for counter in counters] == brokered:
+                break
         for counter_name in ("messages_out", "messages_in"):  # Each write needs one of the two followers.
             assert sum(after[other][counter_name] - before[other][counter_name] for other in (2, 3)) >= 50
         for other in (2, 3):
@@ -102,12 +108,31 @@ async def test_replication_bypasses_the_brokers(folder: Path, curve: bool) -> No
 async def test_a_failed_direct_link_falls_back_to_the_brokers_and_is_restored(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A pause of this process silences the links too. It must not cause an election, but the fallback must prevent one.
+    defaults = Settings()
+    assert READY_SECONDS + IDLE_HEARTBEAT_FACTOR * defaults.heartbeat_seconds < defaults.min_election_seconds
+    monkeypatch.setattr(server, "Settings", partial(Settings, min_election_seconds=20.0, max_election_seconds=30.0))
     async with proxy_direct_links(monkeypatch) as proxies, three_nodes(folder) as servers:
         await servers.start_all()
         await wait_for_direct_links(servers)
         epoch = (await servers[1].bus.call("registry", "status"))["epoch"]
         assert proxies[2].connections and proxies[3].connections
-        counters = BrokerCounter(servers[1])
+        counter = BrokerCounter(servers[1])
+
+        async def count_brokered_messages() -> int:
+            before = counter.count
+            for number in range(10):
+                await put(servers, 2, number)
+            return counter.count - before
+
+        async def uses_only_the_brokers() -> bool:
+            count, link_states = await count_brokered_messages(), await link_status(servers, 1)
+            return count >= 10 and not is_direct(link_states, 2) and not is_direct(link_states, 3)
+
+        async def uses_only_direct_links() -> bool:
+            await wait_for_direct_links(servers)
+            return not await count_brokered_messages()
+
         for sabotage, repair in (
             (Proxy.cut, None),
             (lambda proxy: proxy.stall("up", "down"), Proxy.heal),
@@ -117,21 +142,12 @@ async def test_a_failed_direct_link_falls_back_to_the_brokers_and_is_restored(
             for proxy in proxies.values():
                 sabotage(proxy)
             if repair:
-                before = counters.count
-                while counters.count - before < 10:
-                    await put(servers, 2, counters.count)
-                link_states = await link_status(servers, 1)
-                assert not is_direct(link_states, 2) and not is_direct(link_states, 3)
+                await wait_until(uses_only_the_brokers)
                 for proxy in proxies.values():
                     if (result := repair(proxy)) is not None:
                         await result
-            for number in range(10):
-                await put(servers, 2, number)
-            await wait_for_direct_links(servers)
-            before = counters.count
-            for number in range(10):
-                await put(servers, 2, number)
-            assert counters.count == before
+            await count_brokered_messages()
+            await wait_until(uses_only_direct_links)
         assert (await servers[1].bus.call("registry", "status"))["epoch"] == epoch, "no election took place"
 
 

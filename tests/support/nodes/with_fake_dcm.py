@@ -23,16 +23,16 @@ Mains = dict[str, Callable[[ComponentContext], Coroutine[Any, Any, None]]]
 
 
 def free_port() -> int:
-    """Return a port that is free, like the next one, on the loopback addresses that tests use.
+    """Return a port that is free, like the next two, on the loopback addresses that tests use.
 
     It is below the kernel's ephemeral range, so it is not handed out in the meantime.
     """
     generator = random.SystemRandom()
     while True:
-        port = generator.randrange(20000, 32000, 2)
+        port = generator.randrange(20000, 32000, 4)
         with ExitStack() as stack, suppress(OSError):
             for host in range(1, 10):
-                for candidate in (port, port + 1):
+                for candidate in range(port, port + 3):
                     stack.enter_context(socket.socket()).bind((f"127.1.0.{host}", candidate))
             return port
 
