@@ -97,6 +97,13 @@ class PredicateFalse(CoveyError):
     exit_code = 3
 
 
+class RestartPostponed(Refused):
+    """The daemon was not restarted, because that could have interrupted a service or the registry, or because it could
+    not have started again. It keeps running as before. Remove the cause, and run `covey node restart` again."""
+
+    code = "dcm.restart_postponed"
+
+
 class Timeout(CoveyError):
     """The request timed out. It may still complete, so check the current state before retrying."""
 

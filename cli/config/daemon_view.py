@@ -15,7 +15,7 @@ from ...config.file_modes import Credentials, DaemonUser, checking_for
 from ...errors import CoveyError
 from ..core.output import print_note
 
-UNIT_DIRECTORIES = (Path("/etc/systemd/system"), Path("/run/systemd/system"), Path("/usr/lib/systemd/system"))
+UNIT_DIRECTORIES = tuple(Path(root, "systemd/system") for root in ("/etc", "/run", "/usr/lib", "/lib"))
 
 Directives = dict[str, list[str]]
 
@@ -52,11 +52,19 @@ def _find_unit(file: Path) -> Path | None:
     """Return the unit that runs `node start` with this file."""
     for unit in (unit for directory in UNIT_DIRECTORIES for unit in sorted(directory.glob("*.service"))):
         with suppress(OSError, ValueError):
-            if "node start" in unit.read_text(encoding="utf-8"):
-                words = [word for line in _read_unit(unit).get("ExecStart", ()) for word in shlex.split(line)]
-                paths = [Path(word.replace("%%", "%").replace("$$", "$")) for word in words if word.startswith("/")]
-                if file.resolve() in [path.resolve() for path in paths]:
-                    return unit
+            started = node_file_of(unit) if "node start" in unit.read_text(encoding="utf-8") else None
+            if started and started.resolve() == file.resolve():
+                return unit
+    return None
+
+
+def node_file_of(unit: Path) -> Path | None:
+    """Return the first absolute path that a unit passes to `node start`."""
+    with suppress(ValueError):
+        words = [word for line in _read_unit(unit).get("ExecStart", ()) for word in shlex.split(line)]
+        for word in words[words.index("start") :]:
+            if word.startswith("/"):
+                return Path(word.replace("%%", "%").replace("$$", "$"))
     return None
 
 

@@ -19,6 +19,7 @@ answers:
   node.show: &node_show {<<: *node, (phase): text, (reason): text, (code): text, (waiting_for): [text]}
   node.init: {file: text, key_file~: text, key~: text, adapters: [text], written: bool}
   node.install: {unit: text, written: bool}
+  node.restart: {unit: text, node_state: text, services: [text]}
   node.prepare: {token: text, id: text, expires: time, key: text, name: text, addresses: [text]}
   node.prepare --ls: {tokens: [{id: text, state: text, made: time, expires: time}], refused: {<reason>: int}}
   node.prepare --cancel: {cancelled: [text]}
@@ -151,7 +152,7 @@ answers:
     state: running|failing|starting|stopping|waiting|stopped|paused|blocked|unknown,
     node~: text, reason: text, paused: bool, failures: int, token~: int, nodes: [text],
     resources: [{class: text, key: text}], lease_s: number, stop_timeout_s: number, (enabled): bool,
-    (pending_restart): [text]}]
+    (pending_restart): [text], (paused_for)~: text}]
   failover.define: [{<<: *service, change: created|updated|unchanged}]
   failover.undefine: {name: text, stopped: bool}
   failover.why: {<<: *service, explanation: [text]}

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from ...errors import BadArguments, IdentityClone, NotOnline, from_wire
+from ...errors import BadArguments, CoveyError, IdentityClone, NotOnline, from_wire
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
 from ..core.imports import permanent_imports
@@ -19,6 +19,9 @@ from ..core.output import Block, Fields, Table, format_cell, print_note
 from ..core.quantities import format_duration
 from ..core.session import Session, print_local_result, run_query
 from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
+
+RESTART_TIMEOUT_SECONDS = 300.0
+"""The default for each wait of `restart`: for the restarts of other registry servers, and for this node's return."""
 
 command = CommandGroup(
     "node",
@@ -144,6 +147,51 @@ def install(file: Path, unit: Path | None) -> int:
     elif result["written"]:
         print_note("next: systemctl daemon-reload")
     return print_local_result(result, _render_fields)
+
+
+@command.subcommand("restart", examples=["covey node restart", "covey node restart covey-n1.service --force"])
+@click.argument("unit", default="covey.service")
+@click.option("--force", is_flag=True, help="Accept an outage of the registry, with all failover services paused.")
+def restart(unit: str, force: bool) -> int:
+    """Restart this host's daemon without interrupting its failover services.
+
+    UNIT is the systemd unit that runs the node, by default covey.service. Its node file gives the state directory.
+    Run this as root.
+
+    The node's running services are paused, and it resumes them when it is back, even if this command is interrupted.
+    What an operator has paused, stopped or taken offline stays so. Registry servers restart one at a time. The command
+    returns when the node has rejoined and its services are managed again.
+
+    The restart is postponed, with exit code 5, if the node file is invalid, a service is starting or stopping, or the
+    registry has no quorum or would lose it. --force overrides only the last: programs may then lose their locks.
+    """
+    import asyncio
+    from contextlib import AsyncExitStack
+
+    from ...components.connection import connect
+    from ..core.session import CONNECT_TIMEOUT_SECONDS
+    from .restart import Restart, postpone
+    from .running_unit import check_unit, restart_unit
+
+    timeout = settings().timeout_or(RESTART_TIMEOUT_SECONDS)
+
+    async def run() -> dict[str, Any]:
+        async with AsyncExitStack() as stack:
+            try:
+                state_directory = check_unit(unit)
+                async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+                    bus = await stack.enter_async_context(connect(state_directory))
+            except TimeoutError:
+                raise postpone(CoveyError("the daemon does not respond", f"see `journalctl -u {unit}`")) from None
+            except CoveyError as error:
+                raise postpone(error) from None
+            return {"unit": unit} | await Restart(bus, force=force, timeout=timeout).run(lambda: restart_unit(unit))
+
+    def render(data: dict[str, Any]) -> list[Block]:
+        services = f"; paused meanwhile: {', '.join(data['services'])}" if data["services"] else ""
+        return [f"{unit} was restarted, and the node is {data['node_state']}{services}"]
+
+    return print_local_result(asyncio.run(run()), render)
 
 
 @command.subcommand("ls", examples=["covey node ls", "covey node ls -o json"])

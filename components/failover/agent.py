@@ -58,6 +58,7 @@ class Agent:
         self._probe_timeout = probe_timeout
         self._seen = ("", 0.0)  # the definition's fingerprint, and since when
         self._stand_back_until = 0.0
+        self._resumed_at = 0.0
         self._fenced: tuple[str, int, int, int] | None = None  # see `_fence_key`
 
     @property
@@ -94,7 +95,7 @@ class Agent:
         if order.mode != "leave" and lock is not None and lock.token:
             order = replace(order, deadline=lock.deadline, expires=lock.expires)
         elif order.mode == "keep":
-            order = replace(order, deadline=shared.contact + KEEP)
+            order = replace(order, deadline=max(shared.contact, self._resumed_at) + KEEP)
         shared.link.order(self.name, order, shared.plans.get(self.name))
 
     async def _step(self) -> bool:
@@ -119,6 +120,9 @@ class Agent:
         decision = self._machine.decide(now, situation, shared.link.status(name), token, retiring=retiring)
         if mode := decision.mode or (self._order and self._order.mode):
             state = situation.state
+            if self._order and self._order.paused and state.unguarded and state.owner == shared.me:
+                # After an outage, the resumption can arrive before the next renewal. The others wait for this node.
+                self._resumed_at = now
             self._order = Order(mode, state.epoch, fingerprint=state.fingerprint, paused=state.paused)
             self.renew_order()
         if decision.action != "finish":

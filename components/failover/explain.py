@@ -60,7 +60,8 @@ def summary(situation: Situation) -> tuple[str, str, str]:
         node = min(state.blocked)
         return "blocked", node, f"a stop failed on {node}: {state.blocked[node]}"
     if state.paused:
-        return "paused", owner, "an operator paused it"
+        reason = f"it resumes when {state.paused_for} has restarted" if state.paused_for else "an operator paused it"
+        return "paused", owner, reason
     if not situation.defined and owner:
         reason = f"it was undefined, and {owner} has not confirmed the stop"
         return "stopping" if owner in situation.members else "unknown", owner, reason
@@ -126,6 +127,7 @@ def row(situation: Situation) -> dict[str, Any]:
         "node": node or None,
         "reason": reason,
         "paused": situation.state.paused,
+        "paused_for": situation.state.paused_for or None,
         "failures": status.failures if status else 0,
         "token": situation.state.token if situation.state.active else None,
         "nodes": list(definition.nodes),
@@ -148,7 +150,8 @@ def sentences(situation: Situation, nodes: Sequence[str], essential: Collection[
         yield from _explain_block(situation, node)
     elif state == "paused":
         yield f"{name} is paused" + (f" and was left running on {node}." if node else " and was not running.")
-        yield f"It is not monitored, stopped or moved until you run `covey failover resume {name}`."
+        restart = f"{situation.state.paused_for} has restarted or " if situation.state.paused_for else ""
+        yield f"It is not monitored, stopped or moved until {restart}you run `covey failover resume {name}`."
     elif not situation.defined:
         yield f"{name} may still be active: {reason}. No other service can use its resources meanwhile."
         yield f"If {node} will not return and you are sure that it is not running there, run `{_force(name)}`."

@@ -120,7 +120,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     `terms` are those of the definition when the owner took the lock. `resources` are those that may be active, which
     stay known when the definition is changed or removed. `stopped` is set by an operator. `escalate` means that the
     failed stop may be resolved by fencing. `fenced` is the node that was fenced for one; no other is, until the service
-    has shown that it can run or stop.
+    has shown that it can run or stop. `paused_for` is the node that paused it for a restart, and is to resume it.
     """
 
     owner: str = ""
@@ -137,6 +137,11 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     stopped: bool = False
     escalate: bool = False
     fenced: str = ""
+    paused_for: str = ""
+
+    def resumed(self) -> State:
+        """Return the state without a pause, after which all nodes probe again."""
+        return msgspec.structs.replace(self, paused=False, paused_for="", epoch=self.epoch + self.paused)
 
     def ended(self) -> State:
         """Return the state once the service is known to be stopped on its owner."""
@@ -164,8 +169,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return what must outlast the definition: the knowledge that the service may still be running."""
         if not (self.active or self.blocked):
             return None
-        epoch = self.epoch + self.paused
-        return msgspec.structs.replace(self, paused=False, stopped=False, escalate=False, target="", epoch=epoch)
+        return msgspec.structs.replace(self.resumed(), stopped=False, escalate=False, target="")
 
 
 Phase = Literal["probing", "stopped", "found", "starting", "running", "stopping", "blocked"]

@@ -19,6 +19,7 @@ from .messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, S
 from .mirror import Mirror
 from .placement import Situation
 from .requirements import suggest_requirement
+from .restart_pauses import RestartPauses, check_restartable
 from .section import FailoverSection
 from .settings import depends_on
 from .versions import Inspection, inspect_nodes, require_current_version
@@ -32,8 +33,9 @@ Row = dict[str, Any]
 class FailoverService:
     """Inspects and controls failover services. Define them with `dcm.cluster_apply`."""
 
-    def __init__(self, context: covey.ComponentContext) -> None:
+    def __init__(self, context: covey.ComponentContext, restart_pauses: RestartPauses) -> None:
         self._context = context
+        self._restart_pauses = restart_pauses
         self._bus = context.bus
 
     @covey.verb()
@@ -213,24 +215,44 @@ class FailoverService:
 
         def change(situation: Situation) -> State:
             _check_defined(situation)
-            return replace(situation.state, paused=True)
-
-        def settled(situation: Situation) -> bool:
-            state = situation.state
-            return not state.paused or not situation.holder or bool(state.blocked)
+            return replace(situation.state, paused=True, paused_for="")
 
         names = [name] if name is not None else sorted((await self._load()).definitions)
         for each in names:
             await self._change(request, "pause", each, change)
-        return [await self._until(each, settled) for each in names]
+        return [await self._until(each, _has_pause_settled) for each in names]
+
+    @covey.verb(covey.Role.OPERATOR)
+    async def pause_for_restart(self, request: covey.Request, *, everywhere: bool = False) -> list[str]:
+        """Pause the services that run on this node, or `everywhere`, until its daemon has restarted. Return them.
+
+        They also resume if the daemon is still running after 30 s. Refused while a service is changing its state.
+        """
+        node = self._context.local.node_name
+
+        def is_affected(situation: Situation) -> bool:
+            return everywhere or _is_active_on(situation, node)
+
+        def change(situation: Situation) -> State:
+            check_restartable(situation, affected=is_affected(situation))
+            if explain.summary(situation)[0] == "running" and is_affected(situation):
+                return replace(situation.state, paused=True, paused_for=node)
+            return situation.state
+
+        async with self._restart_pauses.pausing():
+            mirror = await self._load()
+            situations = [mirror.situation(name) for name in _names(mirror)]
+            for situation in [each for each in situations if change(each) != each.state]:
+                await self._change(request, "pause", situation.name, change, restart=True)
+            rows = [await self._until(each.name, _has_pause_settled) for each in situations if is_affected(each)]
+        return [row["name"] for row in rows if row["paused_for"] == node]
 
     @covey.verb(covey.Role.OPERATOR)
     async def resume(self, request: covey.Request, *, name: str | None = None) -> list[Row]:
         """Manage a paused service (default: all) again. It is probed everywhere and adopted where it runs."""
 
         def change(situation: Situation) -> State:
-            state = situation.state
-            return replace(state, paused=False, epoch=state.epoch + 1) if state.paused else state
+            return situation.state.resumed()
 
         names = [name] if name is not None else sorted((await self._load()).definitions)
         return [await self._change(request, "resume", each, change) for each in names]
@@ -320,7 +342,8 @@ class FailoverService:
             if state == situation.state or await mirror.write(name, state, mirror.unchanged(name)):
                 await self._audit(request, what, service=name, **about)
                 if state != situation.state:
-                    await self._record(request, name, what, f"to {about['to']}" if "to" in about else "")
+                    detail = f"to {about['to']}" if "to" in about else "for a restart" if "restart" in about else ""
+                    await self._record(request, name, what, detail)
                 return explain.row((await mirror.load()).situation(name))
 
     async def _until(self, name: str, holds: Callable[[Situation], bool]) -> Row:
@@ -368,6 +391,11 @@ def _check_managed(situation: Situation) -> None:
 
 def _is_active_on(situation: Situation, node: str) -> bool:
     return situation.holder == node or (situation.state.active and situation.state.owner == node)
+
+
+def _has_pause_settled(situation: Situation) -> bool:
+    """Whether the service's node would leave it running, or the pause has been called off."""
+    return not situation.state.paused or not situation.holder or bool(situation.state.blocked)
 
 
 def _is_being_fenced(situation: Situation) -> bool:

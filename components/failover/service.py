@@ -9,6 +9,7 @@ import covey
 from .guard_link import has_guard
 from .manager import Manager
 from .mirror import Mirror
+from .restart_pauses import RestartPauses
 from .rpc import FailoverService
 from .section import FailoverSection
 
@@ -16,9 +17,10 @@ from .section import FailoverSection
 async def main(context: covey.ComponentContext) -> None:
     """Serve `failover` and manage this node's services until cancelled."""
     mirror, wake = Mirror(context.bus), asyncio.Event()
-    listeners = [wake.set]
+    restart_pauses, listeners = RestartPauses(context, mirror), [wake.set]
 
     def changed() -> None:
+        restart_pauses.changed()
         for listener in listeners:
             listener()
 
@@ -34,9 +36,10 @@ async def main(context: covey.ComponentContext) -> None:
                 wake.set()
 
     context.bus.relays_errors = True  # The commands report the errors of the registry and of other nodes as they are.
-    async with context.bus.serve("failover", FailoverService(context)), FailoverSection(context.bus).serve(context):
+    service = FailoverService(context, restart_pauses)
+    async with context.bus.serve("failover", service), FailoverSection(context.bus).serve(context):
         await context.ready("failover", "doctor.failover")
-        tasks = [asyncio.create_task(manage()), asyncio.create_task(mirror.follow(changed))]
+        tasks = [asyncio.create_task(job) for job in (restart_pauses.run(), manage(), mirror.follow(changed))]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()

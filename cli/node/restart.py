@@ -1,0 +1,163 @@
+"""`covey node restart`: restart a node's daemon without interrupting its failover services or the registry.
+
+The failover component resumes what it paused by itself, so this process may end at any point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from ...components.connection import Connection
+from ...components.registry.locks.client import Lock
+from ...errors import CoveyError, NoService, NoVerb, Refused, RestartPostponed, Timeout
+from ..core.output import print_note
+from ..core.waiting import POLL_INTERVAL_SECONDS, TRANSIENT_ERRORS
+from . import restart_safety as safety
+
+T = TypeVar("T")
+
+LOCK_NAME = "covey.restart"
+"""Held while a registry server restarts, so that servers that are upgraded at the same time take turns."""
+
+LOCK_TTL_SECONDS = 60.0
+
+SETTLE_SECONDS = 10.0
+"""How long an obstacle may last before the restart is postponed. An election or a short start ends within it."""
+
+CALL_TIMEOUT_SECONDS = 30.0
+
+OUTAGE_HINT = (
+    "`covey node restart --force` pauses all failover services and accepts an outage of the registry, "
+    "in which programs can lose their locks"
+)
+
+
+def postpone(error: CoveyError) -> RestartPostponed:
+    """Return the error that reports an obstacle to the restart."""
+    return RestartPostponed(f"the restart is postponed: {error.message}", error.hint)
+
+
+class Restart:
+    """One restart. `timeout` limits both the wait for other servers' restarts and the wait for this node's return."""
+
+    def __init__(self, bus: Connection, *, force: bool, timeout: float) -> None:
+        self._bus = bus
+        self._force = force
+        self._timeout = timeout
+        self._lock: Lock | None = None
+
+    async def run(self, restart_daemon: Callable[[], Awaitable[None]]) -> dict[str, Any]:
+        """Return `{node_state, services}`. Raises RestartPostponed if the daemon was left running."""
+        try:
+            services = await self._prepare()
+        except CoveyError as error:
+            await self._release_lock()
+            raise postpone(error) from None
+        # From here on, a failure leaves the lock to expire, because the daemon may be about to stop.
+        number = self._bus.node.number
+        await restart_daemon()
+        state = await self._wait_for_return(number, services)
+        await self._release_lock()
+        return {"node_state": state, "services": services or []}
+
+    async def _prepare(self) -> list[str] | None:
+        """Return the services that were paused, or None if the node takes no part in a cluster."""
+        status = await _retry_refusals(self._read_settled_status)
+        if status["node_state"] in safety.IDLE_STATES:
+            return None
+        if safety.is_server(status, self._bus.node.number):
+            await self._acquire_lock()
+        return await _retry_refusals(self._pause_services)
+
+    async def _read_status(self) -> safety.Status:
+        return dict(await self._bus.call("dcm", "cluster_status", timeout=CALL_TIMEOUT_SECONDS))
+
+    async def _read_settled_status(self) -> safety.Status:
+        status = await self._read_status()
+        if status["node_state"] not in safety.IDLE_STATES:
+            safety.check_online(status)
+        return status
+
+    async def _acquire_lock(self) -> None:
+        if holders := await self._bus.locks(LOCK_NAME):
+            print_note(f"waiting for the restart of {holders[0].value}")
+        lock = self._bus.lock(LOCK_NAME, ttl=LOCK_TTL_SECONDS, value=self._bus.node.name)
+        try:
+            async with asyncio.timeout(self._timeout):
+                await lock.acquire()
+        except TimeoutError:
+            message = f"the lock {LOCK_NAME} was not free within {self._timeout:g} s"
+            raise Refused(message, "see `covey registry locks`") from None
+        self._lock = lock
+
+    async def _release_lock(self) -> None:
+        if self._lock is not None:
+            with suppress(CoveyError):  # It expires.
+                await self._lock.release()
+
+    async def _pause_services(self) -> list[str]:
+        status = await self._read_status()
+        safety.check_online(status)
+        outage = safety.describe_outage(status, self._bus.node.number)
+        if outage and not self._force:
+            raise Refused(outage, OUTAGE_HINT)
+        if self._lock is not None:
+            self._lock.check()
+        try:
+            paused = await self._bus.call(
+                "failover", "pause_for_restart", everywhere=bool(outage), timeout=CALL_TIMEOUT_SECONDS
+            )
+        except (NoService, NoVerb) as error:
+            await self._check_without_failover(error)
+            return []
+        return list(paused)
+
+    async def _check_without_failover(self, error: CoveyError) -> None:
+        """Raise Refused if services are defined. The component has no process until there is one."""
+        if not await self._bus.registry.ls("/failover/services/"):
+            return
+        if isinstance(error, NoVerb):
+            hint = "run `covey failover pause`, restart the unit with systemctl, and run `covey failover resume`"
+            raise Refused("the running daemon is too old to pause its services for a restart", hint)
+        raise Refused("the failover component is not running on this node", "see `covey plugin why failover`")
+
+    async def _wait_for_return(self, number: int, services: list[str] | None) -> str:
+        """Return the node's state once it is back, and its services are managed again."""
+        pending = "it does not respond"
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._timeout):
+                while True:
+                    try:
+                        status = await self._read_status()
+                        pending = "" if services is None else await self._describe_pending(status, number, services)
+                        if not pending:
+                            return str(status["node_state"])
+                    except CoveyError as error:
+                        pending = f"it does not respond: {error.message}"
+                    await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        hint = "see `covey cluster status`; services that were paused for the restart resume when the node is online"
+        raise Timeout(f"the daemon was restarted, but after {self._timeout:g} s {pending}", hint)
+
+    async def _describe_pending(self, status: safety.Status, number: int, services: list[str]) -> str:
+        if status["node_state"] == "offline":  # An operator has taken it offline meanwhile.
+            return ""
+        if not safety.has_rejoined(status, number):
+            return f"the node has not rejoined: {status['reason'] or status['node_state']}"
+        for row in await self._bus.call("failover", "ls") if services else ():
+            is_settled = row["state"] == "running" or not row["enabled"] or (row["paused"] and not row["paused_for"])
+            if row["name"] in services and not is_settled:
+                return f"the service {row['name']} is {row['state']}: {row['reason']}"
+        return ""
+
+
+async def _retry_refusals(attempt: Callable[[], Awaitable[T]]) -> T:
+    loop = asyncio.get_running_loop()
+    give_up_at = loop.time() + SETTLE_SECONDS
+    while loop.time() < give_up_at:
+        with suppress(Refused, *TRANSIENT_ERRORS):
+            return await attempt()
+        await asyncio.sleep(1.0)
+    return await attempt()

@@ -1,0 +1,102 @@
+"""Pauses services for a restart of this node's daemon, and resumes them without the help of whoever asked for it.
+
+The service's state names the node that is to resume it, and an operator's `pause` or `resume` erases that name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import covey
+
+from . import explain
+from .history import append_event, new_event
+from .messages import VERSION
+from .mirror import RETRY, Mirror
+from .placement import Situation
+
+log = logging.getLogger(__name__)
+
+RESTART_WITHIN_SECONDS = 30.0
+"""How long services stay paused for a restart that does not begin."""
+
+
+def check_restartable(situation: Situation, *, affected: bool) -> None:
+    """Raise Refused if a service is changing its state or its node, or is `affected` by the restart and unhealthy."""
+    name, (state, node, reason) = situation.name, explain.summary(situation)
+    if state in ("starting", "stopping", "waiting", "unknown") or (state == "failing" and affected):
+        message = f"the service {name} is {state}" + (f" on {node}" if node else "") + (f": {reason}" if reason else "")
+        raise covey.Refused(message, f"see `covey failover why {name}`")
+    if state == "running" and situation.successor(node):
+        raise covey.Refused(f"the service {name} is about to move", f"see `covey failover why {name}`")
+    older = sorted(each for each, member in situation.members.items() if member.version < VERSION)
+    if state == "running" and affected and older:
+        hint = f"upgrade it, or run `covey failover pause {name}` first and resume it afterwards"
+        raise covey.Refused(f"{older[0]} runs an older release, which cannot keep {name} paused for a restart", hint)
+
+
+def _is_owner_ready(situation: Situation) -> bool:
+    """Whether a paused service's node has probed it and could adopt it. A node that does not report would be fenced."""
+    owner = situation.state.owner
+    if not situation.state.active:
+        return True
+    status = situation.status(owner)
+    return status is not None and status.phase != "probing" and not situation.members[owner].leaving
+
+
+class RestartPauses:
+    """Resumes the services that are paused for this node's restart, unless that restart is still to come."""
+
+    def __init__(self, context: covey.ComponentContext, mirror: Mirror) -> None:
+        self._context = context
+        self._mirror = mirror
+        self._resume_at = -math.inf  # So a new run of the component resumes them at once.
+        self._changing = asyncio.Lock()
+        self._wake = asyncio.Event()
+
+    def changed(self) -> None:
+        """Call this whenever the mirror changes."""
+        self._wake.set()
+
+    @asynccontextmanager
+    async def pausing(self) -> AsyncIterator[None]:
+        """Resume nothing during the block or, if it succeeds, until the restart is overdue."""
+        async with self._changing:
+            try:
+                yield
+                self._resume_at = covey.lease_clock() + RESTART_WITHIN_SECONDS
+            finally:
+                self._wake.set()
+
+    async def run(self) -> None:
+        """Resume services when they are due, until cancelled."""
+        retry = covey.RetryDelay(*RETRY)
+        while True:
+            self._wake.clear()
+            try:
+                async with self._changing:
+                    remaining = self._resume_at - covey.lease_clock()
+                    if remaining <= 0:
+                        await self._resume()
+            except covey.CoveyError as error:
+                log.debug("cannot resume the services: %s", error)
+                await retry.wait()
+                continue
+            retry.reset()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(remaining if remaining > 0 else None):
+                    await self._wake.wait()
+
+    async def _resume(self) -> None:
+        mirror, node = self._mirror, self._context.local.node_name
+        for name in list(mirror.states):
+            situation = mirror.situation(name)
+            if situation.state.paused_for != node or not _is_owner_ready(situation):
+                continue
+            # If the comparison fails, the mirror is about to change, and this is called again.
+            if await mirror.write(name, situation.state.resumed(), mirror.unchanged(name)):
+                await append_event(self._context.bus, name, new_event(node, "command", "resume, after a restart"))

@@ -1,0 +1,150 @@
+"""`covey node restart` on the virtual clock. Leaving and rejoining stands in for the restart of the daemon."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+from covey.cli.node.restart import Restart
+from covey.errors import CoveyError, RestartPostponed
+from covey.testing import HostedCluster, HostedNode, clock, cluster
+from support.failover.pumps import SERVICE, pumps, wait_for_state
+
+__all__ = ["clock", "cluster", "pumps"]  # fixtures
+
+MakeCluster = Callable[..., HostedCluster]
+
+
+def start_service(cluster: MakeCluster, size: int = 3, servers: int = 3, on: int = 1) -> HostedCluster:
+    nodes = cluster(size, controllers={"pumps": {}})
+    first = nodes[1]
+    for number in range(2, servers + 1):
+        first.call("dcm", "registry_define_server", number=number, timeout=60)
+    preference = [f"n{on}", *(node.name for node in nodes if node.number != on)]
+    # A fence command that fails holds the service up, and shows in its history.
+    text = f"{SERVICE}    nodes: [{', '.join(preference)}]\n    fence: [/bin/false]\n"
+    first.call("dcm", "cluster_apply", text=text, timeout=60)
+    assert wait_for_state(first, "running") == f"n{on}"
+    return nodes
+
+
+async def set_state(node: HostedNode, state: str) -> None:
+    await node.bus.call("dcm", f"node_{state}")
+    while (await node.bus.call("dcm", "cluster_status"))["node_state"] != state:  # noqa: ASYNC110
+        await asyncio.sleep(0.2)
+
+
+async def rejoin(node: HostedNode, absence: float = 3.0) -> None:
+    await set_state(node, "offline")
+    await asyncio.sleep(absence)
+    await set_state(node, "online")
+
+
+def restart(node: HostedNode, action: Callable[[], Awaitable[None]] | None = None, *, force: bool = False) -> Any:
+    return node.run(Restart(node.bus, force=force, timeout=120).run(action or (lambda: rejoin(node))))
+
+
+async def must_not_restart() -> None:
+    raise AssertionError("the daemon was restarted")
+
+
+def service(node: HostedNode) -> Any:
+    return node.call("failover", "why", name="water")
+
+
+def test_a_restart_keeps_the_service_and_an_operators_pause(pumps: Any, cluster: MakeCluster) -> None:
+    nodes = start_service(cluster)
+    owner, other = nodes[1], nodes[2]
+    assert restart(owner) == {"node_state": "online", "services": ["water"]}
+    assert service(owner)["state"] == "running"
+    assert {event["event"] for event in owner.call("failover", "history")}.isdisjoint({"failed", "fenced"})
+
+    async def rejoin_while_an_operator_pauses() -> None:
+        assert (await other.bus.call("failover", "why", name="water"))["paused_for"] == "n1"
+        await other.bus.call("failover", "pause", name="water")
+        await rejoin(owner)
+
+    restart(owner, rejoin_while_an_operator_pauses)
+    assert restart(owner)["services"] == []
+    owner.clock.advance("35s")
+    assert service(owner)["reason"] == "an operator paused it"
+    assert pumps.journal == ["Start n1"]
+
+
+def test_a_service_resumes_without_the_command(pumps: Any, cluster: MakeCluster) -> None:
+    owner = start_service(cluster, size=1, servers=1)[1]
+    assert owner.call("failover", "pause_for_restart") == ["water"]
+    owner.clock.advance("25s")
+    assert service(owner)["paused"]
+    assert wait_for_state(owner, "running") == "n1"
+
+    owner.call("failover", "pause_for_restart")
+    paused_at = owner.clock.now
+    owner.run(rejoin(owner))
+    owner.clock.advance("5s")
+    assert service(owner)["state"] == "running" and owner.clock.now < paused_at + 25
+    assert pumps.journal == ["Start n1"]
+
+
+def test_servers_take_turns_and_keep_the_quorum(pumps: Any, cluster: MakeCluster) -> None:
+    nodes = start_service(cluster)
+    absent: list[str] = []
+
+    async def restart_alone(node: HostedNode) -> None:
+        async def action() -> None:
+            absent.append(node.name)
+            await rejoin(node)
+            assert absent == [node.name]
+            absent.clear()
+
+        await Restart(node.bus, force=False, timeout=120).run(action)
+
+    async def restart_all() -> None:
+        await asyncio.gather(*map(restart_alone, nodes))
+
+    nodes[1].run(restart_all())
+    nodes[1].run(set_state(nodes[3], "offline"))
+    with pytest.raises(RestartPostponed, match=r"would lose its quorum.*lacks n3"):
+        restart(nodes[1], must_not_restart)
+    assert not service(nodes[1])["paused"] and not nodes[1].run(nodes[1].bus.locks("covey."))
+    assert pumps.journal == ["Start n1"]
+
+    assert restart(nodes[3], lambda: asyncio.sleep(0))["node_state"] == "offline"
+    nodes[1].run(set_state(nodes[2], "offline"))
+    with pytest.raises(RestartPostponed):
+        restart(nodes[1], must_not_restart, force=True)
+
+
+def test_an_outage_of_the_registry_needs_force_and_pauses_other_nodes(pumps: Any, cluster: MakeCluster) -> None:
+    server = start_service(cluster, size=2, servers=1, on=2)[1]
+    with pytest.raises(RestartPostponed, match="only registry server"):
+        restart(server, must_not_restart)
+    assert restart(server, lambda: rejoin(server, absence=15), force=True)["services"] == ["water"]
+    assert (service(server)["state"], pumps.journal) == ("running", ["Start n2"])
+
+
+def test_a_service_that_is_starting_postpones_the_restart(pumps: Any, cluster: MakeCluster) -> None:
+    owner = start_service(cluster, size=1, servers=1)[1]
+    pumps.running.clear()
+    pumps.slow.add("n1")
+    wait_for_state(owner, "starting")
+    with pytest.raises(RestartPostponed, match="water is starting on n1"):
+        restart(owner, must_not_restart, force=True)
+    assert not service(owner)["paused"]
+
+
+def test_a_node_that_does_not_return_is_reported_and_its_service_stays_paused(pumps: Any, cluster: MakeCluster) -> None:
+    nodes = start_service(cluster)
+
+    async def fail_to_start() -> None:
+        await set_state(nodes[1], "offline")
+        raise CoveyError("the unit did not restart")
+
+    with pytest.raises(CoveyError, match="did not restart") as raised:
+        restart(nodes[1], fail_to_start)
+    assert not isinstance(raised.value, RestartPostponed)
+    nodes[2].clock.advance("35s")
+    assert service(nodes[2])["reason"] == "it resumes when n1 has restarted"
+    assert pumps.running == {"n1"}
