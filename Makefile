@@ -11,7 +11,7 @@ RELEASES := 52fbf17 6645589
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 
-.PHONY: etcd-test help demo test test-quick upgrade-test minimum-test ansible-test ha-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: etcd-test help demo test test-quick upgrade-test minimum-test ansible-test ha-test deb deb-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -21,6 +21,7 @@ ROUNDS ?= 100
 SEED ?= 0
 DURATION ?= 60
 TARGETS ?= $(sort $(basename $(notdir $(wildcard tests/fuzz/targets/*.py))))
+REVISION ?= 1
 
 help:
 	@echo "make demo          run a three-node cluster on this host"
@@ -28,6 +29,8 @@ help:
 	@echo "make test-quick    run the unit tests, except property tests and slow ones (under a minute)"
 	@echo "make check         run the linter, the type checker and the layering rules"
 	@echo "make docs          build the manual in $(SITE)/html; warnings are errors"
+	@echo "make deb           build a Debian package in dist/ (REVISION=; needs dpkg-dev)"
+	@echo "make deb-test      install, upgrade and remove it on three Debian containers (root, debootstrap, systemd-container; minutes)"
 	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES) (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
@@ -108,6 +111,12 @@ $(ANSIBLE)/.installed: | $(INSTALLED)
 
 ansible-test: $(INSTALLED) $(ANSIBLE)/.installed
 	ANSIBLE_PLAYBOOK="$(abspath $(ANSIBLE))/bin/ansible-playbook" $(BIN)/pytest -qs tests/netns/ansible_playbook.py
+
+deb: $(INSTALLED)
+	$(BIN)/python examples/debian/build.py dist --revision $(REVISION)
+
+deb-test: deb
+	COVEY_DEB_REVISION=$(REVISION) $(BIN)/pytest -vx --tb=short tests/netns/debian_package.py
 
 # mypy needs the checkout in a folder named after the package.
 check: $(INSTALLED)

@@ -11,6 +11,10 @@ from ...errors import CoveyError, Refused, UsageError
 
 UNITS = Path("/etc/systemd/system")
 
+PACKAGED_COMMAND = Path("/usr/bin/covey")
+PACKAGED_UNIT = Path("/lib/systemd/system/covey.service")
+PACKAGED_NODE_FILE = Path("/etc/covey/node.yaml")
+
 _SPARE_DAEMONS = """\
 # Daemons that actions start stay in this unit's control group, and must survive a restart of covey.
 # The node's own processes, and commands that are still running, end with the main process.
@@ -36,13 +40,12 @@ _MIGRATIONS = (
 )
 """Patterns and replacements that turn the unit of any earlier release into the current one, oldest first."""
 
-_RELOAD = re.compile(r"^ExecReload=(/bin/kill -HUP \$MAINPID|.* -m covey\.cli --state .* reload)$", re.MULTILINE)
+_RELOAD = re.compile(r"^ExecReload=(/bin/kill -HUP \$MAINPID|.*covey(\.cli)? --state .* reload)$", re.MULTILINE)
 """The line of a release, whose signal could not report a failure, or the line for another state directory."""
 
 _TEXT = """\
 [Unit]
-Description=covey node {name}
-Documentation=man:systemd.service(5)
+{header}
 {dependencies}
 [Service]
 Type=notify
@@ -68,16 +71,15 @@ def write(file: Path, name: str, state_dir: Path, unit: Path | None) -> dict[str
     for used in (file, state_dir):
         if not str(used.absolute()).isprintable():
             raise UsageError(f"cannot use {str(used)!r} in a systemd unit", "use only printable characters in the path")
+    program = [sys.executable, "-P", "-m", "covey.cli"]
+    if _is_packaged():
+        program = [str(PACKAGED_COMMAND)]  # The interpreter's path changes with each upgrade.
+        if unit is None and file.resolve() == PACKAGED_NODE_FILE.resolve():
+            return {"unit": str(PACKAGED_UNIT), "written": False}
     path = unit or UNITS / f"covey-{name}.service"
-    command, reload = _command("node", "start", str(file.absolute())), _command("--state", str(state_dir), "reload")
-    text = _TEXT.format(
-        name=name,
-        command=command,
-        reload=reload,
-        dependencies=_DEPENDENCIES,
-        spare_daemons=_SPARE_DAEMONS,
-        delegation=_DELEGATION,
-    )
+    reload = _command(*program, "--state", str(state_dir), "reload")
+    header = f"Description=covey node {name}\nDocumentation=man:systemd.service(5)"
+    text = _render(header, _command(*program, "node", "start", str(file.absolute())), reload)
     try:
         if path.exists():
             present = path.read_text(encoding="utf-8", errors="replace")
@@ -95,8 +97,29 @@ def write(file: Path, name: str, state_dir: Path, unit: Path | None) -> dict[str
     return {"unit": str(path), "written": True}
 
 
-def _command(*arguments: str) -> str:
-    return " ".join(_quoted(word) for word in (sys.executable, "-P", "-m", "covey.cli", *arguments))
+def render_packaged_unit() -> str:
+    """Return the unit of the Debian package. It refuses to start without a node file."""
+    header = f"Description=covey node\nDocumentation=man:covey(1)\nAssertPathExists={PACKAGED_NODE_FILE}"
+    return _render(header, f"{PACKAGED_COMMAND} node start {PACKAGED_NODE_FILE}", f"{PACKAGED_COMMAND} reload")
+
+
+def _render(header: str, command: str, reload: str) -> str:
+    return _TEXT.format(
+        header=header,
+        command=command,
+        reload=reload,
+        dependencies=_DEPENDENCIES,
+        spare_daemons=_SPARE_DAEMONS,
+        delegation=_DELEGATION,
+    )
+
+
+def _is_packaged() -> bool:
+    return Path(sys.prefix).is_relative_to("/usr/lib/covey")
+
+
+def _command(*words: str) -> str:
+    return " ".join(_quoted(word) for word in words)
 
 
 def _migrate(unit: str) -> str:

@@ -178,21 +178,30 @@ def systemd_hosts(directory: Path, names: Sequence[str]) -> Iterator[dict[str, i
     """Boot hosts at 10.0.0.1/24 and following, on a bridge of their own. Yield the pid of each one's systemd."""
     addresses = {name: f"10.0.0.{number}" for number, name in enumerate(names, 1)}
     with ExitStack() as stack:
-        switch = _add_namespace(stack, "switch")
-        ip("-n", switch, "link", "add", "br0", "up", "type", "bridge")
         pids = {}
-        for name, address in addresses.items():
-            namespace = _add_namespace(stack, name)
-            ip("-n", switch, "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", namespace)
-            ip("-n", switch, "link", "set", name, "master", "br0", "up")
-            ip("-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
-            for device in ("lo", "eth0"):
-                ip("-n", namespace, "link", "set", device, "up")
+        for name, namespace in stack.enter_context(bridged_namespaces(addresses)).items():
             host = SystemdHost(directory / name, [f"--net=/run/netns/{namespace}"], addresses)
             stack.callback(host.power_off)
             host.boot()
             pids[name] = host.pid
         yield pids
+
+
+@contextmanager
+def bridged_namespaces(addresses: dict[str, str]) -> Iterator[dict[str, str]]:
+    """Create a network namespace for each host, with its address on a common bridge. Yield their names by host."""
+    with ExitStack() as stack:
+        switch = _add_namespace(stack, "switch")
+        ip("-n", switch, "link", "add", "br0", "up", "type", "bridge")
+        namespaces = {}
+        for name, address in addresses.items():
+            namespace = namespaces[name] = _add_namespace(stack, name)
+            ip("-n", switch, "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", namespace)
+            ip("-n", switch, "link", "set", name, "master", "br0", "up")
+            ip("-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
+            for device in ("lo", "eth0"):
+                ip("-n", namespace, "link", "set", device, "up")
+        yield namespaces
 
 
 def _add_namespace(stack: ExitStack, name: str) -> str:

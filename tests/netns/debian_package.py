@@ -1,0 +1,320 @@
+"""Follows the manual on fresh Debian hosts: `make deb-test`. The tests share three hosts, and build on each other."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import textwrap
+import tomllib
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import covey
+import pytest
+from support.nodes.debian_hosts import DebianHost, create_root, debian_hosts
+from support.waiting import block_until
+
+ROOT = Path(__file__).resolve().parents[2]
+DEBIAN_ROOT = ROOT / ".venv/debian-root"
+VERSION, NEXT_VERSION = covey.__version__, f"{covey.__version__}.1"
+PATIENCE_SECONDS = 240
+UPGRADE = "dpkg --install next/covey_next.deb"
+"""Unlike apt, dpkg installs the same version again, so one package serves for every upgrade."""
+
+MISSING = [name for name in ("debootstrap", "systemd-nspawn", "ssh-keygen", "ip") if not shutil.which(name)]
+pytestmark = pytest.mark.skipif(os.geteuid() != 0 or bool(MISSING), reason=f"needs root and these programs: {MISSING}")
+
+RECEIVER = """\
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        with open("/root/alerts", "ab") as file:
+            file.write(self.rfile.read(int(self.headers["Content-Length"])) + b"\\n")
+        self.send_response(204)
+        self.end_headers()
+
+HTTPServer(("10.0.0.1", 8080), Handler).serve_forever()
+"""
+
+Hosts = list[DebianHost]
+
+
+def manual(heading: str, page: str = "install.md") -> list[str]:
+    """Return the blocks of commands between a heading and the next."""
+    section = re.split(r"^#+ ", (ROOT / "docs" / page).read_text().split(f"# {heading}\n")[1], flags=re.MULTILINE)[0]
+    return [textwrap.dedent(block) for block in re.findall(r"(?<=\n\n)(?:    .*\n)+", f"\n{section}")]
+
+
+def on_all(hosts: Hosts, script: str) -> list[str]:
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(lambda host: host.run(script), hosts))
+
+
+def query(host: DebianHost, command: str) -> Any:
+    """Return the data of a covey command, or None if it fails."""
+    output = host.attempt(f"covey {command} -o json 2>/dev/null")[1]
+    return json.loads(output).get("data") if output else None
+
+
+def wait_for(condition: Callable[[], Any], what: str) -> Any:
+    return block_until(condition, what, PATIENCE_SECONDS)
+
+
+def main_pid(host: DebianHost, unit: str) -> int:
+    return int(host.run(f"systemctl show --property=MainPID --value {unit}"))
+
+
+def nginx_pids(hosts: Hosts) -> dict[str, int]:
+    """Ask each host's systemd, not covey."""
+    return {host.name: pid for host in hosts if (pid := main_pid(host, "nginx"))}
+
+
+def wait_for_service(host: DebianHost, state: str = "running") -> Any:
+    def find() -> Any:
+        return next(
+            (row for row in query(host, "failover ls") or () if (row["name"], row["state"]) == ("web", state)), 0
+        )
+
+    return wait_for(find, f"the service to be {state}")
+
+
+def wait_for_cluster(host: DebianHost) -> None:
+    def is_complete() -> bool:
+        status = query(host, "cluster status") or {"registry": {"servers": []}}
+        working = [each for each in status["registry"]["servers"] if each["state"] in ("primary", "follower")]
+        return len(working) == 3 and all(node["state"] == "online" for node in status["nodes"])
+
+    wait_for(is_complete, "three online registry servers")
+
+
+def owner_first(hosts: Hosts) -> Hosts:
+    """Wait until all is well, and return the hosts, beginning with the one that runs nginx."""
+    wait_for_cluster(hosts[0])
+    owner = wait_for_service(hosts[0])["node"]
+    assert list(nginx_pids(hosts)) == [owner]
+    return sorted(hosts, key=lambda host: host.name != owner)
+
+
+def runtime_of(host: DebianHost, pid: int | str) -> str:
+    return re.findall(r"/usr/lib/covey/runtimes/[^/]+", host.run(f"cat /proc/{pid}/cmdline"))[0]
+
+
+def build_next_version(package: Path, directory: Path) -> None:
+    """Repack the package as a later version."""
+    tree = directory.with_name("tree")
+    subprocess.run(["dpkg-deb", "--raw-extract", package, tree], check=True)
+    (module,) = tree.glob("usr/lib/covey/environment/lib/*/site-packages/covey/__init__.py")
+    for path in (module, tree / "DEBIAN/control", tree / "DEBIAN/postinst"):
+        path.write_text(path.read_text().replace(VERSION, NEXT_VERSION))
+    directory.mkdir()
+    subprocess.run(["dpkg-deb", "-Znone", "--build", tree, directory / "covey_next.deb"], check=True)
+
+
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """What pip would download, because the hosts have no network."""
+    directory = tmp_path_factory.mktemp("pip") / "wheels"
+    metadata = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = [each for name in ("top", "web", "etcd") for each in metadata["optional-dependencies"][name]]
+    command = [sys.executable, "-m", "pip", "--python", "/usr/bin/python3", "download", "-qq", "--dest", directory]
+    subprocess.run([*command, "setuptools", *metadata["dependencies"], *extras], check=True)
+    return directory
+
+
+def use_wheels(hosts: Hosts) -> None:
+    on_all(hosts, r"printf '[global]\nno-index = true\nfind-links = /root/wheels\n' > /etc/pip.conf")
+
+
+@pytest.fixture(scope="module")
+def hosts(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[Hosts]:
+    create_root(DEBIAN_ROOT)
+    (package,) = ROOT.glob(f"dist/covey_{VERSION}-{os.environ.get('COVEY_DEB_REVISION', '1')}_*.deb")
+    directory = tmp_path_factory.mktemp("files")
+    build_next_version(package, directory / "next")
+    (directory / "receiver.py").write_text(RECEIVER)
+    shutil.copytree(ROOT / "examples/controller-loadavg", directory / "covey-loadavg")
+    files = [package, wheels, *(directory / name for name in ("next", "receiver.py", "covey-loadavg"))]
+    with debian_hosts(DEBIAN_ROOT, files) as booted:
+        use_wheels(booted)
+        on_all(booted, "echo 10.0.0.1 alerts.example.org >> /etc/hosts; find /etc /lib/ /usr -xdev | sort > before")
+        booted[0].run("systemd-run --unit=receiver python3 -B /root/receiver.py")
+        yield booted
+
+
+def test_the_package_installs_without_a_network_and_starts_nothing(hosts: Hosts) -> None:
+    assert not hosts[0].run("ip route show default")
+    assert all(VERSION in output for output in on_all(hosts, manual("Install the Debian package")[1]))
+    host = hosts[0]
+    assert host.attempt("systemctl is-enabled covey")[1] == "disabled"
+    code, output = host.attempt("systemctl start covey")
+    assert code != 0 and "Assertion failed" in output
+    assert not (host.files / "var/lib/covey").exists()
+    assert not host.run("dpkg --verify covey; systemd-analyze verify --man=no covey.service")
+    assert "node restart" in host.run("zcat /usr/share/man/man1/covey.1.gz")
+    completion = "COMP_WORDS=(covey fail); COMP_CWORD=1; _covey_completion covey; echo ${COMPREPLY[*]}"
+    assert host.run(f". /usr/share/bash-completion/completions/covey; {completion}") == "failover"
+    host.run("/var/lib/covey-plugins/bin/python -c 'import aetcd, aiohttp, covey, textual'")
+    host.run("mkdir example; cp /etc/covey/node.yaml.example example/node.yaml")
+    host.run("covey cluster secret new example/cluster.secret; covey config check example/node.yaml")
+
+
+def test_the_manual_gives_a_cluster_with_a_service_and_an_alert(hosts: Hosts) -> None:
+    first = hosts[0]
+    first.run(*manual("Form a cluster"))
+    _, start, check = manual("Start the nodes")
+    on_all(hosts, start)
+    first.run(check)
+    prepare, apply, check = manual("Apply a cluster file")
+    on_all(hosts, prepare)
+    first.run(apply)
+    owner_first(hosts)
+    print(first.run(check))
+    assert query(first, "doctor") == []
+    first.run("systemctl reload covey")
+    assert query(first, "node install /etc/covey/node.yaml")["written"] is False
+    assert not first.run("find /usr/lib/covey/current/ -name '*.pyc' -links 1"), "the bytecode was not up to date"
+
+    last = hosts[-1]
+    last.run("systemctl kill --signal=STOP covey")
+    try:
+        wait_for(lambda: '"node-down"' in first.run(f"grep {last.name} alerts || true"), "the alert")
+    finally:
+        last.run("systemctl kill --signal=CONT covey")
+
+
+def test_a_plugin_is_installed_as_the_manual_says(hosts: Hosts) -> None:
+    owner_first(hosts)
+    assert all("loadavg" in output for output in on_all(hosts, *manual("Install plugins")))
+    code, output = hosts[0].attempt("pip --python /var/lib/covey-plugins/bin/python install 'click<8'")
+    assert code != 0 and "constraint" in output
+    # From now on, nginx runs only if the guard's workers can load the plugin.
+    wait_for(lambda: len(query(hosts[0], "resource ls LoadAverage") or ()) == 9, "the plugin's resources")
+    file = hosts[0].files / "root/cluster.yaml"
+    requirement = "    requires: [{class: LoadAverage, key: '1', when: 'Load >= 0'}]\n"
+    file.write_text(file.read_text().replace("conditions:", requirement + "conditions:"))
+    hosts[0].run("covey cluster apply cluster.yaml")
+    assert "LoadAverage" in hosts[0].run("covey cluster dump")
+
+
+def test_a_restart_that_would_cost_the_quorum_is_postponed_and_the_old_version_keeps_working(hosts: Hosts) -> None:
+    owner, other, _ = owner_first(hosts)
+    nginx, daemon = nginx_pids(hosts), main_pid(owner, "covey")
+    runtime = runtime_of(owner, daemon)
+    other.run("systemctl stop covey")
+
+    output = owner.run(f"cd next; {manual('With the Debian package', 'upgrade.md')[0]}")
+    assert "postponed" in output and f"lacks {other.name}" in output and "covey node restart" in output
+    assert main_pid(owner, "covey") == daemon
+    assert NEXT_VERSION in owner.run("covey version")
+    assert owner.run(f"{runtime}/bin/python -c 'import covey; print(covey.__version__)'") == VERSION
+    assert not wait_for_service(owner)["paused"]
+
+    find_guard = "pgrep -f 'failover[.]guard'"
+    guard = owner.run(find_guard)
+    owner.run(f"kill -KILL {guard}")
+    wait_for(lambda: owner.attempt(find_guard)[1] not in ("", guard), "a new guard")
+    wait_for_service(owner)
+    assert runtime_of(owner, owner.run(find_guard)) == runtime
+
+    other.run("systemctl start covey")
+    wait_for_cluster(owner)
+    owner.run(*manual("Restart a node", "upgrade.md"))
+    assert query(owner, "node show")["version"] == NEXT_VERSION
+    assert runtime_of(owner, owner.run(find_guard)) != runtime
+    assert query(owner, "failover why web")["state"] == "running"
+    assert nginx_pids(hosts) == nginx
+
+
+def test_upgrading_all_hosts_at_once_interrupts_no_service(hosts: Hosts) -> None:
+    owner = owner_first(hosts)[0]
+    nginx = nginx_pids(hosts)
+    for output in on_all(hosts, UPGRADE):
+        assert "was restarted, and the node is online" in output
+    service = query(owner, "failover why web")
+    assert (service["state"], service["pending_restart"], nginx_pids(hosts)) == ("running", [], nginx)
+    assert {node["version"] for node in query(owner, "node ls")} == {NEXT_VERSION}
+    assert len(query(owner, "resource ls LoadAverage")) == 9
+    for host in hosts:
+        assert host.run("echo /usr/lib/covey/runtimes/*") == runtime_of(host, main_pid(host, "covey"))
+
+
+def test_an_upgrade_keeps_a_pause_and_an_offline_node(hosts: Hosts) -> None:
+    owner, other, _ = owner_first(hosts)
+    nginx = nginx_pids(hosts)
+    owner.run("covey failover pause web")
+    assert "was restarted" in owner.run(UPGRADE)
+    other.run("covey node offline --wait")
+    assert "was restarted, and the node is offline" in other.run(UPGRADE)
+    assert query(other, "cluster status")["node_state"] == "offline"
+    assert query(owner, "failover why web")["reason"] == "an operator paused it"
+    other.run("covey node online --wait")
+    owner.run("covey failover resume web")
+    wait_for_service(owner)
+    assert nginx_pids(hosts) == nginx
+
+
+def test_services_resume_if_the_restart_command_is_killed(hosts: Hosts) -> None:
+    owner = owner_first(hosts)[0]
+    nginx, daemon = nginx_pids(hosts), main_pid(owner, "covey")
+    wrapper = '#!/bin/sh\n[ "$1" != restart ] || kill -KILL $PPID\nexec /usr/bin/systemctl "$@"\n'
+    owner.run(f"mkdir bin; echo '{wrapper}' > bin/systemctl; chmod +x bin/systemctl")
+    assert owner.attempt("PATH=/root/bin:$PATH covey node restart; true")[0] == 137
+    wait_for(lambda: main_pid(owner, "covey") not in (0, daemon), "the restart")
+    wait_for_service(owner)
+    assert nginx_pids(hosts) == nginx
+
+
+def test_an_invalid_node_file_or_the_policy_prevents_the_restart(hosts: Hosts) -> None:
+    host = owner_first(hosts)[0]
+    daemon = main_pid(host, "covey")
+    output = host.run(f"echo 'nod: {{}}' >> /etc/covey/node.yaml; {UPGRADE}; sed -i '$d' /etc/covey/node.yaml")
+    assert "postponed" in output and "node.yaml" in output
+    policy = "/usr/sbin/policy-rc.d"
+    output = host.run(f"printf '#!/bin/sh\\nexit 101\\n' > {policy}; chmod +x {policy}; {UPGRADE}; rm {policy}")
+    assert "policy-rc.d forbids" in output
+    assert main_pid(host, "covey") == daemon
+    assert (host.files / runtime_of(host, daemon).lstrip("/") / "bin/covey").exists()
+
+
+def test_removal_hands_the_service_over_and_keeps_the_state(hosts: Hosts) -> None:
+    host, other, _ = owner_first(hosts)
+    remove, purge, _ = manual("Remove covey")
+    identity = query(host, "node show")["definition_id"]
+    host.run(remove)
+    assert not main_pid(host, "nginx")
+    assert wait_for_service(other)["node"] != host.name
+    assert not host.attempt("pgrep -af '/usr/lib/cove[y]'")[1]
+
+    host.run(f"{UPGRADE}; systemctl start covey")
+    wait_for_cluster(host)
+    assert query(host, "node show")["definition_id"] == identity
+
+    host.run("pip --python /var/lib/covey-plugins/bin/python uninstall --yes covey-loadavg")
+    assert "kept /var/lib/covey" in host.run(purge)
+    added = host.run("find /etc /lib/ /usr -xdev | sort | comm -13 before - | grep covey").split()
+    assert added == ["/etc/covey", "/etc/covey/cluster.secret", "/etc/covey/node.yaml"]
+    assert host.run("ls -d /var/lib/covey*; find /var/lib/systemd -name '*covey*'") == "/var/lib/covey"
+    assert (host.files / "var/lib/covey/node.key").exists()
+
+
+def test_the_manual_works_with_a_virtual_environment(wheels: Path, tmp_path: Path) -> None:
+    clone = tmp_path / "covey"
+    shutil.copytree(ROOT, clone, ignore=shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "__pycache__"))
+    create_root(DEBIAN_ROOT)
+    with debian_hosts(DEBIAN_ROOT, [clone, wheels]) as hosts:
+        use_wheels(hosts)
+        on_all(hosts, "cd covey\n" + manual("Install in a virtual environment")[0])
+        hosts[0].run(*manual("Form a cluster"))
+        install, start, check = manual("Start the nodes")
+        on_all(hosts, install + start)
+        hosts[0].run(check)
+        wait_for_cluster(hosts[0])
+        hosts[0].run(*manual("Restart a node", "upgrade.md"))
+        hosts[0].run(manual("Remove covey")[2])
