@@ -75,7 +75,8 @@ test: $(INSTALLED) | $(COMPILED)
 
 # These tests seldom wait, so they need few workers. The report names any test that should be marked as slow.
 test-quick: $(INSTALLED)
-	$(BIN)/pytest -q -n $$(($$(nproc) + 1)) -m 'not slow and not hypothesis' --durations=5 --durations-min=3 tests/unit
+	$(BIN)/pytest -q -n $$(($$(nproc) + 1)) --dist=worksteal -m 'not slow and not hypothesis' \
+		--durations=5 --durations-min=2 tests/unit
 
 # For a release without the extra `etcd`, pip only warns.
 $(VENV)/release-%/.installed: | $(INSTALLED)

@@ -64,6 +64,7 @@ def test_memoryviews_and_sizes_of_large_bodies_can_be_compressed() -> None:
     assert [message.body for message in last_messages(recorder, 1)] == [None, whole, whole]
 
 
+@pytest.mark.slow
 def test_hours_of_an_idle_node_take_little_memory() -> None:
     tracemalloc.start()
     try:

@@ -286,6 +286,7 @@ def test_a_failed_link_fails_only_its_own_requests(router: Router) -> None:
     assert router.clients["a"].in_flight == 1
 
 
+@pytest.mark.slow
 def test_a_client_that_never_reads_has_a_bounded_queue(router: Router) -> None:
     window = router.clients["a"].window
     assert window

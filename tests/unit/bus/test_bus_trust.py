@@ -127,6 +127,7 @@ def test_every_refusal_is_counted_and_each_kind_is_reported_periodically() -> No
     ]
 
 
+@pytest.mark.slow
 def test_reports_are_few_and_add_up_to_the_counters() -> None:
     counters: Counter[str] = Counter()
     refusals = Refusals(counters)

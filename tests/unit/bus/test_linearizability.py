@@ -194,6 +194,7 @@ def test_a_history_with_a_stale_read_is_refused() -> None:
             check_registers(history)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [8, 1])
 def test_every_operation_of_a_long_history_is_checked(keys: int) -> None:
     history = Store(1, keys, 4, 0.001).registers(11_000)

@@ -47,6 +47,7 @@ def run_plugin_command(directory: Path, arguments: str) -> subprocess.CompletedP
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("how", "code"), [("return", 0), ("error", 4), ("interrupt", 130), ("exit", 42)])
 def test_atexit_hooks_run_and_logs_are_flushed(tmp_path: Path, how: str, code: int) -> None:
     result = run_plugin_command(tmp_path, how)
@@ -55,6 +56,7 @@ def test_atexit_hooks_run_and_logs_are_flushed(tmp_path: Path, how: str, code: i
     assert (tmp_path / "atexit").read_text() == "ran"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [("return >/dev/full", 1), ("interrupt >/dev/full", 130), ("exit >/dev/full", 42), ("return 2>/dev/full", 0)],

@@ -250,6 +250,7 @@ def test_export_warns_if_too_large_to_import(covey, bus, monkeypatch) -> None:
 SITE = {"/app/a": {"list": [1, 2]}, "/app/db": "db.internal:5432", "/app/text": "one\ntwo\n"}
 
 
+@pytest.mark.slow
 def test_truncated_export_is_rejected(covey, bus) -> None:
     contents = format_export("/app/", {"revision": 1}, SITE).encode()
     for size in range(len(contents) - 1):  # Only the final line break may be missing.

@@ -22,6 +22,7 @@ def walk_commands(command: click.Command, path: list[str]) -> Iterator[tuple[lis
         yield from walk_commands(subcommand, [*path, name])
 
 
+@pytest.mark.slow
 def test_every_option_of_every_command_accumulates_or_warns(capsys: pytest.CaptureFixture[str]) -> None:
     def warnings(*words: str) -> list[str]:
         warn_of_repeats(click.Context(root, info_name="covey"), words)

@@ -38,6 +38,7 @@ def test_every_command_has_a_schema_and_every_schema_a_command() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(schemas()))
 def test_each_schema_is_valid_json_schema(name: str) -> None:
     Draft202012Validator.check_schema(schemas()[name])

@@ -34,6 +34,7 @@ print("LOADED " + json.dumps(sorted(sys.modules)))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [

@@ -103,6 +103,7 @@ def test_flight_recording_does_not_apply_its_final_view_early(tmp_path: Path, co
     assert states == [["unknown", "unknown"]] * 2 + [["online", "online"], ["online", "offline"]]
 
 
+@pytest.mark.slow
 async def test_screen_highlights_changes_filters_and_pauses() -> None:
     from covey.cli.top.screen import Top  # Imported late, since every test worker would otherwise load textual.
     from textual.widgets import DataTable, Static

@@ -33,6 +33,7 @@ def test_errors_are_reported_with_their_position(tmp_path: Path, steps: str, cod
     assert code in str(raised.value)
 
 
+@pytest.mark.slow
 def test_steps_are_checked_by_exit_code_and_output_until_their_deadline(tmp_path: Path) -> None:
     lab, reports = Lab(tmp_path, 2, 7400), list[str]()
     passing = "[covey version, {do: covey version, shows: covey}, {do: covey registry get /x, on: 2, code: 9}]"

@@ -110,6 +110,7 @@ def test_mutated_file_does_not_raise(start: int, length: int, patch: bytes) -> N
     check_input(SAMPLE[:start] + patch + SAMPLE[start + length :])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, 100, 5000])
 def test_long_repetitions_do_not_raise(size: int) -> None:
     for piece in ("a", "[", "{", "- ", "a: ", "'", "\n", "&a ", "*a ", "!", "? ", "9", "0x", "${env:", "\U0001f600"):

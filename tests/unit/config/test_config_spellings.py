@@ -97,6 +97,7 @@ def test_markdown_fence_or_foreign_comment_is_named(tmp_path: Path, first: str, 
     assert finding.line == 1 and message in finding.message
 
 
+@pytest.mark.slow
 def test_merge_keys_and_aliases_cannot_multiply_a_file() -> None:
     levels = "".join(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 9)}]}}\n" for n in range(1, 12))
     assert read("a0: &a0 {}\n" + levels) == (None, ["config.too_large"])

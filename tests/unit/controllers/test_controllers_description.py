@@ -216,6 +216,7 @@ def test_load_raises_with_every_finding(gpu: Path) -> None:
     assert [finding["line"] for finding in caught.value.details["findings"]] == [10, 16]
 
 
+@pytest.mark.slow
 def test_json_schema_accepts_the_builtin_descriptions(gpu: Path) -> None:
     schema = json_schema()
     files = [gpu, *ROOT.glob("controllers/builtin/*/*.yaml"), *ROOT.glob("examples/*/src/*/*.yaml")]

@@ -29,6 +29,7 @@ with printed_output.redirect_to_log():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "configure",
     ["logging.basicConfig(force=True, level=logging.WARNING)", "logging.config.dictConfig({'version': 1})"],

@@ -129,6 +129,7 @@ def test_type_checkers_and_programs_see_the_same_names() -> None:
     assert exported_names() == {*covey._HOMES, "errors", "testing"}
 
 
+@pytest.mark.slow
 def test_public_modules_are_available_without_an_import() -> None:
     assert (
         run_python("import covey", "print(covey.errors.Failed is covey.Failed, bool(covey.testing.contract))")

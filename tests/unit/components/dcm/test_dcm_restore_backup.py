@@ -191,6 +191,7 @@ def test_a_running_daemon_is_named_in_the_refusal(
     check_restored(state_directory)
 
 
+@pytest.mark.slow
 def test_a_crash_at_every_step_leaves_nothing_or_all(saved_backup: backup.Backup, state_directory: Path) -> None:
     plan = restore_backup.plan_restore(saved_backup, host_identity())
 

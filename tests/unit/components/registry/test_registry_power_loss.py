@@ -272,6 +272,7 @@ def damage_replica(directory: Path, kind: str) -> None:
         (quarantine / "older").write_bytes(b"older")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["damaged", "damaged again", "missing", "superseded"])
 def test_a_crash_during_a_rebuild_leaves_the_old_or_a_complete_new_replica(tmp_path: Path, kind: str) -> None:
     generator = BatchGenerator(Random(kind))
