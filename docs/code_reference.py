@@ -24,6 +24,7 @@ SERVICES = {
     "groups": "covey.components.groups",
     "liveness": "covey.components.liveness",
     "failover": "covey.components.failover",
+    "backups": "covey.components.backups",
     "dcm": "covey.components.dcm",
     "bus": "covey.bus",
 }

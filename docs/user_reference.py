@@ -15,6 +15,7 @@ from covey.cli.diagnostics import explain
 from covey.cli.lab.scenario import Scenario
 from covey.cli.registry.file_formats import Transaction
 from covey.cli.root import COMMANDS, root
+from covey.components.backups.section import ScheduleEntry
 from covey.components.dcm.move.balance_file import BalanceFile
 from covey.components.failover.definition import ServiceEntry
 from covey.config import node_schema
@@ -143,6 +144,11 @@ def files() -> Iterator[str]:
             "Failover service",
             "An entry of `failover`, read by `covey failover define FILE`. See [Failover](../failover.md).",
             _fields(ServiceEntry.model_json_schema()),
+        ),
+        (
+            "Backup schedule",
+            "An entry of `backups` in the cluster file. See [Backups](../backups.md).",
+            _fields(ScheduleEntry.model_json_schema()),
         ),
         (
             "Node pools",

@@ -132,7 +132,8 @@ def _create_directory(directory: Path) -> None:
 
 def _check_space(directory: Path, state_dir: Path, size: int) -> None:
     """Refuse a backup that does not fit, or that would take the last of the space that the registry needs."""
-    reserve = FREE_SPACE_LIMITS_BYTES[0] if directory.stat().st_dev == state_dir.stat().st_dev else 0
+    is_shared = state_dir.exists() and directory.stat().st_dev == state_dir.stat().st_dev
+    reserve = FREE_SPACE_LIMITS_BYTES[0] if is_shared else 0
     if (free := shutil.disk_usage(directory).free) < size + reserve:
         reason = f", and {reserve} are left for the state directory" if reserve else ""
         raise Refused(f"{directory} has {free} bytes free; a backup needs {size}{reason}")

@@ -316,3 +316,6 @@ async def test_a_primary_without_a_quorum_serves_no_linearizable_request(
         assert [
             name for name, result in results.items() if not isinstance(result, errors.NoQuorum | errors.Timeout)
         ] == []
+        stale = await registry.backup(consistency="stale")
+        administration.write(folder / "stale", await registry.backup_part(token=stale["token"], part=0), "now", "stale")
+        assert administration.read(folder / "stale").store.get("/app/a")

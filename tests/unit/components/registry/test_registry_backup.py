@@ -290,3 +290,18 @@ def test_an_idle_download_is_discarded() -> None:
             downloads.read_chunk(download["token"], 0)
 
     asyncio.run(scenario())
+
+
+def test_only_a_stale_backup_has_a_new_format(tmp_path: Path, record: bytes) -> None:
+    """Earlier releases must go on reading ordinary backups, and refuse one about which they cannot warn."""
+    linear, stale = (backup.make_header(record, TAKEN_AT, "", kind)[1] for kind in ("linear", "stale"))
+    assert linear.startswith(b"covey-backup 1 ") and b"consistency" not in linear
+    assert stale.startswith(b"covey-backup 101 ") and b'"consistency":"stale"' in stale
+    (tmp_path / "relabelled").write_bytes(stale.replace(b" 101 ", b" 1 ") + record)
+    with pytest.raises(BackupDamaged, match="does not match the contents: format"):
+        backup.read(tmp_path / "relabelled")
+
+
+def test_a_stale_backup_of_format_101_is_read() -> None:
+    loaded = backup.read(Path(__file__).parents[3] / "upgrade" / "fixtures" / "stale-101.backup")
+    assert (loaded.header.consistency, loaded.store.to_image()) == ("stale", populated_store()[0].to_image())
