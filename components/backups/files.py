@@ -120,7 +120,7 @@ def check_directory(directory: Path, state_dir: Path) -> None:
         # The sticky bit protects the entries of a parent such as /tmp, but anybody could still add a backup.
         is_protected = status.st_mode & stat.S_ISVTX and path != resolved
         if stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_IWOTH and not is_protected:
-            raise Refused(f"every user can write to {path}", "run `chmod o-w` on it, or choose another directory")
+            raise Refused(f"every user can write to {path}", "choose a private directory, such as /var/backups/covey")
 
 
 def _create_directory(directory: Path) -> None:

@@ -52,7 +52,7 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
         "responses": {"mark": {"command": ["touch", str(flags.folder / "alerted")]}},
     }
     apply(first, file, **settings)
-    flags.wait(first, "running", "n2")
+    flags.wait(first, "running", "n2")  # The backup then has the service's lease.
     schedule = {"nightly": {"directory": str(directory), "every": "24h", "keep": 1}}
     apply(first, file, **settings, backups=schedule)
     good = backed_up(first)

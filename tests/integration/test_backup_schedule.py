@@ -10,12 +10,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from covey.bus.messages import Role
+from covey.bus.rpc.service import Request
+from covey.components.dcm.rpc.cluster_file import ClusterFileHandlers
 from covey.components.registry import administration
 from covey.components.sections import features
-from covey.errors import InvalidFile
-from covey.testing import HostedNode, clock, cluster, node  # noqa: F401
+from covey.errors import Denied, InvalidFile, ReservedKey
+from covey.testing import HostedNode, clock, cluster, node
 
-# ruff: noqa: F811
+__all__ = ["clock", "cluster", "node"]  # fixtures
 
 
 def apply(node: HostedNode, directory: Path | str, **settings: Any) -> Any:
@@ -39,6 +42,22 @@ def wait_for_files(node: HostedNode, *sequences: int) -> list[Path]:
 
 def findings(node: HostedNode) -> set[str]:
     return {finding["code"].removeprefix("doctor.backup_") for finding in node.call("backups", "findings")}
+
+
+def check_that_changes_need_an_admin(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    original = ClusterFileHandlers.apply
+
+    def as_operator(self: Any, request: Request, *more: Any, **options: Any) -> Any:
+        return original(self, Request(request.service, request.node, Role.OPERATOR), *more, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ClusterFileHandlers, "apply", as_operator)
+        with pytest.raises(Denied, match="admin"):
+            apply(node, node.state.parent / "elsewhere")
+        with pytest.raises(Denied, match="admin"):
+            node.call("dcm", "cluster_rollback", version=1)
+    with pytest.raises(ReservedKey):
+        node.call("registry", "delete", key="/backups/nightly")
 
 
 def test_the_section_is_planned_dumped_and_rolled_back(node: HostedNode, tmp_path: Path, monkeypatch) -> None:
@@ -66,6 +85,7 @@ def test_the_section_is_planned_dumped_and_rolled_back(node: HostedNode, tmp_pat
     assert node.call("dcm", "cluster_history")[-1]["changes"] == [
         {"section": "backups", "name": "nightly", "action": "create"}
     ]
+    check_that_changes_need_an_admin(node, monkeypatch)
     node.call("dcm", "cluster_rollback", version=1)
     node.clock.jump("2d")
     node.clock.advance("2m")

@@ -91,6 +91,8 @@ def make_header(
 ) -> tuple[BackupHeader, bytes]:
     """Verify a snapshot record and return its header, also as the line that precedes it. Raises `BackupDamaged`."""
     store, _ = _decode_snapshot(record, name, 0)
+    if consistency == "stale" and not store.cluster_id:
+        raise Refused("this server's replica has no data yet", "run this on another registry server")
     header = _describe_store(store, record, taken_at, consistency)
     header_json = msgspec.json.encode(header)
     return (
