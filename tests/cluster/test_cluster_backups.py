@@ -94,6 +94,7 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
     assert first.covey("cluster", "dump").out == dumped
     flags.wait_for_row(first, lambda row: row["state"] == "running" and len(flags.active) == 1)
     (flags.folder / "on" / "n3.b").touch()
+    assert first.covey("resource", "ls", "Flag", "--fresh").code == 0
     first.wait("the alert's response", lambda _: (flags.folder / "alerted").exists())
     backed_up(first, first.call("registry", "status")["incarnation"][0])
     assert all(Path(each["file"]).exists() for each in good)
