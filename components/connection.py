@@ -22,8 +22,8 @@ from .resource_client.api import Resources
 class Connection(Client):
     """A bus client that also has the `registry` and the `resources`, joins groups, and holds leases and locks."""
 
-    def __init__(self, endpoint: str, name: str = "", component: bool = False) -> None:
-        super().__init__(endpoint, name, component)
+    def __init__(self, endpoint: str, name: str = "", component: bool = False, read_only: bool = False) -> None:
+        super().__init__(endpoint, name, component, read_only)
         self.registry = Registry(self)
         self.resources = Resources(self)
         self._renewals: set[Renewal] = set()
@@ -96,10 +96,13 @@ class Connection(Client):
 
 
 @asynccontextmanager
-async def connect(state: str | os.PathLike[str] | None = None, *, name: str = "") -> AsyncIterator[Connection]:
+async def connect(
+    state: str | os.PathLike[str] | None = None, *, name: str = "", read_only: bool = False
+) -> AsyncIterator[Connection]:
     """Connect to the daemon of a state folder (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
 
-    `name` is the client's name on the bus. By default the broker assigns one.
+    `name` is the client's name on the bus. By default the broker assigns one. With `read_only`, the connection has
+    the read-only role whatever the user's; a daemon of release 0.1.0 raises Refused.
     """
-    async with opened(Connection(find_endpoint(state), name)) as connection:
+    async with opened(Connection(find_endpoint(state), name, read_only=read_only)) as connection:
         yield connection

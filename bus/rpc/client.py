@@ -136,7 +136,7 @@ class Client:
         self._endpoint = endpoint
         self._requested_name = name
         self._is_component = component
-        self._wants_read_only = read_only
+        self.wants_read_only = read_only
         self._sequences: dict[str, tuple[int, int]] = {}
         # The broker answers hellos in order, so each has an entry here, which is None if nobody waits for it.
         self._pending_hellos: deque[asyncio.Future[None] | None] = deque()
@@ -508,7 +508,7 @@ class Client:
             # A component finishes what it has begun, such as adding a node, even if the operator presses Ctrl-C.
             cancellable=(bool(services) and not self._is_component) or msgspec.UNSET,
         )
-        if self._wants_read_only:
+        if self.wants_read_only:
             hello = msgspec.structs.replace(hello, read_only=True)
         self._outbox.add_control(HELLO, msgspec.msgpack.encode(hello))
 
@@ -715,8 +715,6 @@ async def connect(
     With `read_only`, the connection has the read-only role whatever the user's; an older daemon raises Refused.
     """
     async with opened(Client(endpoint or find_endpoint(state), name, component, read_only)) as client:
-        if read_only and not client.read_only:
-            raise Refused("the daemon is too old to make a connection read-only", "upgrade and restart it")
         yield client
 
 
@@ -725,6 +723,8 @@ async def opened(client: ClientT) -> AsyncIterator[ClientT]:
     """Keep a client open for the duration of the context."""
     await client.open()
     try:
+        if client.wants_read_only and not client.read_only:
+            raise Refused("the daemon is too old to make a connection read-only", "upgrade and restart it")
         yield client
     finally:
         await client.close()

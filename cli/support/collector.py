@@ -17,7 +17,7 @@ from ...components.dcm.health.probes import stopped_node_findings
 from ...components.dcm.hosting.inspector import run_on_daemon_thread
 from ...components.dcm.support.node_report import NodeReport, describe_failure, read_node
 from ...components.dcm.support.settings import CLUSTER_FILE, NODE_FILE, redact_settings
-from ...errors import NoService, NotFound, NoVerb, WrongCluster
+from ...errors import Denied, NoService, NotFound, NoVerb, WrongCluster
 from ..config.daemon_view import as_daemon
 from ..core.options import Settings
 from ..core.output import to_plain
@@ -250,7 +250,10 @@ class Collector:
 
     async def _component_settings(self, target: int | None) -> Any:
         """Return the part of a node's settings that its components get."""
-        settings = (await self._call(target, "dcm", "local"))["settings"]
+        local = await self._call(target, "dcm", "local")
+        if local.get("options_withheld"):
+            raise Denied("the options of plugins need the admin role")
+        settings = local["settings"]
         sections = {name: settings[name] for name in ("liveness", "controllers", "components") if name in settings}
         return redact_settings(sections, NODE_FILE, self._bundle.redactor)
 

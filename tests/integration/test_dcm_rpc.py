@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import closing
+from pathlib import Path
+
 import pytest
-from covey import verb
+from covey import CoveyError, connect, verb
 from covey.components.dcm.service import rpc_methods
 from covey.components.dcm.settings import JOIN_TOPICS
-from covey.testing import running_cluster
+from covey.testing import Cluster, running_cluster
 
 ROLES = {
     "look": """
@@ -44,6 +48,30 @@ def test_a_node_serves_exactly_these_methods() -> None:
     on_join_port = sorted(topic.removeprefix("dcm.") for topic in JOIN_TOPICS)
     assert on_join_port == ["called", "definition_gone", "enrol", "join_message", "verdict", "whereabouts"]
     assert {served[name] for name in on_join_port} == {"look"}
+
+
+def test_no_method_of_the_read_only_role_shows_a_password_in_the_node_file() -> None:
+    async def call_all(state: Path) -> dict[str, str]:
+        responses = {}
+        async with connect(state, read_only=True) as bus:
+            for method in ROLES["look"].split():
+                try:
+                    responses[method] = str(await bus.call("dcm", method))
+                except CoveyError as error:
+                    responses[method] = str(error)
+        return responses
+
+    with closing(Cluster(1, isolation="inline", hardware=True)) as cluster:
+        node = cluster[1]
+        agent = "{agent: 'ocf:heartbeat:Dummy', parameters: {password: hunter22}}"
+        node.file.write_text(
+            node.file.read_text() + f"controllers: {{ocf: {{options: {{agents: {{db: {agent}}}}}}}}}\n"
+        )
+        cluster.up()
+        assert "hunter22" in str(node.call("dcm", "local"))
+        responses = asyncio.run(call_all(node.state))
+    assert "'options_withheld': True" in responses["local"]
+    assert [method for method, text in responses.items() if "hunter22" in text] == []
 
 
 def test_two_groups_cannot_serve_one_name() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from ....bus.messages import Role
-from ....bus.rpc.service import verb
+from ....bus.rpc.service import Request, verb
 from ....errors import BadArguments, NotFound
 from ....plugins.discovery import CORE
 from ..hosting.host import ComponentHost
@@ -35,9 +35,20 @@ class ComponentHandlers:
         self._host = host
 
     @verb(anywhere=True)
-    def local(self, *, since: str = "") -> dict[str, Any]:
-        """Return this node's local configuration; with `since`, a `nodes_version`, only the nodes that changed."""
-        return self._local_node.local_config(since)
+    def local(self, request: Request, *, since: str = "") -> dict[str, Any]:
+        """Return this node's local configuration; with `since`, a `nodes_version`, only the nodes that changed.
+
+        Plugins' options may contain passwords. Below the admin role they are empty, and `options_withheld` is set.
+        """
+        local = self._local_node.local_config(since)
+        if request.role >= Role.ADMIN:
+            return local
+        settings = local["settings"]
+        emptied = {
+            section: {name: {**entry, "options": {}} for name, entry in settings[section].items()}
+            for section in ("controllers", "components")
+        }
+        return local | {"settings": settings | emptied, "options_withheld": True}
 
     @verb(Role.COMPONENT)
     def step(self, *, number: int, component: str, event: str, how: str = "done") -> None:
