@@ -150,7 +150,8 @@ class FailoverService:
             if state == "blocked" or not situation.state.stopped:
                 reason = reason if state == "blocked" else "an operator started it again"
                 raise covey.Failed(f"{name} is not stopped: {reason}", f"see `covey failover why {name}`")
-            return state != "stopping"
+            # The holder reports the service as running until it has seen the command.
+            return state not in ("running", "failing", "stopping")
 
         await self._change(request, "stop", name, change)
         return await self._until(name, stopped if wait else lambda _: True)
