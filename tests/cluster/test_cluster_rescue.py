@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 from covey.testing import Cluster, Node
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -170,11 +172,16 @@ def test_the_doctor_recommends_a_forced_recovery_if_most_replicas_are_corrupt(cl
     def shows_damage(status: Any) -> bool:
         return [server["state"] for server in status["servers"]] == ["damaged", "damaged", "follower"]
 
-    for node in (one, three, client):
-        node.wait("the state of each server", shows_damage, ask=("registry", "status"))
+    def hints_of(node: Node) -> list[str]:
+        """Return no hints if node 3 was too slow to answer this doctor, which can happen on a busy host."""
         findings = node.covey("doctor", "-o", "json").data
         hints = [finding["hint"] for finding in findings if finding["code"] == "doctor.server"]
-        assert len(hints) == 2 and all("`covey registry force` on node 3" in hint for hint in hints), findings
+        return [] if any("bring back node 3" in hint for hint in hints) else hints
+
+    for node in (one, three, client):
+        node.wait("the state of each server", shows_damage, ask=("registry", "status"))
+        hints = block_until(partial(hints_of, node), "the doctor to reach node 3")
+        assert len(hints) == 2 and all("`covey registry force` on node 3" in hint for hint in hints), hints
     assert three.stop() == 0
     assert three.covey("registry", "force", "--yes").code == 0
     three.start()
