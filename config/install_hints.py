@@ -9,6 +9,14 @@ import shlex
 import sys
 from importlib.util import find_spec
 
+PLUGIN_INTERPRETER = "/var/lib/covey-plugins/bin/python"
+"""With the Debian package, libraries go into this interpreter's environment, because covey's own is replaced."""
+
+
+def is_packaged() -> bool:
+    """Return whether this interpreter belongs to the Debian package."""
+    return sys.prefix.startswith("/usr/lib/covey/")
+
 
 def requirements_of(extra: str) -> list[str]:
     """Return the libraries of one of covey's extras, with their version bounds."""
@@ -20,7 +28,9 @@ def requirements_of(extra: str) -> list[str]:
 
 def install_hint(*requirements: str) -> str:
     """Return a hint with the command that installs libraries for the running interpreter."""
-    if find_spec("pip") is not None:
+    if is_packaged():
+        command = ["pip", "--python", PLUGIN_INTERPRETER, "install", *requirements]
+    elif find_spec("pip") is not None:
         command = [sys.executable, "-m", "pip", "install", *requirements]
     else:
         command = ["pip", "--python", sys.executable, "install", *requirements]

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from ...config.install_hints import is_packaged
 from ...errors import CoveyError, Refused, UsageError
 
 UNITS = Path("/etc/systemd/system")
@@ -72,7 +73,7 @@ def write(file: Path, name: str, state_dir: Path, unit: Path | None) -> dict[str
         if not str(used.absolute()).isprintable():
             raise UsageError(f"cannot use {str(used)!r} in a systemd unit", "use only printable characters in the path")
     program = [sys.executable, "-P", "-m", "covey.cli"]
-    if _is_packaged():
+    if is_packaged():
         program = [str(PACKAGED_COMMAND)]  # The interpreter's path changes with each upgrade.
         if unit is None and file.resolve() == PACKAGED_NODE_FILE.resolve():
             return {"unit": str(PACKAGED_UNIT), "written": False}
@@ -112,10 +113,6 @@ def _render(header: str, command: str, reload: str) -> str:
         spare_daemons=_SPARE_DAEMONS,
         delegation=_DELEGATION,
     )
-
-
-def _is_packaged() -> bool:
-    return Path(sys.prefix).is_relative_to("/usr/lib/covey")
 
 
 def _command(*words: str) -> str:

@@ -18,6 +18,7 @@ from typing import Any
 import covey
 import pytest
 from support.nodes.debian_hosts import DebianHost, create_root, debian_hosts
+from support.nodes.output_schema import check as check_output_schema
 from support.waiting import block_until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -49,7 +50,7 @@ Hosts = list[DebianHost]
 def manual(heading: str, page: str = "install.md") -> list[str]:
     """Return the blocks of commands between a heading and the next."""
     section = re.split(r"^#+ ", (ROOT / "docs" / page).read_text().split(f"# {heading}\n")[1], flags=re.MULTILINE)[0]
-    return [textwrap.dedent(block) for block in re.findall(r"(?<=\n\n)(?:    .*\n)+", f"\n{section}")]
+    return [textwrap.dedent(block) for block in re.findall(r"(?<=\n\n)(?: {4}.*\n)+", f"\n{section}")]
 
 
 def on_all(hosts: Hosts, script: str) -> list[str]:
@@ -165,7 +166,7 @@ def test_the_package_installs_without_a_network_and_starts_nothing(hosts: Hosts)
     host.run("covey cluster secret new example/cluster.secret; covey config check example/node.yaml")
 
 
-def test_the_manual_gives_a_cluster_with_a_service_and_an_alert(hosts: Hosts) -> None:
+def test_the_manual_gives_a_cluster_with_a_service_an_alert_and_backups(hosts: Hosts) -> None:
     first = hosts[0]
     first.run(*manual("Form a cluster"))
     _, start, check = manual("Start the nodes")
@@ -175,7 +176,9 @@ def test_the_manual_gives_a_cluster_with_a_service_and_an_alert(hosts: Hosts) ->
     on_all(hosts, prepare)
     first.run(apply)
     owner_first(hosts)
-    print(first.run(check))
+    for host in hosts:
+        wait_for(lambda host=host: list(host.files.glob("var/backups/covey/*.backup")), "the first backup")
+    first.run(check)
     assert query(first, "doctor") == []
     first.run("systemctl reload covey")
     assert query(first, "node install /etc/covey/node.yaml")["written"] is False
@@ -189,11 +192,28 @@ def test_the_manual_gives_a_cluster_with_a_service_and_an_alert(hosts: Hosts) ->
         last.run("systemctl kill --signal=CONT covey")
 
 
+def test_the_cluster_is_recovered_from_a_scheduled_backup_after_all_state_is_lost(hosts: Hosts) -> None:
+    first = owner_first(hosts)[-1]
+    cluster_id, settings = query(first, "cluster status")["id"], first.run("covey cluster dump")
+    on_all(hosts, "rm -rf /var/lib/covey")
+
+    stop, restore, start = manual("Recover from the loss of every node", "backups.md")
+    on_all(hosts, stop)
+    first.run(restore)
+    on_all([host for host in hosts if host is not first], start)
+    owner_first(hosts)
+    for host in hosts:
+        assert (query(host, "cluster status")["id"], host.run("covey cluster dump")) == (cluster_id, settings)
+    first.run("covey response test chat")
+    wait_for(lambda: query(first, "doctor") == [], "doctor to find nothing")
+
+
 def test_a_plugin_is_installed_as_the_manual_says(hosts: Hosts) -> None:
     owner_first(hosts)
     assert all("loadavg" in output for output in on_all(hosts, *manual("Install plugins")))
     code, output = hosts[0].attempt("pip --python /var/lib/covey-plugins/bin/python install 'click<8'")
     assert code != 0 and "constraint" in output
+    assert "--python /var/lib/covey-plugins/bin/python" in hosts[0].attempt("cd covey-loadavg; covey plugin test")[1]
     # From now on, nginx runs only if the guard's workers can load the plugin.
     wait_for(lambda: len(query(hosts[0], "resource ls LoadAverage") or ()) == 9, "the plugin's resources")
     file = hosts[0].files / "root/cluster.yaml"
@@ -225,7 +245,8 @@ def test_a_restart_that_would_cost_the_quorum_is_postponed_and_the_old_version_k
 
     other.run("systemctl start covey")
     wait_for_cluster(owner)
-    owner.run(*manual("Restart a node", "upgrade.md"))
+    words = ["node", "restart", "-o", "json"]
+    check_output_schema(words, owner.run(f"covey {' '.join(words)}"))
     assert query(owner, "node show")["version"] == NEXT_VERSION
     assert runtime_of(owner, owner.run(find_guard)) != runtime
     assert query(owner, "failover why web")["state"] == "running"
@@ -300,8 +321,11 @@ def test_removal_hands_the_service_over_and_keeps_the_state(hosts: Hosts) -> Non
     assert "kept /var/lib/covey" in host.run(purge)
     added = host.run("find /etc /lib/ /usr -xdev | sort | comm -13 before - | grep covey").split()
     assert added == ["/etc/covey", "/etc/covey/cluster.secret", "/etc/covey/node.yaml"]
-    assert host.run("ls -d /var/lib/covey*; find /var/lib/systemd -name '*covey*'") == "/var/lib/covey"
-    assert (host.files / "var/lib/covey/node.key").exists()
+    assert (
+        host.run("ls -d /var/lib/covey /var/lib/covey-* 2>/dev/null || true; find /var/lib/systemd -name '*covey*'")
+        == "/var/lib/covey"
+    )
+    assert (host.files / "var/lib/covey/node.key").exists() and list(host.files.glob("var/backups/covey/*.backup"))
 
 
 def test_the_manual_works_with_a_virtual_environment(wheels: Path, tmp_path: Path) -> None:
