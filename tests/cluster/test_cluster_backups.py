@@ -57,6 +57,8 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
     apply(first, file, **settings, backups=schedule)
     good = backed_up(first)
     assert all(Path(each["file"]).name in first.covey("registry", "backups").out for each in good)
+    assert first.covey("registry", "backups", "-o", "json").data[0]["copies"] == 3
+    assert len(first.covey("registry", "backups", str(directory), "-o", "json").data["files"]) == 3
     dumped = first.covey("cluster", "dump").out
 
     # The keys are lost too. The daemons restart and form an empty cluster, which somebody gives the same schedule.
@@ -81,13 +83,15 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
     assert restored.code == 0, restored.err
     first.start()
 
-    # The other two are still running in the empty cluster, and get the commands of the hint in its order.
+    # One of the others is emptied, as the manual says. The last stays in the empty cluster, and follows the hint.
+    third.stop()
+    shutil.rmtree(third.state)
+    third.start()
     commands = re.findall(r"`covey (node .*?)`", restored.err)
     assert commands == ["node offline --wait", "node forget prod"]
     for command in commands:
-        for node in (second, third):
-            result = node.covey(*command.split(), *(["--yes"] if "forget" in command else []))
-            assert result.code == 0, result.err
+        result = second.covey(*command.split(), *(["--yes"] if "forget" in command else []))
+        assert result.code == 0, result.err
     assert formed(first, "n1 n2 n3", "n1 n2 n3")["id"] == original
 
     assert third.call("registry", "get", key="/app/kept")["value"] == 42
