@@ -49,9 +49,11 @@ def mutate(data: bytes, max_size: int, seed: int) -> bytes:
 
 
 def mutate_value(value: Any, random: Random) -> Any:
-    if isinstance(value, list | dict) and value and random.random() < 0.95:
-        key = random.choice(list(value) if isinstance(value, dict) else range(len(value)))
-        if random.random() < 0.85:
+    if isinstance(value, list | dict) and value and random.random() < 0.97:
+        keys = list(value) if isinstance(value, dict) else range(len(value))
+        # Without the weights, a field at the bottom of a large part would hardly ever be chosen.
+        (key,) = random.choices(keys, [8 + min(len(harness.pack(value[key])), 500) for key in keys])
+        if random.random() < 0.93:
             value[key] = mutate_value(value[key], random)
         elif random.random() < 0.5:
             del value[key]
@@ -96,7 +98,6 @@ def main(name: str, seconds: str, directory: str, *flags: str) -> None:
         "rss_limit_mb": MAX_RESIDENT_MIB,
         "max_len": MAX_INPUT_BYTES,
         "len_control": 20,  # A custom mutator would otherwise switch off the preference for short inputs.
-        "entropic_scale_per_exec_time": 1,
         "artifact_prefix": f"{results}/",
         "print_final_stats": 1,
     }
