@@ -1,4 +1,4 @@
-"""pcapng recordings, as `covey tap read` and `covey top --recording` show them.
+"""Recordings, as `covey tap read` and `covey top --recording` show them.
 
 An input is a file, or a list of packets: the time in microseconds, the header without its version, and the body.
 """
