@@ -149,6 +149,8 @@ class Election:
         granted = (
             message.term > raft.current_term and self._is_log_up_to_date(message) and not self._has_active_leader(now)
         )
+        # A vote could not be written to a full disk, so the candidate would raise its term in vain, again and again.
+        granted = granted and raft.disk_retry_at is None
         raft.send(
             source,
             peer_messages.PreVoteResponse(raft.generation, message.term if granted else raft.current_term, granted),

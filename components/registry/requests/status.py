@@ -104,10 +104,21 @@ def merge_reports(listed: Iterable[int], reports: Mapping[int, dict[str, Any]]) 
         for entry in reports[number]["servers"] if number in reports else ():
             if entry["number"] == number:
                 row |= {"state": entry["state"] if voter else "learner", "incarnation": entry["incarnation"]}
+                row |= {"disk_full": entry["disk_full"]} if "disk_full" in entry else {}
         if newest and row["incarnation"]:
             row["lag"] = max(newest["incarnation"][2] - row["incarnation"][2], 0)
         servers.append(row)
     return {"servers": servers, "tolerates": tolerates}
+
+
+def blocked_election_reason(servers: Sequence[Mapping[str, Any]]) -> str:
+    """Return why no primary can be elected if free disk space would be enough to elect one, or ""."""
+    voters = [server for server in servers if server["voter"]]
+    running = [server for server in voters if server["state"] in ("primary", "follower")]
+    full = {server["number"]: server["disk_full"] for server in running if "disk_full" in server}
+    if 2 * (len(running) - len(full)) <= len(voters) < 2 * len(running):
+        return f"no primary can be elected, because {_format_full_disks(full)}"
+    return ""
 
 
 def newest_report(reports: Iterable[dict[str, Any]]) -> dict[str, Any] | None:

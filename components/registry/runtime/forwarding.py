@@ -486,6 +486,8 @@ class RequestRouter:
             remote_report = (
                 status.newest_report(reports.values()) or self._unreachable_status()
             ) | status.merge_reports(self.discovery.servers, reports)
+            if not primary and (reason := status.blocked_election_reason(remote_report["servers"])):
+                (local_report or remote_report)["closed_because"] = reason
         if local_report is None:
             self.engine_name = remote_report.get("engine", "embedded")  # Release 0.1.0 has only this engine.
             return {"engine": self.engine_name, **remote_report}

@@ -17,6 +17,7 @@ from covey.bus.machine import Address, Persist, Received
 from covey.components.registry import messages
 from covey.components.registry.messages import AppendSystem, Get, Operation, Status, Transact
 from covey.components.registry.raft.states import State
+from covey.components.registry.requests.status import blocked_election_reason, merge_reports
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import records
 from covey.components.registry.storage import layout
@@ -434,6 +435,20 @@ def test_one_full_disk_of_three_is_reported_and_writes_continue() -> None:
     assert type(sim.error_of(sim.change_servers(1, 2, "stop"))) is Refused, "the others would not be enough"
     sim.disks[3].full = False
     sim.heal_and_settle()
+
+
+def test_a_full_disk_that_prevents_an_election_is_named_and_does_not_raise_the_term() -> None:
+    sim = open_with_full_disks(3)
+    term = sim.raft(2).current_term
+    sim.crash(1)
+    sim.run(20.0)
+    assert sim.raft(2).current_term == term
+    reports = {number: sim.result_of(sim.submit(number, Status())) for number in (2, 3)}
+    reason = blocked_election_reason(merge_reports((1, 2, 3), reports)["servers"])
+    assert reason == "no primary can be elected, because the disk of node 3 is full"
+    sim.disks[3].full = False
+    sim.run(5.0)
+    assert sim.is_leader(2)
 
 
 def test_a_primary_with_a_full_disk_transfers_leadership() -> None:
