@@ -15,6 +15,8 @@ WITNESS_HINT = (
     "`covey registry define-server`), left out of `nodes`"
 )
 
+RETRY_NOTE = "a class or resource that was only just defined takes a few seconds to be found"
+
 OLD_RELEASE = Hazard("unprotected", "its older release neither verifies a stop nor kills", "upgrade that node")
 
 Finding = tuple[str, str, str, str]
@@ -40,6 +42,11 @@ def old_terms(situation: Situation) -> str:
         return ""
     lease, stop = state.terms
     return f"{situation.name} keeps its lease of {lease:g} s and its stop time of {stop:g} s until it moves"
+
+
+def majority_hint(absent_servers: Sequence[str]) -> str:
+    """Return how to make the registry survive the loss of a node."""
+    return f"bring back the registry server on {' and '.join(absent_servers)}" if absent_servers else WITNESS_HINT
 
 
 def new_terms_hint(name: str) -> str:
@@ -139,7 +146,9 @@ def row(situation: Situation) -> dict[str, Any]:
     }
 
 
-def sentences(situation: Situation, nodes: Sequence[str], essential: Collection[str] | None) -> Iterator[str]:
+def sentences(
+    situation: Situation, nodes: Sequence[str], essential: Collection[str] | None, absent_servers: Sequence[str] = ()
+) -> Iterator[str]:
     """Explain a service's placement, and the position of each of the cluster's `nodes`.
 
     Without one of the `essential` nodes, the registry has no majority. None means that this is unknown.
@@ -173,7 +182,7 @@ def sentences(situation: Situation, nodes: Sequence[str], essential: Collection[
     if situation.defined:
         for _, _, message, hint in _warnings(situation, node):
             yield f"Warning: {message}; {hint}."
-        yield from _prospects(situation, node, nodes, essential)
+        yield from _prospects(situation, node, nodes, essential, absent_servers)
 
 
 def _explain_block(situation: Situation, node: str) -> Iterator[str]:
@@ -208,7 +217,11 @@ def _other_settings(situation: Situation, node: str, owner: str, *, optional: bo
 
 
 def _prospects(
-    situation: Situation, node: str, nodes: Sequence[str], essential: Collection[str] | None
+    situation: Situation,
+    node: str,
+    nodes: Sequence[str],
+    essential: Collection[str] | None,
+    absent_servers: Sequence[str],
 ) -> Iterator[str]:
     """Explain which nodes could take a service over from `node`, and when."""
     name, definition = situation.name, situation.definition
@@ -223,6 +236,8 @@ def _prospects(
                 yield f"{other} {ACTIVITY[status.phase]}."
             elif hazards := _takeover_hazards(situation, other, node):
                 yield f"{other} may be unable to take it over: {'; '.join(hazard.message for hazard in hazards)}."
+            elif situation.state.blocked:
+                yield f"{other} can run it once it is no longer blocked."
             else:
                 yield f"{other} can take it over." if survivable else f"{other} can run it after a planned move."
             differences = _other_settings(situation, other, node, optional=True)
@@ -232,13 +247,23 @@ def _prospects(
             yield f"It has used {allowed} on {other}; the last failure was: {status.problem}."
     if note := old_terms(situation):
         yield f"{note}; {new_terms_hint(name)}."
+    if not situation.state.blocked:
+        yield from _explain_loss(situation, node, essential, absent_servers)
+
+
+def _explain_loss(
+    situation: Situation, node: str, essential: Collection[str] | None, absent_servers: Sequence[str]
+) -> Iterator[str]:
+    """Explain what happens if the service's `node` is lost."""
+    definition = situation.definition
     if essential is None:
         yield "The state of the registry servers is unknown, and so is whether the loss of a node can be survived."
-    elif not survivable:
-        yield f"If {node} is lost, no node takes over, because the registry loses its majority; {WITNESS_HINT}."
+    elif node in essential:
+        hint = majority_hint(absent_servers)
+        yield f"If {node} is lost, no node takes over, because the registry loses its majority; {hint}."
     elif node and not _standbys(situation, node):
         yield f"If {node} is lost, no other node is known to be able to take over."
-    elif node and not note:
+    elif node and not old_terms(situation):
         fenced = " and the fence command has succeeded" if definition.fence else ""
         yield f"If its node is lost, another takes over when the lease of {definition.ttl:g} s has expired{fenced}."
 
@@ -284,7 +309,9 @@ def _warnings(situation: Situation, owner: str) -> Iterator[Finding]:
         yield "doctor.failover_pending_restart", "warning", message, restart_hint(name)
 
 
-def findings(situation: Situation, essential: Collection[str] | None) -> Iterator[Finding]:
+def findings(
+    situation: Situation, essential: Collection[str] | None, absent_servers: Sequence[str] = ()
+) -> Iterator[Finding]:
     """Yield the problems of a service."""
     name, definition, (state, node, reason) = situation.name, situation.definition, summary(situation)
     see_why = f"see `covey failover why {name}`"
@@ -301,9 +328,11 @@ def findings(situation: Situation, essential: Collection[str] | None) -> Iterato
         yield "doctor.failover_stopped", "warning", message, f"run `covey failover start {name}`"
     elif state in ("stopped", "waiting", "unknown", "failing"):
         severity = "error" if state == "stopped" or _lost(situation) else "warning"
-        yield "doctor.failover_down", severity, f"the service {name} may not be running: {reason}", see_why
+        is_missing = any(status.missing for status in map(situation.status, situation.members) if status)
+        hint = f"{see_why}; {RETRY_NOTE}" if is_missing else see_why
+        yield "doctor.failover_down", severity, f"the service {name} may not be running: {reason}", hint
     else:
-        yield from _takeover_findings(situation, node, essential or ())
+        yield from _takeover_findings(situation, node, essential or (), absent_servers)
     if note := old_terms(situation):
         yield "doctor.failover_degraded", "warning", f"the service {note}", new_terms_hint(name)
     if situation.defined:
@@ -320,13 +349,15 @@ def findings(situation: Situation, essential: Collection[str] | None) -> Iterato
             yield "doctor.failover_slow_stop", "warning", message, f"raise stop_timeout, or it {outcome}"
 
 
-def _takeover_findings(situation: Situation, owner: str, essential: Collection[str]) -> Iterator[Finding]:
+def _takeover_findings(
+    situation: Situation, owner: str, essential: Collection[str], absent_servers: Sequence[str]
+) -> Iterator[Finding]:
     name, code = situation.name, "doctor.failover_degraded"
     if len(situation.definition.nodes or situation.members) < 2:
         return
     if owner in essential:
         message = f"no node can take over the service {name} if {owner} is lost, since the registry needs {owner}"
-        yield code, "warning", message, WITNESS_HINT
+        yield code, "warning", message, majority_hint(absent_servers)
     if not set(situation.ranking) - {owner}:
         yield code, "warning", f"no other node can take over the service {name}", f"see `covey failover why {name}`"
     for node in situation.ranking:

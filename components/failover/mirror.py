@@ -32,7 +32,8 @@ UNDEFINED = Definition(resources=())
 class Mirror:
     """Definitions, states and members by name. It never goes back in time.
 
-    `nodes` and `essential` date from `load_cluster`. The registry needs an *essential* node for a majority.
+    `nodes`, `essential` and `absent_servers` date from `load_cluster`. The registry needs an *essential* node for a
+    majority.
     """
 
     def __init__(self, bus: covey.Connection) -> None:
@@ -43,6 +44,7 @@ class Mirror:
         self.standby: dict[str, dict[str, Any]] = {}
         self.nodes: dict[str, dict[str, Any]] = {}
         self.essential: frozenset[str] | None = None
+        self.absent_servers: tuple[str, ...] = ()
         self._revisions: dict[str, int] = {}
         self._users: dict[tuple[str, str], list[str]] | None = None  # an index of `states`, built on demand
         self._bus = bus
@@ -66,6 +68,8 @@ class Mirror:
         working = {server["number"] for server in voters if server["state"] in ("primary", "follower")} & online
         essential = [name for name, node in self.nodes.items() if 2 * len(working - {node["number"]}) <= len(voters)]
         self.essential = frozenset(essential) if 2 * len(working) > len(voters) else None
+        absent = {server["number"] for server in voters} - working
+        self.absent_servers = tuple(name for name, node in self.nodes.items() if node["number"] in absent)
         return status
 
     @property

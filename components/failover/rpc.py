@@ -49,7 +49,7 @@ class FailoverService:
         """Return a service's entry, with an `explanation` of its placement as a list of sentences."""
         mirror = await self._load(name)
         (situation,) = await self._situations(mirror, [name])
-        explanation = list(explain.sentences(situation, list(mirror.nodes), mirror.essential))
+        explanation = list(explain.sentences(situation, list(mirror.nodes), mirror.essential, mirror.absent_servers))
         if suggestion := await suggest_requirement(self._bus, name, situation.definition):
             explanation.append(f"Warning: {suggestion}.")
         return explain.row(situation) | {"explanation": explanation}
@@ -102,7 +102,11 @@ class FailoverService:
         """Return the problems of all services, for `covey doctor`."""
         mirror = await self._load()
         situations = await self._situations(mirror, _names(mirror))
-        findings = [finding for situation in situations for finding in explain.findings(situation, mirror.essential)]
+        findings = [
+            finding
+            for situation in situations
+            for finding in explain.findings(situation, mirror.essential, mirror.absent_servers)
+        ]
         for node in sorted(mirror.standby.keys() & mirror.nodes.keys()):
             message = f"{node} is in standby, so it runs no services"
             findings.append(("doctor.failover_standby", "warning", message, f"run `covey failover unstandby {node}`"))

@@ -10,7 +10,7 @@ import covey
 import msgspec
 
 from .definition import MAX_SERVICES, ServiceEntry, fits, shortest_lease, stored, written
-from .explain import OLD_RELEASE, WITNESS_HINT, new_terms_hint, old_terms
+from .explain import OLD_RELEASE, majority_hint, new_terms_hint, old_terms
 from .expressions import find_misspelling
 from .messages import HISTORY, SERVICES, STATES, Definition, Hazard, ResourceRef
 from .mirror import Mirror
@@ -234,7 +234,7 @@ def _check_nodes(
     essential = [node for node in candidates if node in (mirror.essential or ())]
     if essential and len(candidates) > 1:
         message = f"no node can take over {name} if {' or '.join(essential)} is lost"
-        draft.warn(f"{message}, because the registry would lose its majority; {WITNESS_HINT}")
+        draft.warn(f"{message}, because the registry would lose its majority; {majority_hint(mirror.absent_servers)}")
 
 
 def _required(argument: Mapping[str, Any]) -> bool:

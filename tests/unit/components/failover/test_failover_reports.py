@@ -85,3 +85,20 @@ def test_an_agent_that_starts_its_processes_through_a_daemon_needs_another_prote
     (hazard,) = collect_hazards(host, Status())
     assert hazard.kind == "unprotected" and f"{ref} runs outside the service's cgroup" in hazard.message
     assert collect_hazards(inspect_host(Definition((ref,), fence=("true",)), None), Status()) == ()
+
+
+def test_an_absent_registry_server_is_named_instead_of_advice_to_add_one():
+    members = {
+        "n1": Member({"web": status_with("running", VALUES)}),
+        "n2": Member({"web": status_with("stopped", VALUES)}),
+    }
+    situation = Situation("web", WEB, State("n1", 1, WEB.fingerprint, active=True), members, "n1")
+    hints = [hint for code, *_, hint in explain.findings(situation, ["n1", "n2"], ["n3"]) if "degraded" in code]
+    assert hints == ["bring back the registry server on n3"]
+
+
+def test_no_node_is_said_to_take_over_a_blocked_service():
+    members = {node: Member({"web": status_with("stopped", VALUES)}, version=VERSION) for node in ("n1", "n2")}
+    situation = Situation("web", WEB, State("n1", 1, WEB.fingerprint, blocked={"n1": "busy"}), members, "")
+    why = " ".join(explain.sentences(situation, ["n1", "n2"], ()))
+    assert "n2 can run it once it is no longer blocked." in why and "take" not in why
