@@ -27,6 +27,9 @@ CLOCK_SKEW_LIMITS_SECONDS = (2.0, 300.0)
 FREE_SPACE_LIMITS_BYTES = (64 * 2**20, 512 * 2**20)
 """Free bytes for the state directory below which to report an error and a warning."""
 
+DISK_USE_LIMITS = (0.9, 0.8)
+"""The used fractions that must also be exceeded, so that a small disk is not reported while it is nearly empty."""
+
 QUOTA_USE_LIMITS = (0.8, 0.99)
 """The used fraction of the registry's quota from which to report a warning and an error."""
 
@@ -61,6 +64,7 @@ class Health(msgspec.Struct, frozen=True):
     entry of `node.adapters` that the host lacks. `moving` means that the node has yet to record its new addresses.
     `operator` means that an operator took it offline, and `identity` is the code of its last identity check. `defined`
     and `listens` are the endpoints in its definition and in use. `number` is 0 for a node in no cluster.
+    `free` and `used` are bytes on the file system of the state directory.
     """
 
     number: int
@@ -87,6 +91,7 @@ class Health(msgspec.Struct, frozen=True):
     moving: bool = False
     unit_findings: tuple[Finding, ...] = ()
     other_clusters: tuple[str, ...] = ()
+    used: int | None = None
 
 
 class Survey(msgspec.Struct, frozen=True):
@@ -348,13 +353,7 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
         hint = "start any one registry server; see `covey registry status`"
         yield Finding("doctor.no_quorum", "error", None, "this node is in contact with no primary", hint)
     elif not status["quorate"]:
-        if any(health.moving for health in survey.health):
-            recovery = recovery or f"start the other registry servers; {NEW_ADDRESSES_HINT}"
-        voters = {server["number"] for server in registry["servers"] if server.get("voter", True)}
-        if 2 * sum(health.number in voters and health.state == "online" for health in survey.health) > len(voters):
-            recovery = recovery or "most registry servers are online: wait for an election, and check the network paths"
-        hint = recovery or "restart a majority of registry servers; if permanently lost, use `covey registry force`"
-        yield Finding("doctor.no_quorum", "error", None, "this side of the cluster has no quorum", hint)
+        yield _describe_lost_quorum(survey, recovery)
     elif not registry["writable"]:
         reason = registry.get("closed_because") or f"it is in phase {registry['phase']}"
         hint = recovery or "`covey registry status`"
@@ -375,6 +374,25 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
     if registry.get("tolerates") == 0 and registry["writable"] and len(survey.names) >= 3:
         hint = "add two servers with `covey registry define-server`: three servers tolerate one failure"
         yield Finding("doctor.no_spare", "warning", None, "the loss of one registry server would stop all writes", hint)
+
+
+def _describe_lost_quorum(survey: Survey, recovery: str) -> Finding:
+    """Report that the embedded registry has no primary. `recovery` is the remedy for corrupt replicas, if any."""
+    message = "this side of the cluster has no quorum"
+    voters = {server["number"]: server for server in survey.status["registry"]["servers"] if server.get("voter", True)}
+    if full := ", ".join(survey.names.get(number, str(number)) for number in voters if "disk_full" in voters[number]):
+        message += f": a registry server cannot vote while its disk is full, as on {full}"
+        recovery = recovery or f"free disk space on {full}, and start any registry server that is down"
+    if any(health.moving for health in survey.health):
+        recovery = recovery or f"start the other registry servers; {NEW_ADDRESSES_HINT}"
+    if 2 * sum(health.number in voters and health.state == "online" for health in survey.health) > len(voters):
+        recovery = recovery or "most registry servers are online: wait for an election, and check the network paths"
+    hint = recovery or (
+        "first run `covey cluster status` on the other registry servers: if they have quorum, repair the network, and "
+        "if they are down, start them. Use `covey registry force` only if they are lost for good, because it splits a "
+        "cluster whose majority still runs"
+    )
+    return Finding("doctor.no_quorum", "error", None, message, hint)
 
 
 def _check_quota(survey: Survey) -> Iterator[Finding]:
@@ -529,7 +547,7 @@ def _address_hint(node: Health, survey: Survey) -> str:
 
 def _check_hosts(survey: Survey) -> Iterator[Finding]:
     for health in survey.health:
-        yield from check_disk_space(health.number or None, health.name, health.free)
+        yield from check_disk_space(health.number or None, health.name, health.free, health.used)
         yield from check_file_limit(health.number or None, health.name, health.open_files)
         yield from health.unit_findings
         for name, reason in sorted(health.crashed.items()):
@@ -542,14 +560,16 @@ def _check_hosts(survey: Survey) -> Iterator[Finding]:
             )
 
 
-def check_disk_space(node: int | None, subject: str, free: int) -> Iterator[Finding]:
-    """Yield a finding if `free` bytes are too few for a state directory."""
-    if free < FREE_SPACE_LIMITS_BYTES[1]:
-        severity: Severity = "error" if free < FREE_SPACE_LIMITS_BYTES[0] else "warning"
+def check_disk_space(node: int | None, subject: str, free: int, used: int | None) -> Iterator[Finding]:
+    """Yield a finding if a state directory is short of space. Older releases do not report the `used` bytes."""
+    fraction = used / (used + free) if used else 1.0 if used is None or not free else 0.0
+    is_error, is_low = (
+        free < size and fraction > limit for size, limit in zip(FREE_SPACE_LIMITS_BYTES, DISK_USE_LIMITS, strict=True)
+    )
+    if is_low:
+        message = f"{subject} has {free // 2**20} MiB free for its state folder"
         hint = "free disk space: the registry stops writing when the disk is full"
-        yield Finding(
-            "doctor.disk", severity, node, f"{subject} has {free // 2**20} MiB free for its state folder", hint
-        )
+        yield Finding("doctor.disk", "error" if is_error else "warning", node, message, hint)
 
 
 def check_file_limit(node: int | None, subject: str, limit: int) -> Iterator[Finding]:

@@ -136,7 +136,7 @@ def check_stopped_node(state_dir: Path) -> list[Finding]:
                 read_document(path, kind, type_)
     except LocalDamaged as error:
         findings.append(Finding("doctor.damaged_file", "error", None, error.message, error.hint))
-    return [*findings, *check_disk_space(None, "this host", free_bytes(layout.state_dir))]
+    return [*findings, *check_disk_space(None, "this host", *disk_space(layout.state_dir))]
 
 
 def stopped_node_findings(state_dir: Path) -> list[dict[str, Any]]:
@@ -185,9 +185,10 @@ def open_files_limit(pid: int = 0) -> int:
         return 0
 
 
-def free_bytes(directory: Path) -> int:
-    """Return the free bytes on a directory's file system."""
-    return shutil.disk_usage(directory).free
+def disk_space(directory: Path) -> tuple[int, int]:
+    """Return the free and the used bytes on a directory's file system."""
+    usage = shutil.disk_usage(directory)
+    return usage.free, usage.used
 
 
 def lock_holder(lock: Path) -> str:

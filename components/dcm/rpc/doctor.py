@@ -216,6 +216,7 @@ class DoctorHandlers:
             ]
         report = await probes.node_report(path_probes)
         mtus = await asyncio.to_thread(probes.interface_mtus, local_node.addresses())
+        free, used = await asyncio.to_thread(probes.disk_space, local_node.layout.state_dir)
         verdict = machine.verdict
         plugins = self._plugins.rows(self._daemon.crashed, machine.running)
         number, name = (replica.node.number, replica.node.name) if replica else (0, local_node.name)
@@ -238,7 +239,8 @@ class DoctorHandlers:
             moving=local_node.relocating,
             mtus=mtus,
             mtu_mismatches=await asyncio.to_thread(probes.find_mtu_mismatches, self._reached_paths(report), mtus),
-            free=await asyncio.to_thread(probes.free_bytes, local_node.layout.state_dir),
+            free=free,
+            used=used,
             open_files=probes.open_files_limit(),
             unit_findings=await asyncio.to_thread(systemd_unit.check_own_unit, number or None, name),
             crashed=dict(self._daemon.crashed),

@@ -15,11 +15,12 @@ from covey.components.dcm.health.checks import (
     MtuMismatch,
     PreflightFacts,
     Survey,
+    check_disk_space,
     raise_on_errors,
     run_doctor,
     run_preflight,
 )
-from covey.components.dcm.health.probes import check_stopped_node, clock_skew, free_bytes, without_offline_nodes
+from covey.components.dcm.health.probes import check_stopped_node, clock_skew, disk_space, without_offline_nodes
 from covey.components.dcm.messages import NodeReport, Prepared, ProbeResult
 from covey.components.dcm.settings import MAX_COMMIT_BYTES, MAX_RESOLVERS
 from covey.components.dcm.storage.layout import Layout
@@ -247,6 +248,22 @@ def test_the_hint_for_a_registry_server_depends_on_the_other_replicas(states: st
     assert len(actual) == len(hints) and all(hint in text for hint, text in zip(hints, actual, strict=True)), actual
 
 
+@pytest.mark.parametrize(("free", "used", "severities"), [(99, 1, []), (99, 500, ["warning"]), (1, 99, ["error"])])
+def test_a_small_disk_is_reported_only_when_it_fills(free: int, used: int, severities: list[str]) -> None:
+    assert [finding.severity for finding in check_disk_space(1, "n1", free << 20, used << 20)] == severities
+
+
+@pytest.mark.parametrize(
+    ("third", "hint"),
+    [({"state": "follower", "disk_full": "no space"}, "free disk space on n3"), ({"state": "offline"}, "first run")],
+)
+def test_the_hint_for_a_lost_quorum_depends_on_its_cause(third: dict[str, str], hint: str) -> None:
+    servers = [{"number": 1, "state": "follower"}, {"number": 2, "state": "offline"}, {"number": 3, **third}]
+    status = {**registry(servers=servers, writable=False), "quorate": False}
+    (finding,) = run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))
+    assert finding.hint.startswith(hint)
+
+
 def test_a_node_in_another_cluster_is_not_reported_as_unreachable() -> None:
     survey = Survey(
         1, {1: "n1", 2: "n2", 3: "n3"}, (health(report=REPORT_WITH_FAILURES),), {}, HEALTHY_STATUS, frozenset({2, 3})
@@ -263,7 +280,7 @@ def test_checking_a_stopped_node_reports_problems_without_changing_files(tmp_pat
     store.make_cluster(cluster)
     store.commit_replica(Replica(cluster, node(1), ServerList((1,), 1), NodeTable({1: node(1)})))
     store.commit_cluster(cluster)
-    disk_findings = ["doctor.disk"] * (free_bytes(layout.state_dir) < FREE_SPACE_LIMITS_BYTES[1])
+    disk_findings = [finding.code for finding in check_disk_space(None, "", *disk_space(layout.state_dir))]
     assert [finding.code for finding in check_stopped_node(layout.state_dir)] == ["doctor.no_daemon", *disk_findings]
     layout.cluster(cluster.id).node_file.write_text("{}")
     before = sorted(layout.state_dir.rglob("*"))
