@@ -38,10 +38,10 @@ def template_text(body: Any, content_type: str) -> str:
 
 
 def render_body(body: Any, content_type: str, texts: Mapping[str, str], escape_html: bool = False) -> bytes:
-    """Fill in a template. A placeholder that `texts` lacks becomes empty."""
+    """Fill in a template. A placeholder that `texts` lacks stays as written, so that the gap is visible."""
 
     def replace(match: re.Match[str]) -> str:
-        text = texts.get(match[1], "")
+        text = texts.get(match[1], match[0])
         return _ESCAPES[content_type](html.escape(text, quote=False) if escape_html else text)
 
     return PLACEHOLDER.sub(replace, template_text(body, content_type)).encode(errors="replace")

@@ -43,6 +43,7 @@ class Sections:
 
     `written` has each section that is present, with its entries as plain data. `entries` has the valid ones as models,
     even if others are invalid, so that one run finds all errors. `check` and `context` are as for `read_bytes`.
+    `base` is a base class for the model of the file, which can add defaults.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class Sections:
         *,
         check: Check | None = None,
         context: Mapping[str, Any] | None = None,
+        base: type[BaseModel] = BaseModel,
     ) -> None:
         self._check, self._context = check, context
         self._data, self._file, self._prefix = text.encode(), file, prefix
@@ -62,7 +64,7 @@ class Sections:
             f"section_{index}": (dict[key, model], Field(default={}, alias=name))  # type: ignore[valid-type]
             for index, (name, model) in enumerate(models.items())
         }
-        self._model = create_model("Sections", **fields)
+        self._model = create_model("Sections", __base__=base, **fields)
         self._names = tuple(models)
         self.written: dict[str, dict[str, Any]] = {}
         parsed, self._findings = self._read(())

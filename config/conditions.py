@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
 from ..errors import BadExpression, InvalidFile
+from .built_in_conditions import misspelled_built_in, with_built_in_settings
 from .expressions.expression import parse
 from .expressions.predicate import FieldType, compile_predicate
 from .fields.field_types import Days, Hours, Name
@@ -16,7 +17,7 @@ from .fields.quantities import Duration, between
 from .loading.error_locator import Problem
 from .loading.error_messages import suggestion_hint, validation_error
 from .loading.findings import Finding, quoted, render_findings
-from .loading.loader import read_bytes
+from .loading.loader import ConditionalDefaults, read_bytes
 from .loading.verbatim import Verbatim
 from .webhooks import WebhookSection
 
@@ -53,7 +54,7 @@ class _Section(BaseModel):
 
 
 class ConditionSection(_Section):
-    """A condition, evaluated on every node that has the class."""
+    """A condition, evaluated on every node that has the class. A built-in one needs only the settings to change."""
 
     cls: str = Field(
         alias="class", description="Resource class, or `'*'` for all, with no attributes.", examples=["FileSystem"]
@@ -126,7 +127,15 @@ class ResponseSection(_Section):
         return self
 
 
-class ConditionsFile(_Section):
+class FileWithConditions(BaseModel, ConditionalDefaults):
+    """Base for the files in which a built-in condition needs only the settings to change."""
+
+    @staticmethod
+    def with_defaults(data: Any) -> Any:
+        return with_built_in_settings(data)
+
+
+class ConditionsFile(_Section, FileWithConditions):
     """A file of conditions and responses."""
 
     covey: Literal[1] = Field(description="Version of this format.", examples=[1])
@@ -159,11 +168,12 @@ def classes_in(data: bytes) -> list[str]:
 
 
 def read_conditions(
-    data: bytes, file: str, attributes: Attributes, responses: Collection[str] = ()
+    data: bytes, file: str, attributes: Attributes, responses: Collection[str] = (), problems: Sequence[Problem] = ()
 ) -> tuple[ConditionsFile | None, list[Finding]]:
     """Return the parsed file (None on error) and its findings.
 
     `responses` names the responses already defined. `${env:NAME}` is not expanded, since all nodes share the file.
+    `problems` are reported with their positions, in addition to those found here.
     """
     return read_bytes(
         data,
@@ -172,13 +182,15 @@ def read_conditions(
         prefix="condition.",
         literal=True,
         context={"attributes": attributes, "responses": responses},
-        check=_check_file,
+        check=lambda values, context: [*_check_file(values, context), *problems],
     )
 
 
-def load_conditions(data: bytes, file: str, attributes: Attributes, responses: Collection[str] = ()) -> ConditionsFile:
+def load_conditions(
+    data: bytes, file: str, attributes: Attributes, responses: Collection[str] = (), problems: Sequence[Problem] = ()
+) -> ConditionsFile:
     """Like `read_conditions`, but raise InvalidFile on error."""
-    parsed, findings = read_conditions(data, file, attributes, responses)
+    parsed, findings = read_conditions(data, file, attributes, responses, problems)
     if parsed is None:
         raise InvalidFile(render_findings(findings), findings=[finding.as_dict() for finding in findings])
     return parsed
@@ -212,6 +224,9 @@ def condition_problems(
                 "remove one of them",
             )
         cls = condition.get("class")
+        if cls is None and (meant := misspelled_built_in(name)):
+            message = f"there is no built-in condition {quoted(name)}"
+            yield Problem(path, "bad_value", message, f"did you mean {meant}?", at_key=True)
         declared: Fields | Sequence[Fields] | None = attributes.get(cls) if isinstance(cls, str) else None
         if cls == "*":
             declared = {}

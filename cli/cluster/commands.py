@@ -35,7 +35,8 @@ NODE_COLUMNS = ("number", "name", "state", "addresses", "id")
 
 def node_rows(nodes: list[dict[str, Any]]) -> list[tuple[Any, ...]]:
     """Return nodes as rows under `NODE_COLUMNS`."""
-    return [tuple(node.get(column) for column in NODE_COLUMNS) for node in nodes]
+    shown = [node | {"state": node["health"]} if "health" in node else node for node in nodes]
+    return [tuple(node.get(column) for column in NODE_COLUMNS) for node in shown]
 
 
 @command.subcommand("status", examples=["covey cluster status", "covey --state covey-lab/n2 cluster status -o json"])
@@ -46,7 +47,9 @@ def status() -> int:
     with the reason.
     """
     with permanent_imports():
-        from .overview import fetch_overview, render_overview
+        import asyncio
+
+        from .overview import add_node_health, fetch_overview, render_overview
 
     async def request(session: Session) -> Any:
         data = await session.call("dcm", "cluster_status")
@@ -61,7 +64,8 @@ def status() -> int:
         elif data["registry"]["phase"] in ("offline", "stale"):
             reason = data["registry"].get("closed_because") or "its servers are not responding"
             session.warnings.append(f"the registry is unavailable ({reason}): node states may be stale")
-        return data | await fetch_overview(session, data)
+        nodes, overview = await asyncio.gather(add_node_health(session, data), fetch_overview(session, data))
+        return data | {"nodes": nodes} | overview
 
     def render(data: dict[str, Any]) -> list[Block]:
         return [*render_status(data), *render_overview(data)]
@@ -79,10 +83,11 @@ def _enrolment_wait(data: dict[str, Any]) -> str:
 def render_status(data: dict[str, Any]) -> list[Block]:
     """Render the cluster status."""
     view = data.get("view") or {}
-    online = sum(node["state"] == "online" for node in data["nodes"])
+    states = [node.get("health", node["state"]) for node in data["nodes"]]
+    others = "".join(f", {states.count(state)} {state}" for state in ("down", "unknown") if state in states)
     summary = [
         ("quorate", data["quorate"]),
-        ("nodes", f"{online} of {len(data['nodes'])} online"),
+        ("nodes", f"{states.count('online')} of {len(states)} online{others}"),
         ("view", "none: this node is offline" if data.get("node_state") == "offline" else view_text(view)),
     ]
     return [

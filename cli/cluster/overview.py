@@ -21,18 +21,44 @@ Row = dict[str, Any]
 TIMEOUT_SECONDS = 5.0
 """Seconds after which a part is unknown. Listing alerts waits 2 s for a node that has just stopped responding."""
 
+NODE_HEALTH_TIMEOUT_SECONDS = 3.0
+
 MAX_ROWS = 20
 """Alerts and plugins that the table format shows."""
 
 SERVICES_PREFIX = "/failover/services/"
 SERVICE_FIELDS = ("name", "state", "node", "reason")
 
+FAILING_FIELDS = ("response", "condition", "node", "since", "reason")
+
 SEVERITY_RANKS = {"critical": 0, "warning": 1, "info": 2}
 
 
+async def add_node_health(session: Session, status: Row) -> list[Row]:
+    """Return the nodes, with `health` where `state` would mislead: `unknown` without quorum, or `down`."""
+    nodes: list[Row] = status["nodes"]
+    if not status["quorate"]:
+        return [node if node["number"] == session.bus.node.number else node | {"health": "unknown"} for node in nodes]
+    if all(node["state"] != "offline" for node in nodes):
+        return nodes
+    try:
+        async with asyncio.timeout(min(NODE_HEALTH_TIMEOUT_SECONDS, session.remaining_seconds * 0.4)):
+            rows = (await session.call("resources", "ls", cls="ClusterNode"))["items"]
+    except (TimeoutError, CoveyError):
+        return nodes  # An older release cannot tell, and `offline` still holds.
+    down = {row["key"].get("Name") for row in rows if row["attributes"].get("State") == "down"}
+    return [
+        node | {"health": "down"} if node["state"] == "offline" and node["name"] in down else node for node in nodes
+    ]
+
+
 async def fetch_overview(session: Session, status: Row) -> Row:
-    """Return `services`, `alerts` and `failed_plugins`. `unchecked` says why a part is null or incomplete."""
+    """Return `services`, `alerts`, `failing_responses` and `failed_plugins`.
+
+    `unchecked` says why a part is null or incomplete.
+    """
     unchecked: dict[str, str] = {}
+    failing: list[Row] = []
     timeout = min(TIMEOUT_SECONDS, session.remaining_seconds * 0.8)
 
     async def attempt(work: Awaitable[list[Row]], seconds: float = timeout) -> list[Row] | str:
@@ -52,7 +78,7 @@ async def fetch_overview(session: Session, status: Row) -> Row:
         unchecked["failed_plugins"] = "only this node was checked"
     services, alerts, *plugins = await asyncio.gather(
         attempt(_services(session, status)),
-        attempt(_alerts(session, status, unchecked)),
+        attempt(_alerts(session, status, unchecked, failing)),
         *(attempt(session.call("dcm", "plugins", node=number), timeout / 2) for number in nodes.values()),
     )
     overview: Row = {}
@@ -60,6 +86,7 @@ async def fetch_overview(session: Session, status: Row) -> Row:
         overview[part] = None if isinstance(result, str) else result
         if isinstance(result, str):
             unchecked[part] = result
+    overview["failing_responses"] = None if isinstance(alerts, str) else failing
     by_node = dict(zip(nodes, plugins, strict=True))
     overview["failed_plugins"] = [
         {"node": node, "name": row["name"], "reason": row["reason"]}
@@ -90,14 +117,24 @@ async def _services(session: Session, status: Row) -> list[Row]:
     return [{field: service[field] for field in SERVICE_FIELDS} for service in services]
 
 
-async def _alerts(session: Session, status: Row, unchecked: dict[str, str]) -> list[Row]:
-    """List the alerts that have fired, most severe first."""
+async def _alerts(session: Session, status: Row, unchecked: dict[str, str], failing: list[Row]) -> list[Row]:
+    """List the alerts that have fired, most severe first, and add the responses that fail to `failing`."""
     _require_quorum(status)
     call = partial(session.call, "resources")
     conditions = await fetch_complete(call("condition_ls"), call)
     if names := [condition["name"] for condition in conditions if not condition.get("evaluable", True)]:
         unchecked["alerts"] = f"not evaluated everywhere: {', '.join(names)}"
     node_names = {node["number"]: node["name"] for node in status["nodes"]}
+    failing += [
+        {"response": entry["response"], "condition": condition["name"]}
+        | {
+            "node": node_names.get(entry["node"], str(entry["node"])),
+            "since": entry["since"],
+            "reason": entry["reason"],
+        }
+        for condition in conditions
+        for entry in condition.get("failing", ())
+    ]
     alerts = [
         {
             "condition": condition["name"],
@@ -118,12 +155,15 @@ def render_overview(data: Row) -> list[Block]:
     parts = (
         ("services", "failover services", SERVICE_FIELDS, None, "failover ls"),
         ("alerts", "alerts", ("condition", "severity", "node", "key", "since"), MAX_ROWS, "condition ls"),
+        ("failing_responses", "failing responses", FAILING_FIELDS, MAX_ROWS, "condition ls"),
         ("failed_plugins", "failed plugins", ("node", "name", "reason"), MAX_ROWS, "doctor"),
     )
     blocks: list[Block] = []
     for part, title, columns, limit, command in parts:
         rows, reason = data[part], one_line(data["unchecked"].get(part, ""))
         note = f" ({reason})" if reason else ""
+        if not rows and part == "failing_responses":  # It is known exactly if the alerts are.
+            continue
         if not rows:
             blocks += ["", f"{title}: {'unknown' if rows is None else 'none found' if reason else 'none'}{note}"]
             continue
@@ -135,4 +175,4 @@ def render_overview(data: Row) -> list[Block]:
 
 
 def _cell(row: Row, column: str) -> str:
-    return one_line(format_cell(row[column])) + (" (stale)" if column == "since" and row["stale"] else "")
+    return one_line(format_cell(row[column])) + (" (stale)" if column == "since" and row.get("stale") else "")

@@ -15,7 +15,7 @@ error: {schema: text, error: &error {code: text, message: text, hint: text}}
 answers:
   node.ls: [&node {number: int, name: text, id: text, boot_id~: text,
     state: online|offline|pending online|pending offline, addresses: [text], port: int, definition_id: text,
-    (version)~: text}]
+    (version)~: text, (health): down|unknown}]
   node.show: &node_show {<<: *node, (phase): text, (reason): text, (code): text, (waiting_for): [text]}
   node.init: {file: text, key_file~: text, key~: text, adapters: [text], written: bool}
   node.install: {unit: text, written: bool}
@@ -47,9 +47,10 @@ answers:
       (etcd): &etcd {endpoints: [text], endpoint: text, prefix: text, problem~: {message: text, hint: text,
         kind: unreachable|credentials|no_space|rolled_back|missing|obsolete|unconfigured}},
       servers: &servers [{number: int, state: primary|follower|learner|damaged|offline, voter: bool,
-        incarnation~: [int], lag~: int, (outdated): bool}]},
+        incarnation~: [int], lag~: int, (outdated): bool, (disk_full): text}]},
     (services)~: [{name: text, state: text, node~: text, reason: text}],
     (alerts)~: [{condition: text, severity: text, node: text, key: {<name>: any}, since: time, stale: bool}],
+    (failing_responses)~: [{response: text, condition: text, node: text, since: time, reason: text}],
     (failed_plugins): [{node: text, name: text, reason: text}], (unchecked): {<part>: text}}
   cluster.wait-for: *cluster
   cluster.views: [{id: [int], members: [int], joined: [int], left: [int], at~: time, boot_ids: [text], hash: text}]

@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
+from ...config.display_units import format_duration
 from ..core.command_types import CommandGroup
 from ..core.options import DURATION
 from ..core.output import Block, Fields, Table
-from ..core.quantities import format_duration
 from ..core.session import run_query
 
 command = CommandGroup(

@@ -151,6 +151,7 @@ class _Scrape:
                     samples.add(f"covey_network_{unit}", value, row["network"], row["service"], direction)
 
     async def _collect_disk(self, samples: Samples) -> None:
+        samples.add("covey_node_info", 1, self._session.bus.node.name)
         usage = shutil.disk_usage(self._session.settings.state_directory)
         samples.add("covey_state_directory_available_bytes", usage.free)
         samples.add("covey_state_directory_capacity_bytes", usage.total)

@@ -30,6 +30,7 @@ def _metric(name: str, labels: str, text: str, kind: Kind = "gauge") -> Metric:
 NODE_METRICS = (
     _metric("up", "", "Whether the node's daemon is responding."),
     _metric("collector_success", "collector", "Whether a collector got its data. If not, its series are absent."),
+    _metric("node_info", "name", "Always 1. The label is the name of this node."),
     _metric("online", "", "Whether this node is online."),
     _metric("quorate", "", "Whether this node is in contact with a quorum."),
     _metric("registry_writable", "", "Whether the registry accepts writes."),

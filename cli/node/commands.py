@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from ...config.display_units import format_duration
 from ...errors import BadArguments, CoveyError, IdentityClone, NotOnline, from_wire
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
@@ -16,7 +17,6 @@ from ..core.imports import permanent_imports
 from ..core.node_names import NODE, node_number
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Table, format_cell, print_note
-from ..core.quantities import format_duration
 from ..core.session import Session, print_local_result, run_query
 from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
 
@@ -203,7 +203,12 @@ def ls() -> int:
     pending online   a member that is still being configured
     pending offline  a member that is leaving
     offline          defined, but not currently a member
+    down             not a member, and not on purpose
+    unknown          this node has no quorum, so it cannot tell
+
+    In JSON, the last two are in `health`, and `state` is that of the last agreed view.
     """
+    from ..cluster.overview import add_node_health
     from .versions import add_versions
 
     async def request(session: Session) -> Any:
@@ -215,7 +220,7 @@ def ls() -> int:
             session.warnings.append("this node is offline: the state of other nodes is unknown")
         elif status["nodes"] and not status["quorate"]:
             session.warnings.append("this node has no quorum: the state of other nodes may be stale")
-        return await add_versions(session, status["nodes"])
+        return await add_versions(session, await add_node_health(session, status))
 
     def render(data: list[dict[str, Any]]) -> list[Block]:
         from ..cluster.commands import NODE_COLUMNS, node_rows  # Imported late, to keep it out of the daemon.

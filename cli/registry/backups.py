@@ -7,10 +7,10 @@ from typing import Any
 
 import click
 
+from ...config.display_units import format_duration, format_quantity
 from ...errors import Ambiguous, BackupDamaged, NoService, NotOnline
 from ..core.command_types import standalone_command
 from ..core.output import Block, Table, print_note
-from ..core.quantities import format_duration, format_quantity
 from ..core.session import Session, print_local_result, run_query
 
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
+from ...config.display_units import format_quantity
 from ...errors import UsageError
 from ..core.command_types import standalone_command
 from ..core.output import Block
-from ..core.quantities import format_quantity
 from ..core.session import Session, run_query
 
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
+from ...config.display_units import format_quantity
 from ...errors import CoveyError, NotFound, NoVerb, from_wire
 from ..core.command_types import standalone_command
 from ..core.node_names import NODE, node_number, require_node
 from ..core.output import Block, Fields, Table, format_cell, print_note, truncate
-from ..core.quantities import format_quantity
 from ..core.session import Session, run_query
 
 MAX_ACTION_SECONDS = 86400.0 + 60.0

@@ -11,11 +11,11 @@ from typing import Any
 import click
 
 from ... import config
+from ...config.display_units import format_duration
 from ...errors import InvalidFile
 from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
 from ..core.output import Block, Fields, Table, format_cell
-from ..core.quantities import format_duration
 from ..core.session import Session, print_local_result, run_query
 from ..core.waiting import confirm, yes_option
 
@@ -97,7 +97,7 @@ def undefine(name: str, yes: bool) -> int:
 @command.subcommand("ls", examples=["covey condition ls", "covey condition ls --all -o json"])
 @click.option("--all", "built_in", is_flag=True, help="Also list built-in conditions that have no alerts.")
 def ls(built_in: bool) -> int:
-    """List conditions and the number of resources for which each is firing.
+    """List conditions, their responses and the number of resources for which each is firing.
 
     The status shows failing responses, alerts whose resources are gone or orphaned, and why a condition is not
     evaluable.
@@ -110,12 +110,19 @@ def ls(built_in: bool) -> int:
                 row["class"],
                 row["event"],
                 row.get("severity", "warning"),
+                ", ".join(row.get("responses", ())) or None,
                 len(row["fired"]),
                 _format_status(row),
             )
             for row in data
         ]
-        return [Table(("name", "class", "event", "severity", "fired", "status"), rows, "no conditions are defined")]
+        return [
+            Table(
+                ("name", "class", "event", "severity", "responses", "fired", "status"),
+                rows,
+                "no conditions are defined",
+            )
+        ]
 
     return run_query(
         lambda session: _query(session, "condition_ls", **({"built_in": True} if built_in else {})), render

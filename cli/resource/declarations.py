@@ -7,9 +7,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from ...config.display_units import format_quantity
 from ...errors import CoveyError
 from ..core.output import format_cell
-from ..core.quantities import format_quantity
 from ..core.session import Session
 from .unknown_values import value_text
 

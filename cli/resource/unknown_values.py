@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from ...config.display_units import format_duration
 from ..core.output import format_cell
-from ..core.quantities import format_duration
 
 UNKNOWN = "unknown"
 

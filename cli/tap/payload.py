@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from ...config.display_units import format_quantity
 from ..core.output import binary_field, format_cell, one_line, to_plain
-from ..core.quantities import format_quantity
 
 if TYPE_CHECKING:
     from ...bus.capture.record import Record

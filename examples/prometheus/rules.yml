@@ -172,7 +172,11 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: The state directory of {{ $labels.instance }} has less than 5% free space.
+          summary: >-
+            The state directory of
+            {{ with printf "covey_node_info{job='covey', instance=%q}" $labels.instance | query -}}
+            {{ . | first | label "name" }}{{ else }}{{ $labels.instance }}{{ end }}
+            has less than 5% free space.
           description: Free some space. A registry server with a full disk cannot store writes.
 
       - alert: CoveyPluginFailed

@@ -247,3 +247,18 @@ tests:
           - {labels: '{alertname="CoveyResourcesUnreadable", instance="1", class="Disk"}', value: 1}
           - {labels: '{alertname="CoveyResourcesOmitted", instance="1", class="Disk"}', value: 1}
           - {labels: '{alertname="CoveyCollectorFailing", instance="1", collector="alerts"}', value: 1}
+
+  - name: a full disk is reported with the name of its node
+    interval: 1m
+    input_series:
+      - {series: 'covey_node_info{job="covey", cluster="a", instance="1", name="n3"}', values: '1x5'}
+      - {series: 'covey_state_directory_capacity_bytes{job="covey", cluster="a", instance="1"}', values: '100x5'}
+      - {series: 'covey_state_directory_available_bytes{job="covey", cluster="a", instance="1"}', values: '1x5'}
+    alert_rule_test:
+      - alertname: CoveyStateDiskFull
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: covey, cluster: a, instance: '1', severity: critical}
+            exp_annotations:
+              summary: The state directory of n3 has less than 5% free space.
+              description: Free some space. A registry server with a full disk cannot store writes.

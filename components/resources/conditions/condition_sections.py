@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
+from ....config.built_in_conditions import has_built_in_severity
 from ....config.fields.quantities import format_seconds, validate_duration
-from ....controllers.schema.classes import from_wire
+from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.selection import field_types
 from ....errors import Refused
 from ...registry.client import read_all
@@ -20,13 +21,14 @@ from .response_checks import exposure_warnings, find_unusable_files, needs_admin
 
 if TYPE_CHECKING:
     from ....config.conditions import Attributes
+    from .review import Describe
 
 
 class ConditionSections:
     """The `Owner` of conditions and responses.
 
-    `class_attributes` describes classes, `find_incompatibilities` warns of nodes that cannot evaluate conditions, and
-    `delete_records` deletes the history of a deleted condition.
+    `class_attributes` and `describe` describe classes, `find_incompatibilities` warns of nodes that cannot evaluate
+    conditions, and `delete_records` deletes the history of a deleted condition.
     """
 
     sections = ("conditions", "responses")
@@ -35,21 +37,30 @@ class ConditionSections:
         self,
         bus: Client,
         class_attributes: Callable[[Iterable[str]], Awaitable[Attributes]],
+        describe: Describe,
         find_incompatibilities: Callable[[Mapping[str, Any]], Awaitable[list[str]]],
         delete_records: Callable[[str], Awaitable[None]],
     ) -> None:
         self._bus = bus
         self._class_attributes = class_attributes
+        self._describe = describe
         self._find_incompatibilities = find_incompatibilities
         self._delete_records = delete_records
 
     async def plan(self, file: ClusterFile) -> Plan:
         from ....config.cluster_file import Sections
-        from ....config.conditions import ConditionSection, ResponseSection, condition_problems, stored_form
+        from ....config.conditions import (
+            ConditionSection,
+            FileWithConditions,
+            ResponseSection,
+            condition_problems,
+            stored_form,
+        )
         from ....config.loading.error_locator import Problem
+        from .review import review_definitions
 
         models: dict[str, Any] = {"conditions": ConditionSection, "responses": ResponseSection}
-        parsed = await asyncio.to_thread(Sections, file.text, file.name, models, "condition.")
+        parsed = await asyncio.to_thread(Sections, file.text, file.name, models, "condition.", base=FileWithConditions)
         guard_revision, stored = await revision_of(self._bus, DEFINITIONS_GUARD_KEY), await self._read_stored()
         plan, after = Plan(), {}
         for section, current in stored.items():
@@ -90,7 +101,12 @@ class ConditionSections:
             await require_support(self._bus, changed)
         except Refused as error:
             problems.append(Problem(("responses",), "cluster.refused", error.message, error.hint, at_key=True))
-        plan.findings = await asyncio.to_thread(parsed.findings, problems)
+
+        async def describe(cls: str) -> Sequence[ClassDescription]:
+            return [from_wire(file.classes[cls].description)] if cls in file.classes else await self._describe(cls)
+
+        mistakes, warnings = await review_definitions(after["conditions"], after["responses"], plan.put, describe)
+        plan.findings = await asyncio.to_thread(parsed.findings, [*problems, *mistakes])
 
         if any(change.section == "responses" and needs_admin(change.before, change.after) for change in plan.changes):
             plan.role = Role.ADMIN
@@ -99,7 +115,7 @@ class ConditionSections:
             plan.warnings = await self._find_incompatibilities(
                 {name: value for name, value in conditions.items() if value["class"] not in file.classes}
             )
-            plan.warnings += exposure_warnings(changed)
+            plan.warnings += warnings + exposure_warnings(changed)
             if file.role >= Role.ADMIN:  # Otherwise a plan would reveal which files exist.
                 plan.warnings += [message for _, message in await find_unusable_files(self._bus, changed)]
         return plan
@@ -133,6 +149,8 @@ def written_form(stored: Mapping[str, Any]) -> dict[str, Any]:
         written[key] = short if validate_duration(short) == stored[key] else f"{stored[key]}s"
     if "samples" in stored:
         written["samples"] = "{} of {}".format(*stored["samples"])
+    if has_built_in_severity(stored):
+        written.setdefault("severity", "warning")
     return written
 
 

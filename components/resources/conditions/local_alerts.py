@@ -21,6 +21,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background, Driver
 from ....config.atomic_files import write_atomic
 from ....controllers.api.base import Node
+from ....controllers.schema.classes import ClassDescription
 from ..messages import ConditionsChanged, ReadStored, ResponsesFinished, StoredItems, Write, Written
 from ..model.condition_definitions import (
     BUILT_IN_CONDITIONS,
@@ -101,7 +102,13 @@ class LocalAlerts:
     """Delivers the responses to alerts whose state the caller determines. `directory` is that of the cluster."""
 
     def __init__(
-        self, bus: Client, background: Background, node: Node, directory: Path, format_time: Callable[[float], str]
+        self,
+        bus: Client,
+        background: Background,
+        node: Node,
+        directory: Path,
+        format_time: Callable[[float], str],
+        descriptions: Mapping[str, ClassDescription] | None = None,
     ) -> None:
         self._background = background
         self._node = node.number
@@ -111,7 +118,7 @@ class LocalAlerts:
         self._saving = asyncio.Lock()
         self._revisions = itertools.count(2)  # Loaded records have the revision 1.
         self._driver = Driver(_Machine(node.number, format_time), self._perform)
-        self._responder = Responder(bus, background, node, self._driver.feed)
+        self._responder = Responder(bus, background, node, self._driver.feed, descriptions)
         self._feed_definitions()
 
     @property

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from ....config.body_templates import render_body
+from ....config.display_units import format_quantity
 from ....controllers.commands.subprocesses import as_text
+from ....controllers.schema.classes import Attribute, ClassDescription
 from ....controllers.schema.key_notation import key_text
 from ..model.condition_definitions import UNRESOLVED, Condition, Record, Transition, Webhook
+from ..model.health_classes import HEALTH_CLASSES
 
 ALERTMANAGER_MISSED_REMINDERS = 4
 """Alertmanager is told to keep an alert for this many `repeat` periods, as Prometheus does with its own."""
 
 MIN_ALERTMANAGER_LIFETIME_SECONDS = 300.0
+
+LATE_SECONDS = 10.0
+"""A message that is sent this long after its transition says when that was."""
 
 _STATUS_EXPLANATIONS = {"gone": "it disappeared while the alert was active"}
 
@@ -39,25 +46,54 @@ def build_payload(condition: Condition, record: Record, transition: Transition, 
     }
 
 
-def format_transition(payload: Mapping[str, Any], node_name: str = "") -> str:
-    """Format a transition as a line of text. Without `node_name`, the node is given by number."""
-    values = _format_values(payload["values"])
-    resource = f"{payload['class']} {key_text(payload['key'])} on node {node_name or payload['node']}"
-    details = [
-        text for text in (resource, values, _STATUS_EXPLANATIONS.get(payload["what"]), payload.get("reason")) if text
-    ]
+def format_transition(payload: Mapping[str, Any], node_name: str = "", values: Mapping[str, Any] | None = None) -> str:
+    """Format a transition as a line of text.
+
+    Without `node_name`, the node is given by number. `values` are shown instead of those in the payload.
+    """
+    resource = f"{payload['class']} {key_text(payload['key'])}"
+    if payload["class"] not in HEALTH_CLASSES:  # The key or the values of these name the node, if one is concerned.
+        resource += f" on node {node_name or payload['node']}"
+    shown = _format_values(payload["values"] if values is None else values)
+    details = ": ".join(
+        filter(None, (resource, shown, _STATUS_EXPLANATIONS.get(payload["what"]), payload.get("reason")))
+    )
+    if payload["what"] == "rearmed":
+        return f"{payload['condition']} resolved: {details}"
     state = payload["what"] + (f" (reminder {payload['reminder']})" if payload["reminder"] else "")
-    return f"{payload['severity']}: {payload['condition']} {state}: {': '.join(details)}"
+    summary = f"{payload['summary'].rstrip('.')}. " if payload["summary"] and payload["what"] == "fired" else ""
+    return f"{payload['severity']}: {payload['condition']} {state}: {summary}{details}"
 
 
-def webhook_body(webhook: Webhook, payload: Mapping[str, Any], repeat: float, now: datetime) -> bytes:
+def readable_values(condition: Condition, values: Mapping[str, Any], description: ClassDescription) -> dict[str, Any]:
+    """Return the values that the condition tests and the texts that explain them, with their units."""
+    tested = set(re.findall(r"[\w@]+", f"{condition.event} {condition.rearm}"))
+    attributes = {attribute.name: attribute for attribute in description.attributes}
+    readable = {}
+    for name, value in values.items():
+        if name in tested or (isinstance(value, str) and name not in description.key):
+            attribute = attributes.get(name.removesuffix("@prev"))
+            readable[name] = value if attribute is None else _with_unit(value, attribute)
+    return readable
+
+
+def _with_unit(value: Any, attribute: Attribute) -> Any:
+    scaled = format_quantity(value, attribute.unit, attribute.type)
+    if isinstance(scaled, bool) or not isinstance(scaled, int | float) or attribute.unit in (None, "", "1"):
+        return scaled
+    return f"{_format_value(scaled)}{'' if attribute.unit == '%' else ' '}{attribute.unit}"
+
+
+def webhook_body(
+    webhook: Webhook, payload: Mapping[str, Any], repeat: float, now: datetime, values: Mapping[str, Any] | None = None
+) -> bytes:
     """Return the body of a request. `payload` includes the names of the cluster and the node."""
-    details = {
-        **payload,
-        # Transitions are numbered from 1 again when a record is deleted, and a receiver may remember ids for longer.
-        "id": f"{payload['id']}@{payload['at']}",
-        "message": f"[{payload['cluster']}] {format_transition(payload, payload['node_name'])}",
-    }
+    message = f"[{payload['cluster']}] {format_transition(payload, payload['node_name'], values)}"
+    at = datetime.fromisoformat(payload["at"])
+    if (now - at).total_seconds() > LATE_SECONDS:
+        message += f" (at {at.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC)"
+    # Transitions are numbered from 1 again when a record is deleted, and a receiver may remember ids for longer.
+    details = {**payload, "id": f"{payload['id']}@{payload['at']}", "message": message}
     if webhook.body is not None:
         return render_body(webhook.body, webhook.content_type, _placeholder_texts(details), webhook.escape == "html")
     is_alertmanager = webhook.format == "alertmanager"
@@ -65,8 +101,12 @@ def webhook_body(webhook: Webhook, payload: Mapping[str, Any], repeat: float, no
 
 
 def _placeholder_texts(details: Mapping[str, Any]) -> dict[str, str]:
-    texts = {name: as_text(value) for name, value in details.items()}
-    texts |= {f"{part}.{name}": as_text(value) for part in ("key", "values") for name, value in details[part].items()}
+    texts = {"reason": ""} | {name: as_text(value) for name, value in details.items()}
+    texts |= {
+        f"{part}.{name}": "unknown" if value is None else as_text(value)
+        for part in ("key", "values")
+        for name, value in details[part].items()
+    }
     return texts | {"key": key_text(details["key"]), "values": _format_values(details["values"])}
 
 
@@ -84,6 +124,10 @@ def _alertmanager_alert(details: Mapping[str, Any], repeat: float, now: datetime
 
 def _format_values(values: Mapping[str, Any]) -> str:
     """Format values for a person, who needs neither empty ones nor all digits of a measurement."""
-    rounded = {name: round(value, 3) for name, value in values.items() if isinstance(value, float) and abs(value) >= 1}
-    texts = {name: "unknown" if value is None else as_text(value) for name, value in {**values, **rounded}.items()}
-    return ", ".join(f"{name} {text}" for name, text in texts.items() if text)
+    return ", ".join(f"{name} {text}" for name, value in values.items() if (text := _format_value(value)))
+
+
+def _format_value(value: Any) -> str:
+    if value is None:
+        return "unknown"
+    return as_text(round(value, 3) if isinstance(value, float) and abs(value) >= 1 else value)

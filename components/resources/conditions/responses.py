@@ -19,27 +19,39 @@ from ....config.fields.time_windows import is_in_window
 from ....controllers.api.base import Node, Resource
 from ....controllers.commands import subprocesses
 from ....controllers.runtime.executor import Executor
+from ....controllers.schema.classes import ClassDescription, from_wire
 from ....errors import CoveyError, Failed, Timeout
 from ....plugins.tracebacks import PluginRoot
-from ..messages import ResponsesFinished
+from ..messages import SERVICE, ResponsesFinished
 from ..model.condition_definitions import Response, Webhook
 from .alert_store import RecordedTransition
 from .delivery import Attempt
-from .payloads import build_payload, format_transition, webhook_body
+from .payloads import build_payload, format_transition, readable_values, webhook_body
 
 log = logging.getLogger(__name__)
 
 KILL_MARGIN_SECONDS = 5.0
 """Extra seconds after a response's deadline for its thread to stop it."""
 
+DESCRIBE_TIMEOUT_SECONDS = 1.0
+"""How long a message waits for the units of its values."""
+
 MAX_OUTCOME_CHARACTERS = 500
 """Outcomes are stored in the alert's record, and are cut to this length."""
 
 
 class Responder:
-    """Runs responses on one node."""
+    """Runs responses on one node. `descriptions` has the classes that need no request to be described."""
 
-    def __init__(self, bus: Client, background: Background, node: Node, feed: Callable[[Any], None]) -> None:
+    def __init__(
+        self,
+        bus: Client,
+        background: Background,
+        node: Node,
+        feed: Callable[[Any], None],
+        descriptions: Mapping[str, ClassDescription] | None = None,
+    ) -> None:
+        self._descriptions = descriptions or {}
         self._bus = bus
         self._background = background
         self.node = node
@@ -88,7 +100,9 @@ class Responder:
         if response.command:
             return await self._run_command(attempt.name, response, payload)
         if response.webhook:
-            body = webhook_body(response.webhook, payload, response.repeat, wall_clock.now())
+            body = webhook_body(
+                response.webhook, payload, response.repeat, wall_clock.now(), await self._readable_values(attempt)
+            )
             return await self._post(attempt.name, response.webhook, body, response.deadline)
         if response.event:
             await self._bus.publish(response.event, payload)
@@ -120,6 +134,22 @@ class Responder:
             )
         except Timeout:  # Only the steps before the request can outlast its timeout.
             raise Failed(f"no connection within {timeout:g} s") from None
+
+    async def _readable_values(self, attempt: Attempt) -> Mapping[str, Any]:
+        """Return the values for a message. Without a description of the class, they have no units."""
+        record, values = attempt.record, attempt.transition.values
+        if not values:
+            return values
+        description = self._descriptions.get(record.cls)
+        if description is None:
+            try:
+                described = await self._bus.call(
+                    SERVICE, "class", cls=record.cls, here=True, timeout=DESCRIBE_TIMEOUT_SECONDS
+                )
+            except CoveyError:
+                return values
+            description = from_wire(described)
+        return readable_values(attempt.condition, values, description)
 
     async def _node_name(self, number: int) -> str:
         """Return the name of the node that an alert is about, or "" if it is no longer defined."""

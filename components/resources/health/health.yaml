@@ -20,6 +20,7 @@ classes:
       Servers:           {type: uint32, kind: dynamic, summary: Number of voting servers.}
       FailedServers:     {type: uint32, kind: dynamic, summary: 'Voting servers that are offline, corrupt or out of disk space.'}
       FailuresTolerated: {type: uint32, kind: dynamic, summary: How many more servers can fail.}
+      Reason:            {type: string, kind: dynamic, summary: 'Which servers have failed, and how.'}
       Writable:          {type: bool, kind: dynamic, summary: Whether the registry accepts writes.}
     poll: {every: 10s}
   FailoverService:
@@ -54,6 +55,7 @@ classes:
     attributes:
       Name:             {type: string, kind: persistent, summary: The node's name.}
       Quorate:          {type: bool, kind: dynamic, summary: Whether the node has quorum; null while it joins or leaves.}
+      Reason:           {type: string, kind: dynamic, summary: 'Without quorum, the nodes that it cannot reach and the servers whose disks are full.'}
       StateFree:        {type: uint64, kind: dynamic, unit: By, summary: Free space for the state directory.}
       StatePercentUsed: {type: float64, kind: dynamic, unit: '%', summary: Used share of that file system.}
     poll: {every: 10s}

@@ -56,14 +56,21 @@ def node_row(node: Mapping[str, Any], departure: Departure | None, is_expected: 
     return Row(node["name"], node["number"], {"Number": node["number"], "State": state, "Reason": reason})
 
 
-def registry_listing(registry: Mapping[str, Any]) -> Listing:
-    """Describe the registry's part of `cluster status`."""
+def registry_listing(registry: Mapping[str, Any], names: Mapping[int, str] | None = None) -> Listing:
+    """Describe the registry's part of `cluster status`. `names` has the node names."""
     voters = [server for server in registry["servers"] if server.get("voter", True)]
-    failed = sum(server["state"] in ("offline", "damaged") or "disk_full" in server for server in voters)
+    failures = [
+        f"{(names or {}).get(server['number'], server['number'])} is {how}"
+        for server in voters
+        for how in ["out of disk space" if "disk_full" in server else server["state"]]
+        if how in ("offline", "damaged", "out of disk space")
+    ]
+    failed = len(failures)
     values = {
         "Servers": len(voters),
         "FailedServers": failed,
         "FailuresTolerated": max(registry["tolerates"] - failed, 0) if "tolerates" in registry else None,
+        "Reason": " and ".join(failures),
         "Writable": registry["writable"],
     }
     return Listing([Row("registry", None, values)])

@@ -61,7 +61,9 @@ class HealthMonitor:
         format_time: Callable[[float], str],
     ) -> None:
         self.classes = classes
-        self.local_alerts = LocalAlerts(context.bus, background, node, Path(context.local.folder), format_time)
+        self.local_alerts = LocalAlerts(
+            context.bus, background, node, Path(context.local.folder), format_time, classes.descriptions
+        )
         self._own_alerts = OwnAlerts(self.local_alerts, classes.descriptions[NODE_HEALTH])
         self._bus = context.bus
         self._settings = settings
@@ -70,7 +72,9 @@ class HealthMonitor:
         self._election = Election(context.bus, node.number)
         self._machine = HealthMachine(node.number, secrets.token_hex(8), settings, classes.descriptions, format_time)
         self._runner = EffectRunner(context.bus, self._machine, background)
-        self._runner.on("respond", Responder(context.bus, background, node, self._runner.feed).respond)
+        self._runner.on(
+            "respond", Responder(context.bus, background, node, self._runner.feed, classes.descriptions).respond
+        )
         self._runner.on("log_transition", log_transition)
         self._runner.on("bad_condition", lambda body: log.warning("cannot evaluate %(name)s: %(reason)s", body))
         self._definitions: ConditionsChanged | None = None

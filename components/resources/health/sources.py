@@ -6,6 +6,7 @@ import asyncio
 import shutil
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from itertools import compress
 from typing import Any
 
 from ....bus import wall_clock
@@ -14,7 +15,7 @@ from ....errors import CoveyError
 from ...sections.departures import Departure, delete_departure, read_departures, record_departure
 from ..messages import SERVICE
 from ..model.health_classes import CLUSTER_NODE, CLUSTER_REGISTRY, FAILOVER_SERVICE, NODE_HEALTH
-from .listings import Listing, Row, finding_listing, node_row, registry_listing, service_listing
+from .listings import MAX_TEXT_LENGTH, Listing, Row, finding_listing, node_row, registry_listing, service_listing
 
 JOIN_GRACE_SECONDS = 60.0
 """How long a node may take to join: after this node's start, after its definition, or while it says that it joins."""
@@ -70,7 +71,7 @@ class HealthSources:
             if cls == CLUSTER_NODE:
                 return await self._read_nodes(status["nodes"])
             if cls == CLUSTER_REGISTRY:
-                return registry_listing(status["registry"])
+                return registry_listing(status["registry"], {node["number"]: node["name"] for node in status["nodes"]})
             if cls == FAILOVER_SERVICE:
                 return await self._read_services(status["nodes"])
             return await self._read_findings(status)
@@ -84,11 +85,35 @@ class HealthSources:
         if self.is_leaving and not quorate:  # A node gives up quorum when it leaves, which is not a loss.
             quorate = None
         values: dict[str, Any] = {"Quorate": quorate, "StateFree": None, "StatePercentUsed": None}
+        values["Reason"] = await self._explain_lost_quorum() if quorate is False else ""
         with suppress(OSError):
             _, used, free = await self._context.run_blocking(shutil.disk_usage, local.state_dir)
             if used + free:  # Some file systems report no size.
                 values |= {"StateFree": free, "StatePercentUsed": round(100 * used / (used + free), 1)}
         return Listing([Row(local.node_name, local.node, values)])
+
+    async def _explain_lost_quorum(self) -> str:
+        """Name the nodes that do not respond, and the registry servers that cannot vote for lack of space."""
+        names = {number: node["name"] for number, node in sorted(self._context.local.nodes.items())}
+
+        async def is_silent(number: int) -> bool:
+            try:
+                await self._bus.call("bus", "ping", node=number, timeout=PROBE_TIMEOUT_SECONDS)
+            except CoveyError:
+                return True
+            return False
+
+        async def full_disks() -> list[str]:
+            with suppress(CoveyError):
+                status = await self._bus.call("registry", "status", timeout=2 * PROBE_TIMEOUT_SECONDS)
+                full = [server["number"] for server in status["servers"] if "disk_full" in server]
+                return [f"the disk of {names.get(number, number)} is full" for number in full]
+            return []
+
+        reasons, silent = await asyncio.gather(full_disks(), asyncio.gather(*map(is_silent, names)))
+        if unreachable := list(compress(names.values(), silent)):
+            reasons.append(f"it cannot reach {', '.join(unreachable)}")
+        return " and ".join(reasons)[:MAX_TEXT_LENGTH]
 
     async def _read_nodes(self, nodes: list[dict[str, Any]]) -> Listing:
         # A node records its departure before it leaves the view, so the departures must be read after the view.

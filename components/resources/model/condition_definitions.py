@@ -13,7 +13,8 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
-from .health_classes import CLUSTER_NODE, CLUSTER_REGISTRY, CLUSTER_SCOPE, FAILOVER_SERVICE, NODE_HEALTH
+from ....config.built_in_conditions import DEFINITIONS
+from .health_classes import CLUSTER_NODE, CLUSTER_SCOPE, NODE_HEALTH
 
 CONDITIONS_PREFIX = "/conditions/"
 RESPONSES_PREFIX = "/responses/"
@@ -84,42 +85,7 @@ class Condition(msgspec.Struct, frozen=True, omit_defaults=True):
 
 NODE_DOWN = "node-down"
 
-BUILT_IN_CONDITIONS = {
-    "resource-unreadable": Condition(
-        cls=EVERY_CLASS, event="unreadable()", duration=30.0, summary="A resource cannot be read."
-    ),
-    NODE_DOWN: Condition(cls=CLUSTER_NODE, event='State == "down"', severity="critical", summary="A node is down."),
-    "service-down": Condition(
-        cls=FAILOVER_SERVICE,
-        event='Down == true && State != "blocked"',
-        rearm="Down == false",
-        duration=30.0,
-        severity="critical",
-        summary="A failover service is not running.",
-    ),
-    "service-blocked": Condition(
-        cls=FAILOVER_SERVICE,
-        event='State == "blocked"',
-        severity="critical",
-        summary="A failover service could not be stopped, so no node starts it.",
-    ),
-    "registry-at-risk": Condition(
-        cls=CLUSTER_REGISTRY,
-        event="FailedServers > 0 && FailuresTolerated == 0",
-        duration=30.0,
-        summary="A registry server has failed, and the loss of another would stop the cluster.",
-    ),
-    "quorum-lost": Condition(
-        cls=NODE_HEALTH, event="Quorate == false", severity="critical", summary="A node has lost quorum."
-    ),
-    "state-disk-full": Condition(
-        cls=NODE_HEALTH,
-        event="StateFree < 64MiB && StatePercentUsed > 90",
-        rearm="StateFree > 128MiB || StatePercentUsed < 80",
-        severity="critical",
-        summary="The disk of a node's state directory is full.",
-    ),
-}
+BUILT_IN_CONDITIONS = msgspec.convert(DEFINITIONS, dict[str, Condition])
 """Conditions that apply unless one of the same name is defined. They are not stored, so their revision is 0."""
 
 

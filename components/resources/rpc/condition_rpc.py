@@ -83,19 +83,27 @@ class ConditionHandlers:
         """Define the conditions and responses in a file, and return their names as `{conditions, responses}`.
 
         Replaces existing definitions with the same names. Raises InvalidFile with all findings. `warnings` is present
-        if a condition does not fit every node's class, or a webhook's secret is exposed or missing.
+        if a condition does not fit every node's class or may notify nobody, or a webhook has a problem.
         """
         from ....config.conditions import classes_in, load_conditions
+        from ..conditions.review import review_definitions
 
         data = text.encode()
         stored = await self._read_responses()
-        parsed = load_conditions(data, file, await self._class_attributes(classes_in(data)), stored.values)
+        attributes = await self._class_attributes(classes_in(data))
+        parsed = load_conditions(data, file, attributes, stored.values)
         responses = parsed.plain("responses")
         for name, response in responses.items():
             _require_role(request, stored.values.get(name), response)
         await require_support(self._bus, responses)
         new = {f"{CONDITIONS_PREFIX}{name}": value for name, value in parsed.plain("conditions").items()}
         new |= {f"{RESPONSES_PREFIX}{name}": value for name, value in responses.items()}
+        conditions = Stored(CONDITIONS_PREFIX, await read_all(self._bus, CONDITIONS_PREFIX)).values
+        mistakes, warnings = await review_definitions(
+            {**conditions, **parsed.plain("conditions")}, {**stored.values, **responses}, new, self._describe
+        )
+        if mistakes:
+            load_conditions(data, file, attributes, stored.values, mistakes)  # This raises them with their positions.
         then = [{"op": "put", "key": key, "value": value} for key, value in new.items()]
         names = {"conditions": sorted(parsed.conditions), "responses": sorted(parsed.responses)}
         checked = {name for condition in parsed.conditions.values() for name in condition.responses} - responses.keys()
@@ -107,7 +115,7 @@ class ConditionHandlers:
         await self._commit(
             request, "condition_define", [*then, TOUCH_GUARD_KEY], names, compare, "a response that the file uses"
         )
-        warnings = await self._find_incompatibilities(parsed.plain("conditions"))
+        warnings += await self._find_incompatibilities(parsed.plain("conditions"))
         warnings += exposure_warnings(responses)
         warnings += [message for _, message in await find_unusable_files(self._bus, responses)]
         return {**names, "warnings": warnings} if warnings else names
@@ -127,11 +135,15 @@ class ConditionHandlers:
     async def condition_ls(self, *, built_in: bool = False) -> list[dict[str, Any]]:
         """List the conditions with their `fired` and `gone` alerts, whether they are `evaluable`, and any `problems`.
 
-        Built-in conditions are listed if they have alerts, or if `built_in` is set.
+        Built-in conditions are listed if they have alerts or failing responses, or if `built_in` is set.
         """
         rows = [report.summary() for report in await self._status.reports(await self._status.definitions())]
         return self._large_results.return_or_store(
-            [row for row in rows if built_in or not row.get("built_in") or row["fired"] or row["gone"]]
+            [
+                row
+                for row in rows
+                if built_in or not row.get("built_in") or row["fired"] or row["gone"] or row["failing"]
+            ]
         )
 
     @verb()
@@ -277,7 +289,7 @@ class ConditionHandlers:
 
     @verb(Role.OPERATOR)
     async def response_show(self, *, name: str) -> dict[str, Any]:
-        """Return a response, the `conditions` that use it and its `last` outcomes, newest first."""
+        """Return a response, the `conditions` that use or inherit it, and its `last` outcomes, newest first."""
         item = await self._require_response(name)
         last = [
             {
@@ -292,7 +304,7 @@ class ConditionHandlers:
             for entry in record.last
             if name in entry.due or name in entry.outcomes
         ]
-        users = [_name_of(user, CONDITIONS_PREFIX) for user in await self._conditions_using(name)]
+        users = [user for user, each in (await self._status.definitions()).items() if name in each.get("responses", ())]
         last = [entry for entry in last if entry["condition"] in users]
         return {
             **_with_name(item, RESPONSES_PREFIX),
@@ -302,7 +314,9 @@ class ConditionHandlers:
 
     def sections(self) -> ConditionSections:
         """Return the owner of the conditions and responses in a cluster file."""
-        return ConditionSections(self._bus, self._class_attributes, self._find_incompatibilities, self._delete_records)
+        return ConditionSections(
+            self._bus, self._class_attributes, self._describe, self._find_incompatibilities, self._delete_records
+        )
 
     async def _find_incompatibilities(self, conditions: Mapping[str, Any]) -> list[str]:
         """Return a warning for each version of a class that a condition does not fit."""
@@ -339,6 +353,9 @@ class ConditionHandlers:
         return [*await self._cluster.variants.fetch_variants(cls)] or [
             (from_wire(await self._cluster.variants.describe(cls)), [])
         ]
+
+    async def _describe(self, cls: str) -> list[ClassDescription]:
+        return [description for description, _ in await self._descriptions(cls)]
 
     async def _compile_rules(self, condition: Condition, cls: str) -> tuple[Rule, dict[int, Rule | None]]:
         """Compile a condition: a default rule, and each node's rule or None. Raises BadExpression if none fits."""

@@ -25,7 +25,7 @@ def healthy(bus):
     bus.responses["dcm", "cluster_status"] = STATUS
     bus.responses["dcm", "plugins"] = [{"name": "host", "state": "running", "reason": ""}]
     bus.responses["failover", "ls"] = NoService("no service failover")
-    bus.responses["registry", "ls"] = {"items": []}
+    bus.responses["registry", "ls"] = bus.responses["resources", "ls"] = {"items": []}
     bus.responses["resources", "condition_ls"] = []
 
 
@@ -70,3 +70,28 @@ def test_without_quorum_only_this_node_is_asked(covey, bus):
 def test_a_condition_that_is_not_evaluated_is_mentioned(covey, bus):
     bus.responses["resources", "condition_ls"] = [condition("full", "info", 0) | {"evaluable": False}]
     assert "alerts: none found (not evaluated everywhere: full)" in covey("cluster", "status").stdout
+
+
+def states(result):
+    return [line.split()[2] for line in result.stdout.splitlines() if line.split()[1:2] in (["n1"], ["n2"], ["n3"])]
+
+
+def test_without_quorum_other_nodes_are_unknown(covey, bus):
+    bus.responses["dcm", "cluster_status"] = STATUS | {"quorate": False}
+    result = covey("cluster", "status")
+    assert states(result) == ["online", "unknown", "unknown"] and "1 of 3 online, 2 unknown" in result.stdout
+    nodes = json.loads(covey("cluster", "status", "-o", "json").stdout)["data"]["nodes"]
+    assert [node["state"] for node in nodes] == ["online", "online", "offline"]
+
+
+@pytest.mark.parametrize("state", ["down", "offline"])
+def test_a_node_that_is_down_is_told_from_one_that_is_offline(covey, bus, state):
+    bus.responses["resources", "ls"] = {"items": [{"key": {"Name": "n3"}, "attributes": {"State": state}}]}
+    assert states(covey("cluster", "status")) == ["online", "online", state]
+
+
+def test_a_failing_response_is_shown_after_its_alert_has_resolved(covey, bus):
+    failing = [{"response": "chat", "node": 2, "alerts": 1, "since": SINCE, "reason": "refused"}]
+    bus.responses["resources", "condition_ls"] = [condition("full", "info", 0) | {"failing": failing}]
+    rows = [line.split() for line in covey("cluster", "status").stdout.splitlines()]
+    assert ["chat", "full", "n2", SINCE, "refused"] in rows

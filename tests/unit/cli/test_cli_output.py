@@ -22,7 +22,7 @@ from covey.cli.core.output import (
     print_result,
     to_plain,
 )
-from covey.cli.core.quantities import format_quantity
+from covey.config.display_units import format_quantity
 
 
 def test_json_output_has_an_envelope(covey, bus) -> None:

@@ -117,7 +117,7 @@ def test_the_built_in_condition_fires_when_a_resource_stays_unreadable(rig: Any)
         finish_read(rig, None)
         assert rig.now < began + 120
     (logged,) = [body for what, body in rig.notifications if what == "log_transition"]
-    assert "fired: Disk 0 on node 1: boom" in format_transition(
+    assert "fired: A resource cannot be read. Disk 0 on node 1: boom" in format_transition(
         build_payload(logged.condition, logged.record, logged.transition)
     )
     finish_read(rig, 5)

@@ -112,9 +112,10 @@ def test_an_absent_node_is_down_unless_it_has_a_reason(kind: Any, age: float, is
 def test_the_registry_is_at_risk_only_after_a_failure(tolerates: int, states: list[str], fires: bool) -> None:
     servers = [{"state": "follower", "disk_full": "full"} if state == "full" else {"state": state} for state in states]
     node = Evaluating()
+    numbered = [server | {"number": number} for number, server in enumerate(servers, 1)]
     for _ in range(2):
         node.read(
-            "ClusterRegistry", registry_listing({"servers": servers, "tolerates": tolerates, "writable": True}), 31
+            "ClusterRegistry", registry_listing({"servers": numbered, "tolerates": tolerates, "writable": True}), 31
         )
     assert node.history("registry-at-risk", "registry") == (["fired"] if fires else [])
 
@@ -189,3 +190,10 @@ def test_the_manuals_examples_are_valid_and_keep_the_built_in_rules() -> None:
     replacements, _ = (load_conditions(text.encode(), "", attributes).plain("conditions") for text in examples)
     for name, value in replacements.items():
         assert msgspec.convert(value, Condition).rules_digest == BUILT_IN_CONDITIONS[name].rules_digest
+    assert BUILT_IN_CONDITIONS.keys() - replacements.keys() == {"quorum-lost", "state-disk-full"}
+
+
+def test_the_registry_names_its_failed_servers() -> None:
+    servers = [{"number": 2, "state": "offline"}, {"number": 3, "state": "follower", "disk_full": "no space"}]
+    (row,) = registry_listing({"servers": servers, "writable": False}, {2: "n2", 3: "n3"}).rows
+    assert row.values is not None and row.values["Reason"] == "n2 is offline and n3 is out of disk space"

@@ -15,9 +15,17 @@ from typing import Any
 from urllib.parse import parse_qs
 
 import pytest
-from covey.components.resources.conditions.payloads import build_payload, webhook_body
+from covey.components.resources.conditions.payloads import build_payload, readable_values, webhook_body
 from covey.components.resources.conditions.webhook import post
-from covey.components.resources.model.condition_definitions import Condition, Record, SecretFile, Transition, Webhook
+from covey.components.resources.health.classes import load_descriptions
+from covey.components.resources.model.condition_definitions import (
+    BUILT_IN_CONDITIONS,
+    Condition,
+    Record,
+    SecretFile,
+    Transition,
+    Webhook,
+)
 from covey.config.body_templates import FIELDS, FORM, TEXT
 from covey.errors import Failed
 from support.certificates import write_certificate
@@ -64,7 +72,11 @@ def test_each_field_of_the_default_body_is_a_placeholder() -> None:
 
 def test_a_value_stays_text_in_each_content_type() -> None:
     nested = {"a": [{"text": "{key}"}], "count": 1, "rest": "{values.Used}/{values.Other}/{node}"}
-    assert json.loads(body_of(body=nested)) == {"a": [{"text": AWKWARD}], "count": 1, "rest": "95.123456//1"}
+    assert json.loads(body_of(body=nested)) == {
+        "a": [{"text": AWKWARD}],
+        "count": 1,
+        "rest": "95.123456/{values.Other}/1",
+    }
     assert json.loads(body_of(body='{"a": {"text": "{key.Name}"}}')) == {"a": {"text": AWKWARD}}
     for form in ("to=a+b&text={key}", {"to": "a b", "text": "{key}"}):
         assert parse_qs(body_of(body=form, content_type=FORM).decode()) == {"to": ["a b"], "text": [AWKWARD]}
@@ -179,3 +191,19 @@ def test_a_ca_file_is_never_ignored(receiver: Receiver, tmp_path: Path) -> None:
     ca_file = secret_file(tmp_path / "ca.pem", "text").file
     assert "needs a URL with https" in failure(Webhook(receiver.url, ca_file=ca_file))
     assert "no PEM certificate" in failure(Webhook(receiver.url.replace("http", "https"), ca_file=ca_file))
+
+
+def test_a_message_has_the_summary_and_units_and_a_late_resolution_has_its_time() -> None:
+    condition, record = BUILT_IN_CONDITIONS["state-disk-full"], Record("full", "", "NodeHealth", "3", {"Name": "n3"}, 3)
+    values = {"Name": "n3", "Quorate": True, "Reason": "", "StateFree": 5 * 2**20, "StatePercentUsed": 99.5}
+    shown = readable_values(condition, values, load_descriptions()["NodeHealth"])
+
+    def message(state: Any, minute: int) -> Any:
+        payload = build_payload(condition, record, Transition.to(state, "2026-03-01T00:00:00.000Z", values))
+        payload |= {"cluster": "lab", "node_name": "n3"}
+        now = datetime(2026, 3, 1, 0, minute, tzinfo=UTC)
+        return json.loads(webhook_body(Webhook(""), payload, 0.0, now, shown))["message"]
+
+    details = "NodeHealth n3: StateFree 5 MiB, StatePercentUsed 99.5%"
+    assert message("fired", 0) == f"[lab] critical: full fired: {condition.summary} {details}"
+    assert message("rearmed", 5) == f"[lab] full resolved: {details} (at 2026-03-01 00:00:00 UTC)"

@@ -1,0 +1,96 @@
+"""The built-in conditions, and the settings that a definition of the same name takes from them. Pure: no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from .suggestions import ranked_matches
+
+MIN_MISSPELLING_SIMILARITY = 0.85
+"""This is stricter than for a suggestion, because a name such as `disk-full` is valid and deliberate."""
+
+DEFINITIONS: dict[str, dict[str, Any]] = {
+    "resource-unreadable": {
+        "class": "*",
+        "event": "unreadable()",
+        "for": 30.0,
+        "summary": "A resource cannot be read.",
+    },
+    "node-down": {
+        "class": "ClusterNode",
+        "event": 'State == "down"',
+        "severity": "critical",
+        "summary": "A node is down.",
+    },
+    "service-down": {
+        "class": "FailoverService",
+        "event": 'Down == true && State != "blocked"',
+        "rearm": "Down == false",
+        "for": 30.0,
+        "severity": "critical",
+        "summary": "A failover service is not running.",
+    },
+    "service-blocked": {
+        "class": "FailoverService",
+        "event": 'State == "blocked"',
+        "severity": "critical",
+        "summary": "A failover service could not be stopped, so no node starts it.",
+    },
+    "registry-at-risk": {
+        "class": "ClusterRegistry",
+        "event": "FailedServers > 0 && FailuresTolerated == 0",
+        "for": 30.0,
+        "summary": "A registry server is unavailable, and the loss of another would stop the cluster.",
+    },
+    "quorum-lost": {
+        "class": "NodeHealth",
+        "event": "Quorate == false",
+        "severity": "critical",
+        "summary": "A node has lost quorum.",
+    },
+    "state-disk-full": {
+        "class": "NodeHealth",
+        "event": "StateFree < 64MiB && StatePercentUsed > 90",
+        "rearm": "StateFree > 128MiB || StatePercentUsed < 80",
+        "severity": "critical",
+        "summary": "The disk of a node's state directory is full.",
+    },
+}
+"""The definitions by name, in the form that the registry stores."""
+
+
+def with_built_in_settings(data: Any) -> Any:
+    """Return a file's plain data, which may have any shape, with its built-in conditions completed."""
+    if not isinstance(data, dict) or not isinstance(data.get("conditions"), dict):
+        return data
+    return data | {"conditions": {name: _complete(name, entry) for name, entry in data["conditions"].items()}}
+
+
+def _complete(name: str, entry: Any) -> Any:
+    built_in = DEFINITIONS.get(name)
+    if built_in is None or not isinstance(entry, dict) or entry.get("class", built_in["class"]) != built_in["class"]:
+        return entry
+    if "class" in entry and "event" in entry:  # A complete definition has its own rules.
+        keeps_severity = entry["event"] == built_in["event"] and "severity" in built_in
+        return {"severity": built_in["severity"]} | entry if keeps_severity else entry
+    inherited = {key: f"{value:g}s" if key == "for" else value for key, value in built_in.items()}
+    if entry.get("event", built_in["event"]) != built_in["event"]:
+        inherited.pop("rearm", None)  # It could hold together with another event, and the alert would flap.
+    if "samples" in entry:
+        inherited.pop("for", None)
+    return inherited | entry
+
+
+def has_built_in_severity(condition: Mapping[str, Any]) -> bool:
+    """Whether a file that omits the severity of this condition may give it that of a built-in one."""
+    return any(
+        "severity" in built_in and all(condition.get(key) == built_in[key] for key in ("class", "event"))
+        for built_in in DEFINITIONS.values()
+    )
+
+
+def misspelled_built_in(name: str) -> str | None:
+    """Return the built-in condition whose name is almost `name`."""
+    matches = [] if name in DEFINITIONS else ranked_matches(name, DEFINITIONS)
+    return matches[0][1] if matches and matches[0][0] >= MIN_MISSPELLING_SIMILARITY else None
