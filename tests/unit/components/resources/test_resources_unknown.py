@@ -68,7 +68,10 @@ def test_unreadable_since_is_the_first_failure_and_only_a_read_ends_it(rig: Any)
     rig.finish_discovery(rig.disk(0, Model="A", Used=5.0))
     rig.advance(1)
     rig.fail(messages.Read)
-    assert (only_row(rig)["attributes"]["Used"], only_row(rig)["unreadable_since"]) == (None, "120.0")
+    assert (only_row(rig)["attributes"]["Used"], only_row(rig)["unreadable_since"]) == (
+        None,
+        "2026-03-01T00:02:00+00:00",
+    )
     rig.advance(2)
     rig.receive("disks", messages.ReadResult(rig.pop_call("disks", messages.Read).id, {"Used": 42.0}))
     assert only_row(rig) == {"id": only_row(rig)["id"], "attributes": {"Used": 42.0}, "age_s": 0.0, "reason": ""}
