@@ -12,5 +12,5 @@ __all__ = ["clock", "cluster"]
 def test_the_broker_knows_the_classes_of_the_controllers(cluster: Callable[..., HostedCluster]) -> None:
     node = cluster(controllers={"host": {}})[1]
     items = node.call("resources", "classes")["items"]
-    classes = {item["class"] for item in items if item.get("scope") != "cluster"}  # Those have no controller.
+    classes = {item["class"] for item in items if "scope" not in item}  # The health classes have no controller.
     assert {item["name"] for item in node.call("bus", "tap_state")["classes"]} == classes != set()
