@@ -247,7 +247,7 @@ def test_a_restart_that_would_cost_the_quorum_is_postponed_and_the_old_version_k
     wait_for_cluster(owner)
     words = ["node", "restart", "-o", "json"]
     check_output_schema(words, owner.run(f"covey {' '.join(words)}"))
-    assert query(owner, "node show")["version"] == NEXT_VERSION
+    assert [node["name"] for node in query(owner, "node ls") if node["version"] == NEXT_VERSION] == [owner.name]
     assert runtime_of(owner, owner.run(find_guard)) != runtime
     assert query(owner, "failover why web")["state"] == "running"
     assert nginx_pids(hosts) == nginx
@@ -311,7 +311,7 @@ def test_removal_hands_the_service_over_and_keeps_the_state(hosts: Hosts) -> Non
     host.run(remove)
     assert not main_pid(host, "nginx")
     assert wait_for_service(other)["node"] != host.name
-    assert not host.attempt("pgrep -af '/usr/lib/cove[y]'")[1]
+    wait_for(lambda: not host.attempt("pgrep -af '/usr/lib/cove[y]'")[1], "covey's processes to end")
 
     host.run(f"{UPGRADE}; systemctl start covey")
     wait_for_cluster(host)
