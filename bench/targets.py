@@ -34,8 +34,8 @@ BUS_TARGETS = (
     Target("events / NATS", "events", "covey", 2.5, 5),
 )
 REGISTRY_TARGETS = (
-    Target("put latency / etcd", "put", "covey", 2, 1),
-    Target("puts per second / etcd", "puts", "covey", 1.3, 3),
+    Target("put latency / etcd", "put", "covey", 1.4, 0.9),
+    Target("puts per second / etcd", "puts", "covey", 1.6, 3),
 )
 MEMORY_TARGETS_MB = {"process": (135, 100), "inline": (55, 45)}
 """Floor and goal in MB, by isolation mode."""

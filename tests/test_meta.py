@@ -226,6 +226,11 @@ def _tracked_files() -> list[str]:
     return subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
 
 
+def test_no_file_has_a_merge_conflict() -> None:
+    found = subprocess.run(["git", "grep", "-InE", "^(<{7}|>{7}) "], cwd=ROOT, capture_output=True, check=False)
+    assert (found.returncode, found.stdout) == (1, b"")
+
+
 def test_top_level_stays_small() -> None:
     top = {name.partition("/")[0] for name in _tracked_files()}
     allowed = {
