@@ -324,8 +324,13 @@ def _all_online(data: dict[str, Any]) -> bool:
     return bool(data["nodes"]) and all(node["state"] == "online" for node in data["nodes"])
 
 
+def _count_working_servers(data: dict[str, Any]) -> int:
+    servers = data["registry"]["servers"]
+    return sum(server.get("voter", True) and server["state"] in ("primary", "follower") for server in servers)
+
+
 class ClusterPredicate(Converter):
-    """Parses `online`, `quorate`, `writable` or `members=N` into a predicate on the cluster status."""
+    """Parses `online`, `quorate`, `writable`, `members=N` or `servers=N` into a predicate on the cluster status."""
 
     name = "predicate"
     simple: dict[str, Callable[[dict[str, Any]], bool]] = {
@@ -333,19 +338,21 @@ class ClusterPredicate(Converter):
         "quorate": lambda data: bool(data["quorate"]),
         "writable": lambda data: bool(data["registry"]["writable"]),
     }
+    counts: dict[str, Callable[[dict[str, Any]], int]] = {
+        "members": lambda data: len((data.get("view") or {}).get("members", [])),
+        "servers": _count_working_servers,
+    }
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if callable(value):
             return value
         if value in self.simple:
             return _with_name(value, self.simple[value])
-        members = re.fullmatch(r"members=(\d+)", value)
-        if members is None:
-            self.fail(f"{value!r} is not one of {', '.join(self.simple)}, members=N", param, ctx)
-        number = int(members[1])
-        return _with_name(
-            value, lambda data: data["quorate"] and len((data.get("view") or {}).get("members", [])) == number
-        )
+        match = re.fullmatch(r"(members|servers)=(\d+)", value)
+        if match is None:
+            self.fail(f"{value!r} is not one of {', '.join(self.simple)}, members=N, servers=N", param, ctx)
+        count, number = self.counts[match[1]], int(match[2])
+        return _with_name(value, lambda data: data["quorate"] and count(data) == number)
 
 
 def _with_name(name: str, test: Callable[[dict[str, Any]], bool]) -> Any:
@@ -357,7 +364,7 @@ def _with_name(name: str, test: Callable[[dict[str, Any]], bool]) -> Any:
 
 
 def _complete_predicate(_: click.Context, __: click.Parameter, prefix: str) -> list[str]:
-    return [word for word in ("online", "quorate", "writable", "members=") if word.startswith(prefix)]
+    return [word for word in ("online", "quorate", "writable", "members=", "servers=") if word.startswith(prefix)]
 
 
 @command.subcommand(
@@ -366,7 +373,7 @@ def _complete_predicate(_: click.Context, __: click.Parameter, prefix: str) -> l
 @click.argument(
     "predicate",
     type=ClusterPredicate(),
-    metavar="online|quorate|writable|members=N",
+    metavar="online|quorate|writable|members=N|servers=N",
     shell_complete=_complete_predicate,
 )
 def wait_for(predicate: Callable[[dict[str, Any]], bool]) -> int:
@@ -377,6 +384,7 @@ def wait_for(predicate: Callable[[dict[str, Any]], bool]) -> int:
     quorate    this node is in contact with a quorum
     writable   the registry accepts writes
     members=N  the view has exactly N members (requires a quorum)
+    servers=N  exactly N registry servers vote and work (requires a quorum)
 
     Exits with code 7 after --timeout (default: 60s).
     """

@@ -228,6 +228,12 @@ def test_cluster_status_counts_nodes_and_exits_with_3_without_quorum(covey, bus)
     assert (result.exit_code, json.loads(result.stdout)["data"]["quorate"]) == (3, False)
 
 
+def with_servers(*states: str) -> dict[str, Any]:
+    status = cluster_status("online")
+    servers = [{"number": number, "state": state} for number, state in enumerate(states, 1)]
+    return status | {"registry": status["registry"] | {"servers": servers}}
+
+
 @pytest.mark.parametrize(
     ("predicate", "states"),
     [
@@ -235,6 +241,7 @@ def test_cluster_status_counts_nodes_and_exits_with_3_without_quorum(covey, bus)
         ("quorate", [cluster_status("online", quorate=False), cluster_status("online")]),
         ("writable", [cluster_status("online", writable=False), cluster_status("online")]),
         ("members=1", [cluster_status("online", "online"), cluster_status("online", "offline")]),
+        ("servers=2", [with_servers("primary", "learner", "offline"), with_servers("primary", "follower")]),
     ],
 )
 def test_wait_for_polls_until_the_condition_holds(predicate: str, states: list[Any], covey, bus, monkeypatch) -> None:
