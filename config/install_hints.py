@@ -12,6 +12,9 @@ from importlib.util import find_spec
 PLUGIN_INTERPRETER = "/var/lib/covey-plugins/bin/python"
 """With the Debian package, libraries go into this interpreter's environment, because covey's own is replaced."""
 
+CURRENT_RUNTIME = "/usr/lib/covey/current"
+"""With the Debian package, a link to the environment of the newest installation. Running processes keep theirs."""
+
 
 def is_packaged() -> bool:
     """Return whether this interpreter belongs to the Debian package."""

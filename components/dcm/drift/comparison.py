@@ -88,18 +88,32 @@ def compare_servers(entries: Mapping[str, int | None], servers: Mapping[int, str
 
     `entries` has the node to which each entry leads: 0 for none, and None if its name could not be resolved.
     """
-    hint = f"list {', '.join(servers.values())} in the node file, and run `covey reload`"
     for entry, number in entries.items():
         if number is None:
             message = f"cluster.servers lists {entry}, which could not be resolved"
             yield Difference("servers", message, "check the name service on that node", entry, "unknown")
         elif number not in servers:
-            yield Difference("servers", f"cluster.servers lists {entry}, which is not a registry server", hint, entry)
+            message = f"cluster.servers lists {entry}, which is not a registry server"
+            hint = (
+                "a listed host normally becomes one by itself once its node is online: wait, or start it. Delete "
+                "the entry and run `covey reload` only if the server was removed on purpose, or will never exist"
+            )
+            yield Difference("servers", message, hint, entry)
     unlisted: Sequence[str] = [name for number, name in servers.items() if number not in entries.values()]
     # Each unresolved entry may stand for one of these servers, so only a surplus proves that one is missing.
     if len(unlisted) > list(entries.values()).count(None):
         message = f"cluster.servers lacks the registry server{'s' * (len(unlisted) > 1)} {', '.join(unlisted)}"
+        hint = f"add {', '.join(unlisted)} to cluster.servers in the node file, and run `covey reload`"
         yield Difference("servers", f"{message}, so a reinstalled node may not find the cluster", hint)
+
+
+def compare_runtimes(running: str, installed: str) -> Iterator[Difference]:
+    """Compare the names of two runtimes of the Debian package, which have the form `VERSION-REVISION.RANDOM`."""
+    if running != installed:
+        old, new = (name.rpartition(".")[0] for name in (running, installed))
+        change = "it has been installed again" if old == new else f"{new} has been installed"
+        message = f"the node runs the package {old}, but {change} since the node started"
+        yield Difference("package", message, "run `covey node restart` there")
 
 
 def enumerate_some(names: Iterable[str]) -> str:

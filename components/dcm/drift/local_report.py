@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import sys
 from collections.abc import Awaitable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
@@ -16,13 +18,14 @@ import msgspec
 from .... import __version__
 from ....bus.transport.keys import load_keys
 from ....config.cluster import Server
+from ....config.install_hints import CURRENT_RUNTIME, is_packaged
 from ....errors import CoveyError, InvalidFile, Refused, SecretFileError
 from ..definitions import endpoint
 from ..enrolment.local_state import LocalState
 from ..network.resolver import lookup_host
 from ..node.plugin_status import CONTROLLERS, PluginList
 from ..node.state import LocalNode
-from .comparison import Correction, Difference, Report, compare_servers, enumerate_some
+from .comparison import Correction, Difference, Report, compare_runtimes, compare_servers, enumerate_some
 
 CHECK_TIMEOUT_SECONDS = 12.0
 """Seconds for each check of a node. They run concurrently."""
@@ -54,6 +57,8 @@ class LocalReporter:
             _unknown_on_error("resource", "the declared resources", self._check_resources(resources, corrected)),
         )
         differences = [difference for result in results for difference in result]
+        if is_packaged():
+            differences += await asyncio.to_thread(_check_package)
         try:
             secrets = await asyncio.to_thread(self._enrolment.load_secrets)
         except SecretFileError as error:
@@ -177,6 +182,16 @@ class LocalReporter:
 
     async def _call(self, service: str, method: str, **arguments: Any) -> Any:
         return await self._local_node.bus.call(service, method, timeout=CHECK_TIMEOUT_SECONDS, **arguments)
+
+
+def _check_package() -> list[Difference]:
+    """Report an installation of the Debian package that this daemon has not been restarted for. Blocks."""
+    try:
+        installed = Path(CURRENT_RUNTIME).readlink()
+    except OSError as error:
+        message = f"the installed package could not be checked: {CURRENT_RUNTIME}: {error.strerror}"
+        return [Difference("package", message, "install the package again", state="unknown")]
+    return list(compare_runtimes(Path(sys.prefix).resolve().name, installed.name))
 
 
 async def _unknown_on_error(kind: str, subject: str, check: Awaitable[list[Difference]]) -> list[Difference]:

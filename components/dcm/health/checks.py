@@ -372,7 +372,10 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
             yield Finding("doctor.server", "warning", number, message, hint)
     # Tolerating a failure takes three servers, so a smaller cluster could not follow the advice.
     if registry.get("tolerates") == 0 and registry["writable"] and len(survey.names) >= 3:
-        hint = "add two servers with `covey registry define-server`: three servers tolerate one failure"
+        hint = (
+            "three servers tolerate one failure. Hosts in `cluster.servers` normally become servers by themselves once "
+            "they are online, so see `covey registry status` first; add others with `covey registry define-server`"
+        )
         yield Finding("doctor.no_spare", "warning", None, "the loss of one registry server would stop all writes", hint)
 
 

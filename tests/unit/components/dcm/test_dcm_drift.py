@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from covey.components.dcm.drift.comparison import Report, compare_reports, compare_servers
+from covey.components.dcm.drift.comparison import Report, compare_reports, compare_runtimes, compare_servers
 from msgspec.structs import replace
 
 USUAL = Report("1.0", 1.0, {"notes": "2.0"}, frozenset({b"a"}))
@@ -46,3 +46,17 @@ def test_the_server_list_is_compared_with_the_registry_servers(
     found = list(compare_servers(entries, {1: "db1", 2: "db2"}))
     assert [each.state for each in found] == [state for state, _ in expected]
     assert all(text in each.message for each, (_, text) in zip(found, expected, strict=True))
+
+
+def test_no_hint_replaces_the_server_list_while_servers_are_still_joining() -> None:
+    joining, unlisted = compare_servers({"db1": 1, "db3": 3}, {1: "db1", 2: "db2"})
+    assert joining.hint.startswith("a listed host normally becomes one by itself")
+    assert unlisted.hint.startswith("add db2 to cluster.servers")
+
+
+def test_a_package_that_was_installed_after_the_start_is_reported() -> None:
+    assert not list(compare_runtimes("0.3.0-1.aaaa", "0.3.0-1.aaaa"))
+    (upgraded,) = compare_runtimes("0.3.0-1.aaaa", "0.3.0-2.bbbb")
+    assert "runs the package 0.3.0-1, but 0.3.0-2 has been installed" in upgraded.message
+    (reinstalled,) = compare_runtimes("0.3.0-1.aaaa", "0.3.0-1.bbbb")
+    assert "installed again" in reinstalled.message and "covey node restart" in reinstalled.hint
