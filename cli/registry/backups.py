@@ -20,7 +20,8 @@ def backups(directory: Path | None) -> int:
     """List the scheduled backups.
 
     Shows each schedule of the cluster file's `backups` section, and the newest verified backup on each node that writes
-    it. With DIRECTORY, lists the files there from their headers, newest first; that needs no running node.
+    it. With DIRECTORY, lists the files there from their headers, cluster by cluster and newest first; that needs no
+    running node.
     """
     if directory is None:
         return run_query(_list_schedules, _render_schedules)

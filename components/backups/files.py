@@ -89,7 +89,8 @@ class Series(NamedTuple):
 def list_directory(directory: Path) -> tuple[list[BackupFile], list[str]]:
     """Return the scheduled backups of all nodes and clusters, newest first, and the paths of unreadable ones.
 
-    The order is that of the registry's history, which does not depend on the clocks of the writers.
+    A cluster's files are in the order of its history, which does not depend on the clocks of the writers. Clusters
+    share no history, so they are ordered by the time of their newest file.
     """
     try:
         matches = [match for path in sorted(directory.iterdir()) if (match := _FILE_NAME.fullmatch(path.name))]
@@ -97,6 +98,8 @@ def list_directory(directory: Path) -> tuple[list[BackupFile], list[str]]:
         raise BackupDamaged(f"{directory} cannot be read: {error.strerror}", "check the path and your user") from None
     described = {str(directory / match.string): _describe(directory, match) for match in matches}
     files = sorted(filter(None, described.values()), key=lambda file: (file.incarnation, file.taken_at), reverse=True)
+    newest = {file.cluster_id: file.taken_at for file in reversed(files)}
+    files.sort(key=lambda file: (newest[file.cluster_id], file.cluster_id), reverse=True)
     return files, [path for path, file in described.items() if file is None]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from covey.cli.registry.backups import read_newest
 from covey.components.backups import policy
-from covey.components.backups.files import Series, check_directory
+from covey.components.backups.files import Series, check_directory, list_directory
 from covey.components.backups.messages import NodeReport, Schedule
 from covey.components.registry import administration
 from covey.components.registry.raft.replay import encode_snapshot
@@ -88,6 +88,12 @@ def test_a_restore_takes_the_newest_intact_backup_of_the_only_cluster(tmp_path: 
     write(tmp_path, "another-cluster")
     with pytest.raises(Ambiguous, match="backups of 2 clusters"):
         read_newest(tmp_path)
+
+
+def test_a_directory_lists_the_cluster_with_the_latest_backup_first(tmp_path: Path) -> None:
+    first, second = write(tmp_path, generation=2, year=2031), write(tmp_path, generation=3, year=2030)
+    other = write(tmp_path, "another-cluster", generation=1, year=2032)
+    assert [Path(file.file) for file in list_directory(tmp_path)[0]] == [other, second, first]
 
 
 def test_a_stale_backup_of_an_empty_replica_is_refused() -> None:
