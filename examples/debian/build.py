@@ -135,12 +135,12 @@ def write_integration(tree: Path, version: str) -> None:
 
 
 def write_documentation(tree: Path, libraries: list[Distribution], values: dict[str, str]) -> None:
-    """Write the manual, the changelogs and the copyright file."""
+    """Write the manual, the Prometheus examples, the changelogs and the copyright file."""
     directory = tree / "usr/share/doc/covey"
     write(directory / "copyright", "\n".join(describe_licences(libraries)))
     write(directory / "changelog.gz", (SOURCE / "CHANGELOG.md").read_text())
     write(directory / "changelog.Debian.gz", fill("changelog", values))
-    for page in (*SOURCE.glob("docs/*.md"), SOURCE / "SECURITY.md"):
+    for page in (*SOURCE.glob("docs/*.md"), SOURCE / "SECURITY.md", *SOURCE.glob("examples/prometheus/*.yml")):
         write(directory / page.relative_to(SOURCE), page.read_text())
 
 

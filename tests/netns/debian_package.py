@@ -107,6 +107,10 @@ def runtime_of(host: DebianHost, pid: int | str) -> str:
     return re.findall(r"/usr/lib/covey/runtimes/[^/]+", host.run(f"cat /proc/{pid}/cmdline"))[0]
 
 
+def restart_findings(host: DebianHost) -> list[Any]:
+    return [finding for finding in query(host, "doctor") if "covey node restart" in finding["hint"]]
+
+
 def build_next_version(package: Path, directory: Path) -> None:
     """Repack the package as a later version."""
     tree = directory.with_name("tree")
@@ -172,6 +176,7 @@ def test_the_manual_gives_a_cluster_with_a_service_an_alert_and_backups(hosts: H
     _, start, check = manual("Start the nodes")
     on_all(hosts, start)
     first.run(check)
+    assert query(first, "registry status")["tolerates"] == 1
     prepare, apply, check = manual("Apply a cluster file")
     on_all(hosts, prepare)
     first.run(apply)
@@ -190,6 +195,19 @@ def test_the_manual_gives_a_cluster_with_a_service_an_alert_and_backups(hosts: H
         wait_for(lambda: '"node-down"' in first.run(f"grep {last.name} alerts || true"), "the alert")
     finally:
         last.run("systemctl kill --signal=CONT covey")
+
+
+def test_the_exporter_runs_with_the_unit_from_the_manual(hosts: Hosts) -> None:
+    host = owner_first(hosts)[0]
+    assert (host.files / "usr/share/doc/covey/examples/prometheus/rules.yml").exists()
+    unit = "\n".join(manual("Set-up", "monitoring.md")).replace("192.0.2.1", "127.0.0.1")
+    (host.files / "root/exporter.service").write_text(unit)
+    host.run("cp exporter.service /run/systemd/system; systemctl start exporter")
+    scrape = "from urllib.request import urlopen; print(urlopen('http://127.0.0.1:9464/metrics').read().decode())"
+    try:
+        wait_for(lambda: "\ncovey_up 1" in host.attempt(f'python3 -c "{scrape}"')[1], "the node's metrics")
+    finally:
+        host.run("systemctl stop exporter")
 
 
 def test_the_cluster_is_recovered_from_a_scheduled_backup_after_all_state_is_lost(hosts: Hosts) -> None:
@@ -235,6 +253,7 @@ def test_a_restart_that_would_cost_the_quorum_is_postponed_and_the_old_version_k
     assert NEXT_VERSION in owner.run("covey version")
     assert owner.run(f"{runtime}/bin/python -c 'import covey; print(covey.__version__)'") == VERSION
     assert not wait_for_service(owner)["paused"]
+    assert [each["node"] for each in restart_findings(owner)] == [query(owner, "node show")["number"]]
 
     find_guard = "pgrep -f 'failover[.]guard'"
     guard = owner.run(find_guard)
@@ -249,6 +268,7 @@ def test_a_restart_that_would_cost_the_quorum_is_postponed_and_the_old_version_k
     check_output_schema(words, owner.run(f"covey {' '.join(words)}"))
     assert [node["name"] for node in query(owner, "node ls") if node["version"] == NEXT_VERSION] == [owner.name]
     assert runtime_of(owner, owner.run(find_guard)) != runtime
+    assert not restart_findings(owner)
     assert query(owner, "failover why web")["state"] == "running"
     assert nginx_pids(hosts) == nginx
 
@@ -341,4 +361,6 @@ def test_the_manual_works_with_a_virtual_environment(wheels: Path, tmp_path: Pat
         hosts[0].run(check)
         wait_for_cluster(hosts[0])
         hosts[0].run(*manual("Restart a node", "upgrade.md"))
+        hosts[0].run(*manual("Remove a host for good"))
+        assert sorted(node["name"] for node in query(hosts[0], "node ls")) == ["db1", "db2"]
         hosts[0].run(manual("Remove covey")[2])
