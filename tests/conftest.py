@@ -53,7 +53,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
     """Use more workers than CPUs, because tests of real daemons spend most of their time waiting."""
-    return len(os.sched_getaffinity(0)) + 8
+    return len(os.sched_getaffinity(0)) + 5
 
 
 @pytest.hookimpl(trylast=True)

@@ -22,6 +22,11 @@ MIN_SWEEP_SIZE = 1000
 """Deadlines in the heap before it is swept."""
 
 
+def clamp_wait(seconds: float, limit: float) -> float:
+    """Limit the time that a caller asks to wait. NaN becomes 0, because it would break the order of a loop's timers."""
+    return min(seconds, limit) if seconds > 0 else 0.0
+
+
 class Deadlines:
     """Calls `on_expired(number)` for each id that is still in `pending` at its deadline."""
 

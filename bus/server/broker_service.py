@@ -17,6 +17,7 @@ from ..capture.tap import MAX_FETCH_BYTES, Tap, TapOptions
 from ..messages import CUT_TOPIC, TAPPED_TOPIC, NodeInfo, Peer, Role, SubnetRoute, Subscribe
 from ..peers.endpoints import add_to_counter
 from ..rpc.client import Client, connect
+from ..rpc.deadlines import clamp_wait
 from ..rpc.service import Request, Seconds, verb
 from .broker import Broker, BrokerSettings
 from .fanout import check_topic
@@ -206,9 +207,7 @@ class BrokerService:
     async def tap_next(self, request: Request, *, tap: int, wait: float = 1.0) -> dict[str, Any]:
         """Return the records since the last fetch and the node's time, waiting up to `wait` seconds for the first."""
         attached = self._find_tap(request, tap)
-        records = await attached.take(
-            MAX_RECORDS_PER_FETCH, min(max(wait, 0.0), MAX_FETCH_WAIT_SECONDS), time.monotonic()
-        )
+        records = await attached.take(MAX_RECORDS_PER_FETCH, clamp_wait(wait, MAX_FETCH_WAIT_SECONDS), time.monotonic())
         return {"records": _records_to_builtins(records), "counters": attached.counters(), "at": time.time()}
 
     def _tap_owner(self, request: Request) -> str:

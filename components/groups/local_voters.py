@@ -113,7 +113,7 @@ class Voters:
             raise errors.NotMember(f"{request.client} is not a member of group {request.group}", "join it first")
         self._registered.add(key)
         self._abstaining.discard(key)
-        expires_at = now + min(request.wait, self._settings.max_poll_duration)
+        expires_at = now + min(max(0.0, request.wait), self._settings.max_poll_duration)
         self._waiting.setdefault(key, []).append(_Waiter(request_id, expires_at, cause))
         self._offer_proposal(key)
 

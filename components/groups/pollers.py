@@ -50,7 +50,7 @@ class Pollers:
         since = group.sequence if poll.since is None else poll.since
         fast = self._streams.cursor(group) if poll.fast is None else poll.fast
         frozen = self._frozen if poll.frozen is None else poll.frozen
-        expires_at = now + min(poll.wait, self._settings.max_poll_duration)
+        expires_at = now + min(max(0.0, poll.wait), self._settings.max_poll_duration)
         waiter = _Waiter(request, poll, since, fast, frozen, expires_at, cause)
         if self._try_reply(waiter, expired=poll.wait <= 0):
             return

@@ -14,6 +14,7 @@ import msgspec
 
 from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext
+from ...bus.rpc.deadlines import clamp_wait
 from ...bus.rpc.service import Request, Requests, Seconds, verb
 from ...errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
 from . import messages
@@ -98,7 +99,7 @@ class RegistryService:
     def watch(self, request: Request, *, prefix: messages.Prefix, from_revision: int = 0, wait: Seconds = 0.0) -> Any:
         """Wait for changes under one or more prefixes. Returns a contiguous batch; resume at its `to` + 1."""
         if request.budget:  # Return an empty batch before the caller times out.
-            wait = min(wait, max(request.budget - TIMEOUT_MARGIN_SECONDS, 0.0))
+            wait = clamp_wait(wait, max(request.budget - TIMEOUT_MARGIN_SECONDS, 0.0))
         return self._engine.execute(messages.Watch(prefix, from_revision, wait), request)
 
     @verb()

@@ -18,6 +18,7 @@ from ...bus.machine import Address, Received
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
 from ...bus.rpc.component_context import ComponentContext
+from ...bus.rpc.deadlines import clamp_wait
 from ...bus.rpc.driver import Background
 from ...bus.rpc.large_results import LargeResults
 from ...bus.rpc.retry_delay import jittered
@@ -188,7 +189,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         `items` has `{name, class, key, state, attributes, message, hint}` for each one that is missing, different,
         failed, invalid or unknown. `fresh` first runs a discovery, for up to `wait` seconds.
         """
-        return await self._declared.status(fresh, min(wait, MAX_POLL_SECONDS))
+        return await self._declared.status(fresh, clamp_wait(wait, MAX_POLL_SECONDS))
 
     @verb(Role.COMPONENT)
     async def declared_preview(
@@ -313,7 +314,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         Resume with that `token` and `since=to`. An event is `{type: appeared|changed|gone, class, id, key, node,
         attributes, changed: names}`. `select` applies to the attributes after the change.
         """
-        query = WatchLocal(cls, select, token, since, min(wait, MAX_POLL_SECONDS))
+        query = WatchLocal(cls, select, token, since, clamp_wait(wait, MAX_POLL_SECONDS))
         if await self._health.includes(cls):
             return await self._health.monitor.watch(query)
         result: dict[str, Any] = await self._runner.request(query)

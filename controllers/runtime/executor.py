@@ -370,11 +370,12 @@ def _run_loop_and_jobs(loop: asyncio.AbstractEventLoop, jobs: deque[Callable[[],
             job()
         loop.stop()
         loop.run_forever()  # Consume the stop requests that are still queued.
-        tasks = asyncio.all_tasks(loop)
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            loop.run_until_complete(asyncio.wait(tasks, timeout=0.5))
+        # The second cancellation interrupts a clean-up that is still waiting, such as that of a bus connection.
+        for _ in range(2):
+            if tasks := asyncio.all_tasks(loop):
+                for task in tasks:
+                    task.cancel()
+                loop.run_until_complete(asyncio.wait(tasks, timeout=0.5))
         loop.run_until_complete(loop.shutdown_asyncgens())
     finally:
         loop.close()

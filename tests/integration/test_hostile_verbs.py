@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import tempfile
 import time
 from collections import Counter
@@ -104,7 +105,9 @@ class RawClient:
                 compressed=compressed,
             )
         responses: list[tuple[str, str]] = []
+        deadline = time.monotonic() + 2 * WAIT_SECONDS  # Control messages keep `receive` from timing out.
         while pending:
+            assert time.monotonic() < deadline, f"no response to {sorted(pending.values())}"
             for header, body in await self.receive(1):
                 if not header.ids:
                     continue
@@ -427,3 +430,33 @@ def test_malformed_bodies_are_counted_apart_from_invalid_arguments(
                 }, (service, codes)
 
     loop.run(main())
+
+
+def test_no_request_sets_a_timer_to_nan(
+    runner: tuple[asyncio.Runner, NodeUnderTest], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a timer breaks the order of the loop's timers, so that others can be late by any amount."""
+    loop, target = runner
+    plausible = {"string": "Host", "integer": 1, "number": float("nan"), "array": [], "object": {}, "boolean": False}
+    call_at, times, culprits = loop.get_loop().call_at, [], []
+
+    def record(when: float, *arguments: Any, **keywords: Any) -> asyncio.TimerHandle:
+        times.append(when)
+        return call_at(0.0 if math.isnan(when) else when, *arguments, **keywords)
+
+    monkeypatch.setattr(loop.get_loop(), "call_at", record)
+    raw = loop.run(target.connect_raw(Role.OPERATOR))
+    for topic, method in sorted(target.verbs.items()):
+        types = {
+            name: schema.get("anyOf", [schema])[0].get("type")
+            for name, schema in method["arguments"].get("properties", {}).items()
+        }
+        if "number" in types.values() and topic not in STOPPING_METHODS:
+            required = method["arguments"].get("required", ())
+            arguments = {
+                name: plausible.get(kind) for name, kind in types.items() if name in required or kind == "number"
+            }
+            times.clear()
+            loop.run(raw.call_all([(topic, [codec.encode_item(arguments)], False)]))
+            culprits += [topic] if any(map(math.isnan, times)) else []
+    assert culprits == []

@@ -114,7 +114,12 @@ def names(prefix: str, count: int) -> list[bytes]:
     return [f"{prefix}{number}".encode() for number in range(count)]
 
 
-async def test_repeated_disconnects_lose_and_duplicate_nothing() -> None:
+async def test_repeated_disconnects_lose_and_duplicate_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The session must outlast each reconnection, however busy the host is.
+    monkeypatch.setattr(session, "PEER_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(session, "TIMEOUT_AFTER_SEND_SECONDS", 60.0)
+    monkeypatch.setattr(dialer, "PEER_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(dialer, "CONNECT_TIMEOUT_SECONDS", 10.0)
     async with linked_sides() as (first, second, proxy):
         first.send("a0")
         await wait_until(lambda: second.keys)

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from ....bus.messages import Role
+from ....bus.rpc.deadlines import clamp_wait
 from ....bus.rpc.service import Request, verb
 from ....errors import BadArguments, NotFound
 from ....plugins.discovery import CORE
@@ -120,7 +121,7 @@ class ComponentHandlers:
         """Wait up to `wait` seconds for a function to be ready."""
         if function not in self._daemon.open_functions and function not in (known := self._host.graphs().functions):
             raise NotFound(f"no component offers {function!r}", "available: " + ", ".join(sorted(known)))
-        return {"ready": await self._daemon.wait_for_function(function, component, min(max(wait, 0.0), 60.0))}
+        return {"ready": await self._daemon.wait_for_function(function, component, clamp_wait(wait, 60.0))}
 
     @verb(Role.COMPONENT)
     def controllers_start(self) -> dict[str, Any]:
@@ -163,12 +164,12 @@ class ComponentHandlers:
     @verb()
     async def components_settled(self, *, wait: float) -> None:
         """Wait up to `wait` seconds (at most 60) until no plugin component is loading, starting or stopping."""
-        await self._host.settled(min(max(wait, 0.0), 60.0))
+        await self._host.settled(clamp_wait(wait, 60.0))
 
     @verb()
     async def component_wake(self, *, name: str, wait: float = 10.0) -> None:
         """Start a plugin component that waits for demand, and wait up to `wait` seconds (at most 60) for it."""
-        wait = min(max(wait, 0.0), 60.0)
+        wait = clamp_wait(wait, 60.0)
         await self._host.settled(wait / 2, [name])
         # The first wait lets the plugin load, since only a loaded component can be woken.
         self._host.wake(name)

@@ -43,7 +43,7 @@ class Watches:
         if start < mirror.history_start:
             return queries.watch_result(await self._read_etcd_history(prefixes, start), start)
         batch = mirror.changes(prefixes, start, self._settings.watch_batch_bytes)
-        wait = min(max(request.wait, 0.0), self._settings.max_watch_seconds) if request.from_revision else 0.0
+        wait = min(max(0.0, request.wait), self._settings.max_watch_seconds) if request.from_revision else 0.0
         if batch.events and batch.events[0][0] < mirror.revision and not await self._retains(batch.events[0][0]):
             batch = await self._read_etcd_history(prefixes, start)
         elif not batch.events and wait:

@@ -9,6 +9,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
+from ....bus.rpc.deadlines import clamp_wait
 from ....bus.rpc.service import Request, Seconds, verb
 from ....errors import CoveyError, Denied, NotFound, NoVerb
 from ..messages import SERVICE, ChangeRequest
@@ -47,7 +48,7 @@ class ActionHandlers:
 
         With `after`, also return as soon as there are reports with a higher `number`, and only those.
         """
-        wait = min(wait, MAX_POLL_SECONDS)
+        wait = clamp_wait(wait, MAX_POLL_SECONDS)
         summary: dict[str, Any] = await self._bus.call(
             SERVICE,
             "wait_local",

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from ....bus.rpc.client import Client
+from ....bus.rpc.deadlines import clamp_wait
 from ....bus.rpc.large_results import fetch_complete
 from ....config.expressions.predicate import Predicate
 from ....controllers.schema.classes import ClassDescription
@@ -155,7 +156,7 @@ class ClusterQueries:
         if from_revision is None:
             now = await self._bus.call("registry", "watch", prefix=PREFIX, from_revision=0)
             from_revision = now["to"] + 1
-        wait = min(max(wait, 0.0), MAX_POLL_SECONDS)
+        wait = clamp_wait(wait, MAX_POLL_SECONDS)
         prefix = f"{PREFIX}{cls}/" if cls else PREFIX
         batch = await self._bus.call(
             "registry", "watch", timeout=wait + 5.0, prefix=prefix, from_revision=from_revision, wait=wait

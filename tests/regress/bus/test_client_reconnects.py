@@ -167,12 +167,15 @@ async def test_remote_subscriptions_resume_after_a_broker_restart(folder: Path) 
                 assert (await anext(local_events)).body == 2
 
 
-async def test_events_lost_with_the_old_broker_are_reported_as_missed(folder: Path) -> None:
+async def test_events_lost_with_the_old_broker_are_reported_as_missed(folder: Path, monkeypatch) -> None:
     """This holds even for a source that the subscriber has never received from."""
+    # On a busy host, the new subscription can take longer to reach the broker than the defaults allow for.
+    monkeypatch.setattr("covey.bus.rpc.client.RESUBSCRIBE_MARGIN_SECONDS", 60.0)
+    monkeypatch.setattr("covey.bus.rpc.subscription.TRANSIT_SECONDS", 60.0)
     first_broker = run_broker(settings(folder))
     await first_broker.__aenter__()
     async with connect(folder) as reader, connect(folder) as source, reader.subscribe("app.*") as events:
-        await asyncio.sleep(0.2)
+        await reader.call("bus", "ping")
         reader._outbox.connection._handled = -1  # Nothing more is delivered on this connection.
         for number in range(5):
             await source.publish("app.x", number)

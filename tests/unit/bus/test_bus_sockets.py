@@ -24,9 +24,9 @@ class Pair:
         self.received: list[int] = []
         self.runs: list[list[int]] = []
         self.on_callback: Callable[[str], None] = lambda name: None
-        self.socket = LoopSocket(context, zmq.PAIR, self._on_message, self._on_drained, sndhwm=0, rcvhwm=0)
+        self.socket = LoopSocket(context, zmq.DEALER, self._on_message, self._on_drained, sndhwm=0, rcvhwm=0)
         self.socket.raw.bind("inproc://pair")
-        self.peer = context.socket(zmq.PAIR)
+        self.peer = context.socket(zmq.DEALER)
         self.peer.hwm = self.peer.linger = 0
         self.peer.connect("inproc://pair")
 
@@ -106,16 +106,14 @@ async def test_a_message_whose_signal_a_send_consumes_is_received(pair: Pair) ->
 
 
 async def test_a_signal_without_a_message_calls_nothing_and_loses_nothing(pair: Pair) -> None:
-    pair.peer.close()
-    pair.peer = pair.socket.raw.context.socket(zmq.PAIR)
-    pair.peer.linger = 0
-    await wait_until(lambda: not pair.socket.raw.get(zmq.EVENTS))  # The old peer is gone.
-    pair.peer.connect("inproc://pair")  # This signals the descriptor.
-    for _ in range(3):
-        await asyncio.sleep(0)
-    assert not pair.runs
-    pair.arrive()
-    await pair.settle()
+    with pair.socket.raw.context.socket(zmq.DEALER) as second_peer:
+        second_peer.linger = 0
+        second_peer.connect("inproc://pair")  # This signals the descriptor.
+        for _ in range(3):
+            await asyncio.sleep(0)
+        assert not pair.runs
+        pair.arrive()
+        await pair.settle()
     assert pair.runs == [[0]]
 
 
