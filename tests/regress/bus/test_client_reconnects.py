@@ -12,7 +12,7 @@ from covey.bus.rpc.client import Client, connect, opened
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.errors import NameTaken
-from support.bus.local_broker import break_connection, delay_reconnect
+from support.bus.local_broker import break_connection, hold_reconnect
 from support.nodes.with_fake_dcm import free_port
 from support.waiting import wait_until
 
@@ -60,7 +60,7 @@ async def test_retained_events_keep_their_order_after_a_broker_restart(folder: P
         reader = await stack.enter_async_context(connect(folder))
         events = await stack.enter_async_context(reader.subscribe("app.*"))
         assert [(await anext(events)).body for _ in "abc"] == ["a", "b", "c"]
-        delay_reconnect(reader, 0.3)
+        reconnection = hold_reconnect(reader)
         await first_broker.__aexit__(None, None, None)
         broker, _ = await stack.enter_async_context(run_broker(settings(folder)))
         clients = broker.router.clients.values()
@@ -73,6 +73,7 @@ async def test_retained_events_keep_their_order_after_a_broker_restart(folder: P
         async with connect(folder) as program:
             for number in range(5):
                 await program.publish("app.new", number)
+        reconnection.set()
         event = await anext(events)
         assert (event.body, event.missed) == (4, 4), "the source started while the subscriber was disconnected"
 
@@ -111,13 +112,14 @@ async def test_an_assigned_name_cannot_be_claimed_without_its_proof(folder: Path
     await first_broker.__aenter__()
     async with connect(folder) as honest:
         name = honest.name
-        delay_reconnect(honest, 0.2)
+        reconnection = hold_reconnect(honest)
         await first_broker.__aexit__(None, None, None)
         async with run_broker(settings(folder)):
             thief = Client(f"ipc://{folder}/run/bus.sock")
             thief.name = name  # Its hello claims this name.
             async with opened(thief):
                 honest.welcomed.clear()
+                reconnection.set()
                 await honest.welcomed.wait()
                 assert (honest.name, thief.name) == (name, "client-2.1")
 
@@ -126,11 +128,13 @@ async def test_a_rejected_reconnection_is_retried_until_it_succeeds(folder: Path
     first_broker = run_broker(settings(folder))
     await first_broker.__aenter__()
     async with connect(folder) as old, old.serve("store", {"get": lambda: "old"}), old.subscribe("app.x"):
-        delay_reconnect(old, 0.2)
+        reconnection = hold_reconnect(old)
         await first_broker.__aexit__(None, None, None)
         async with run_broker(settings(folder)) as (broker, _), connect(folder) as new:
             async with new.serve("store", {"get": lambda: "new"}):
-                await asyncio.sleep(1.0)
+                reconnection.set()
+                await wait_until(lambda: broker.router.counters["hello_refused"])
+                await asyncio.sleep(0.8)
                 assert 1 <= broker.router.counters["hello_refused"] <= 2, "retries are spaced out"
             await new.wait_for_service("store")
             assert await new.call("store", "get") == "old"

@@ -60,6 +60,19 @@ def delay_reconnect(client, seconds):
     connection._connect = lambda: asyncio.get_running_loop().call_later(seconds, connect)
 
 
+def hold_reconnect(client):
+    """Return an event without which the client does not reconnect."""
+    connection, released, attempts = client._outbox.connection, asyncio.Event(), []
+    connect = connection._connect
+
+    async def connect_when_released():
+        await released.wait()
+        connect()
+
+    connection._connect = lambda: attempts.append(asyncio.create_task(connect_when_released()))
+    return released
+
+
 def break_connection(client):
     client.welcomed.clear()
     if dealer := client._outbox.connection._dealer:
