@@ -153,6 +153,25 @@ def hosts(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[Ho
         yield booted
 
 
+def test_the_manual_works_with_a_virtual_environment(wheels: Path, tmp_path: Path) -> None:
+    """This comes first, because its hosts have the same names as those that the other tests share."""
+    clone = tmp_path / "covey"
+    shutil.copytree(ROOT, clone, ignore=shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "__pycache__"))
+    create_root(DEBIAN_ROOT)
+    with debian_hosts(DEBIAN_ROOT, [clone, wheels]) as hosts:
+        use_wheels(hosts)
+        on_all(hosts, "cd covey\n" + manual("Install in a virtual environment")[0])
+        hosts[0].run(*manual("Form a cluster"))
+        install, start, check = manual("Start the nodes")
+        on_all(hosts, install + start)
+        hosts[0].run(check)
+        wait_for_cluster(hosts[0])
+        hosts[0].run(*manual("Restart a node", "upgrade.md"))
+        hosts[0].run(*manual("Remove a host for good"))
+        assert sorted(node["name"] for node in query(hosts[0], "node ls")) == ["db1", "db2"]
+        hosts[0].run(manual("Remove covey")[2])
+
+
 def test_the_package_installs_without_a_network_and_starts_nothing(hosts: Hosts) -> None:
     assert not hosts[0].run("ip route show default")
     assert all(VERSION in output for output in on_all(hosts, manual("Install the Debian package")[1]))
@@ -346,21 +365,3 @@ def test_removal_hands_the_service_over_and_keeps_the_state(hosts: Hosts) -> Non
         == "/var/lib/covey"
     )
     assert (host.files / "var/lib/covey/node.key").exists() and list(host.files.glob("var/backups/covey/*.backup"))
-
-
-def test_the_manual_works_with_a_virtual_environment(wheels: Path, tmp_path: Path) -> None:
-    clone = tmp_path / "covey"
-    shutil.copytree(ROOT, clone, ignore=shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "__pycache__"))
-    create_root(DEBIAN_ROOT)
-    with debian_hosts(DEBIAN_ROOT, [clone, wheels]) as hosts:
-        use_wheels(hosts)
-        on_all(hosts, "cd covey\n" + manual("Install in a virtual environment")[0])
-        hosts[0].run(*manual("Form a cluster"))
-        install, start, check = manual("Start the nodes")
-        on_all(hosts, install + start)
-        hosts[0].run(check)
-        wait_for_cluster(hosts[0])
-        hosts[0].run(*manual("Restart a node", "upgrade.md"))
-        hosts[0].run(*manual("Remove a host for good"))
-        assert sorted(node["name"] for node in query(hosts[0], "node ls")) == ["db1", "db2"]
-        hosts[0].run(manual("Remove covey")[2])
