@@ -17,7 +17,17 @@ from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, Refused, UsageErr
 from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName
 from ..core.options import Settings, settings
-from ..core.output import Block, Envelope, Fields, Table, print_note, print_result, timestamp, write_bytes
+from ..core.output import (
+    Block,
+    Envelope,
+    Fields,
+    Table,
+    print_note,
+    print_result,
+    print_warning,
+    timestamp,
+    write_bytes,
+)
 from ..core.session import Session, command_schema, print_local_result, run_in_session, run_query
 from ..core.waiting import TRANSIENT_ERRORS, confirm, yes_option
 from .backups import read_newest
@@ -215,7 +225,7 @@ def restore(file: str, node_file: str, number: int | None, check: bool, yes: boo
     else:
         loaded, _ = _read_backup(file)
     if loaded.header.consistency == "stale":
-        print_note(f"warning: {STALE_WARNING}")
+        print_warning(STALE_WARNING)
     config = _load_node_file(node_file)
     section = config.registry.model_dump(mode="json")
     host, plan = _plan_recovery(config, loaded, number, dry_run=check)
@@ -223,6 +233,10 @@ def restore(file: str, node_file: str, number: int | None, check: bool, yes: boo
     if check:
         check_install(section, plan.replica.cluster.id)
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
+    print_warning(
+        "restore cannot check the old registry servers. Make sure that they stay stopped, or there will be two "
+        "clusters, and each may run the same failover services"
+    )
     confirm(f"{_describe_restore(data)} Restore it here?", yes)
     _apply_recovery(config, loaded, host, plan, lambda node, plan: restore_backup.restore(node, plan, section))
     return _print_recovery(data, config, host, plan)

@@ -89,6 +89,7 @@ def test_restore_generates_the_key_that_a_cluster_section_leaves_out(covey, back
     result = covey(*words, "--yes")
     assert result.exit_code == 0, result.stderr
     assert "enrol by themselves" in result.stderr
+    assert "Make sure that they stay stopped" in result.stderr
     node = LocalStore(Layout(tmp_path / "n")).node(CLUSTER)
     assert node is not None and node.key == load_keys(tmp_path / "n" / "node.key").public
 
