@@ -238,7 +238,7 @@ def test_a_hung_server_is_not_stopped_and_does_not_hide_the_others(host: Node, s
     with suspended(site.command("hung", "INFO")["process_id"]):
         result = host.covey("resource", "refresh", "-o", "json")
         assert "hung is unreachable" in result.out + result.err
-        assert show(host, "hung")["State"] == "unreachable"
+        wait_until(lambda: show(host, "hung")["State"] == "unreachable")  # Pushed independently of the discovery.
         assert databases(host, "hung") == databases(host, "healthy") == [0]
     wait_until(lambda: show(host, "hung")["State"] == "running")
 
