@@ -25,7 +25,7 @@ MAX_HEADERS = 32
 _CREDENTIAL_HEADERS = ("authorization", "proxy-authorization", "cookie")
 _RESERVED_HEADERS = ("content-type", "content-length", "transfer-encoding", "connection")
 _HEADER_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,200}")
-_LIKE_TOKEN = re.compile(r"(?=[\w-]*[0-9A-Z])[\w-]{20}")
+_LONG_WORD = re.compile(r"[\w-]{20,}")
 _FOREIGN_PLACEHOLDER = re.compile(r"\{\{\s*[.$]?[A-Za-z_][\w.@]*\s*\}\}|\{\s+[A-Za-z_][\w.@]*\s+\}")
 
 _TEXT_OR_FILE_SCHEMA = WithJsonSchema(
@@ -72,7 +72,11 @@ def exposed_parts(webhook: Mapping[str, Any]) -> list[str]:
     url = webhook["url"]
     parts = {"URL": "/".join(urlsplit(url)[2:4]) if isinstance(url, str) else url}
     parts |= {f"header {name}": value for name, value in webhook.get("headers", {}).items()}
-    return [name for name, value in parts.items() if isinstance(value, str) and _LIKE_TOKEN.search(value)]
+    return [name for name, value in parts.items() if isinstance(value, str) and _has_token(value)]
+
+
+def _has_token(text: str) -> bool:
+    return any(re.search("[0-9A-Z]", word) for word in _LONG_WORD.findall(text))
 
 
 def _validate_path(path: Any, at: tuple[str, ...] = ()) -> str:

@@ -50,9 +50,11 @@ async def review_definitions(
         written |= conditions.keys() - stored_conditions.keys()
     problems = []
     for response, definition in responses.items():
+        if not (used := _attribute_placeholders(definition)):
+            continue
         users = {name: condition for name, condition in conditions.items() if response in condition.responses}
-        is_written, used = RESPONSES_PREFIX + response in changed, _attribute_placeholders(definition)
-        if not used or not (is_written or written & users.keys()):
+        is_written = RESPONSES_PREFIX + response in changed
+        if not is_written and written.isdisjoint(users):
             continue
         offered = {name: await _offered_placeholders(condition, describe) for name, condition in users.items()}
         known = {name: each for name, each in offered.items() if each is not None}

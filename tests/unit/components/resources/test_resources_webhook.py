@@ -27,6 +27,7 @@ from covey.components.resources.model.condition_definitions import (
     Webhook,
 )
 from covey.config.body_templates import FIELDS, FORM, TEXT
+from covey.config.webhooks import MAX_TEXT_CHARACTERS, exposed_parts
 from covey.errors import Failed
 from support.certificates import write_certificate
 from support.http_receiver import Receiver, http_receiver
@@ -207,3 +208,11 @@ def test_a_message_has_the_summary_and_units_and_a_late_resolution_has_its_time(
     details = "NodeHealth n3: StateFree 5 MiB, StatePercentUsed 99.5%"
     assert message("fired", 0) == f"[lab] critical: full fired: {condition.summary} {details}"
     assert message("rearmed", 5) == f"[lab] full resolved: {details} (at 2026-03-01 00:00:00 UTC)"
+
+
+def test_only_a_long_word_with_a_digit_or_capital_looks_like_a_token() -> None:
+    # A search that restarts at each letter would take hours for this, and on the Resource Manager's event loop.
+    word = "a" * 100 * MAX_TEXT_CHARACTERS
+    headers = {"Plain": word, "Late": f"{word}7", "Short": "Abc123 " * 9, "File": {"file": "/etc/covey/" + "X" * 30}}
+    webhook = {"url": "https://example.org/hooks/" + "xY3" * 7, "headers": headers}
+    assert exposed_parts(webhook) == ["URL", "header Late"]
