@@ -78,6 +78,8 @@ class BackupSection(covey.Section):
         local = await self._context.refresh()
         if len(local.nodes) == 1:
             draft.warn("the cluster has one node, so copy its backups to another host")
+        if draft.role < self.role:  # Otherwise a plan would reveal which files exist, and who owns them.
+            return
         for name in changed:
             directory = Path(draft.entries[name].directory)
             try:

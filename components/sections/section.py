@@ -40,7 +40,8 @@ class SectionDraft:
     to registry values, for the whole section as it is and as it would be. `changed` lists the names whose values
     differ, including new and deleted ones. `classes` has, by name, the resource classes of the controllers whose
     settings the same file changes, which `resources.class` does not know yet. Each has a `description`, the `nodes`
-    that get it, and the `keys` of its resources, or None if those are unknown.
+    that get it, and the `keys` of its resources, or None if those are unknown. `role` is that of the caller, who
+    may plan a change without being allowed to apply it.
     """
 
     def __init__(self, section: str, entries: dict[str, Any], before: dict[str, Any], after: dict[str, Any]) -> None:
@@ -49,6 +50,7 @@ class SectionDraft:
         self.after = after
         self.changed = sorted(name for name in before.keys() | after.keys() if before.get(name) != after.get(name))
         self.classes: dict[str, PlannedClass] = {}
+        self.role = Role.OPERATOR
         self._section = section
         self._plan = Plan()
         self._problems: list[Problem] = []
@@ -147,7 +149,7 @@ class _SectionOwner:
         desired = {key: section.encode(entry) for key, entry in parsed.entries[name].items()}
         after = stored.updated(desired, listed, file.prune)
         draft = SectionDraft(name, parsed.entries[name], dict(stored.values), dict(after))
-        draft.classes = file.classes
+        draft.classes, draft.role = file.classes, file.role
         await section.check(draft)
         plan = draft._plan
         if plan.describe(name, self._decode_all(stored.values), self._decode_all(after), listed):

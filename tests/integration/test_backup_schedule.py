@@ -54,6 +54,8 @@ def check_that_changes_need_an_admin(node: HostedNode, monkeypatch: pytest.Monke
         patch.setattr(ClusterFileHandlers, "apply", as_operator)
         with pytest.raises(Denied, match="admin"):
             apply(node, node.state.parent / "elsewhere")
+        with pytest.raises(Denied, match="admin"):  # An operator does not learn that this is a file.
+            apply(node, Path(__file__).resolve())
         with pytest.raises(Denied, match="admin"):
             node.call("dcm", "cluster_rollback", version=1)
     with pytest.raises(ReservedKey):
