@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import socket
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
@@ -13,12 +14,16 @@ from typing import Any
 CLIENT_TIMEOUT_SECONDS = 30.0
 """Time after which a client that neither sends nor receives is disconnected."""
 
+MAX_CONCURRENT_SCRAPES = 8
+"""Each scrape makes the daemon list its resources, and anybody who can reach the port can start one."""
+
 
 class MetricsServer(ThreadingHTTPServer):
     """Responds to each GET with the result of `render`. Raises OSError if it cannot listen."""
 
     def __init__(self, host: str, port: int, render: Callable[[], str]) -> None:
         self.render = render
+        self.scrape_slots = threading.Semaphore(MAX_CONCURRENT_SCRAPES)
         self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         super().__init__((host, port), _Handler)
 
@@ -32,7 +37,13 @@ class _Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        body = self.server.render().encode()
+        if not self.server.scrape_slots.acquire(blocking=False):
+            self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, explain=f"{MAX_CONCURRENT_SCRAPES} scrapes are running")
+            return
+        try:
+            body = self.server.render().encode()
+        finally:
+            self.server.scrape_slots.release()
         self.send_response(HTTPStatus.OK)
         self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
         if "gzip" in self.headers.get("Accept-Encoding", ""):

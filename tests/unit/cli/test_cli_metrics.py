@@ -8,12 +8,16 @@ import os
 import signal
 import subprocess
 import sys
+import threading
+import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 from covey.cli.metrics.series import CLUSTER_METRICS, NODE_METRICS
+from covey.cli.metrics.server import MAX_CONCURRENT_SCRAPES, MetricsServer
 from covey.controllers.schema.classes import Attribute, ClassDescription, to_wire
 from covey.errors import NoService, Timeout
 from support.metrics import assert_promtool_accepts, parse_samples
@@ -180,3 +184,34 @@ def test_metrics_are_served_until_interrupted(tmp_path: Path) -> None:
             assert parse_samples(gzip.decompress(response.read()).decode()) == {("covey_up",): 0}
         os.kill(process.pid, signal.SIGINT)
         assert process.wait(20) == 130
+
+
+def test_scrapes_beyond_the_limit_are_refused_until_one_ends() -> None:
+    started, may_finish = threading.Semaphore(0), threading.Event()
+
+    def render() -> str:
+        started.release()
+        may_finish.wait()
+        return "covey_up 1\n"
+
+    def scrape() -> int:
+        try:
+            with urllib.request.urlopen(f"http://127.0.0.1:{server.server_port}/metrics", timeout=60) as response:
+                return int(response.status)
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code
+
+    with MetricsServer("127.0.0.1", 0, render) as server, ThreadPoolExecutor(MAX_CONCURRENT_SCRAPES + 1) as pool:
+        pool.submit(server.serve_forever, 0.01)
+        try:
+            running = []
+            for _ in range(MAX_CONCURRENT_SCRAPES):
+                running.append(pool.submit(scrape))
+                assert started.acquire(timeout=60)
+            assert scrape() == 503
+            may_finish.set()
+            assert {each.result() for each in running} == {200} and scrape() == 200
+        finally:
+            may_finish.set()
+            server.shutdown()
