@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from ...components.connection import Connection
+from ...components.failover.messages import SERVICES
 from ...components.registry.locks.client import Lock
 from ...errors import CoveyError, NoService, NoVerb, Refused, RestartPostponed, Timeout
 from ..core.output import print_note
@@ -117,7 +118,7 @@ class Restart:
 
     async def _check_without_failover(self, error: CoveyError) -> None:
         """Raise Refused if services are defined. The component has no process until there is one."""
-        if not await self._bus.registry.ls("/failover/services/"):
+        if not await self._bus.registry.ls(SERVICES):
             return
         if isinstance(error, NoVerb):
             hint = "run `covey failover pause`, restart the unit with systemctl, and run `covey failover resume`"

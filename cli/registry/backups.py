@@ -10,7 +10,7 @@ import click
 from ...config.display_units import format_duration, format_quantity
 from ...errors import Ambiguous, BackupDamaged, NoService, NotOnline
 from ..core.command_types import standalone_command
-from ..core.output import Block, Table, print_note
+from ..core.output import Block, Table, print_note, print_warning
 from ..core.session import Session, print_local_result, run_query
 
 
@@ -97,12 +97,12 @@ def read_newest(directory: Path) -> tuple[str, Any]:
         message = f"{directory} has backups of {len(newest)} clusters; the newest of each is:{choices}"
         raise Ambiguous(message, "pass one of these files; a cluster that formed after the loss has the later one")
     for path in unreadable:
-        print_note(f"warning: skipping {path}, which is damaged or unreadable")
+        print_warning(f"skipping {path}, which is damaged or unreadable")
     for file in files:
         try:
             backup = read(Path(file.file))
         except BackupDamaged as error:
-            print_note(f"warning: {error.message}; skipping it")
+            print_warning(f"{error.message}; skipping it")
         else:
             print_note(f"using {file.file}")
             return file.file, backup

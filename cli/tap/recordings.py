@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...errors import CoveyError, Refused
-from ..core.output import print_note
+from ..core.output import print_note, print_warning
 from .view import Gap, View
 
 if TYPE_CHECKING:
@@ -141,7 +141,7 @@ def read_messages(path: str) -> Iterator[RecordedMessage]:
                 if isinstance(item, RecordedMessage):
                     yield item
                 else:
-                    print_note("warning: the recording is truncated or still being written")
+                    print_warning("the recording is truncated or still being written")
         except InvalidFile as error:
             raise InvalidFile(f"{path}: {error.message}", error.hint) from None
     if not has_content:
