@@ -62,6 +62,19 @@ def check_that_changes_need_an_admin(node: HostedNode, monkeypatch: pytest.Monke
         node.call("registry", "delete", key="/backups/nightly")
 
 
+def check_that_findings_stay_without_the_component(node: HostedNode) -> None:
+    """Otherwise an alert on an overdue backup would resolve when nothing takes backups at all."""
+
+    def is_unreadable() -> bool:
+        return "unreadable" in node.call("resources", "show", cls="Finding", key="doctor.backup_overdue", fresh=True)
+
+    assert not is_unreadable()
+    node.call("dcm", "plugin_block", name="backups", reason="a test")
+    assert is_unreadable()
+    node.call("dcm", "plugin_unblock", name="backups")
+    node.call("dcm", "component_wake", name="backups")
+
+
 def test_the_section_is_planned_dumped_and_rolled_back(node: HostedNode, tmp_path: Path, monkeypatch) -> None:
     def state() -> str:
         return next(row["state"] for row in node.call("dcm", "plugins") if row["name"] == "backups")
@@ -141,4 +154,5 @@ def test_a_full_disk_is_reported_and_deletes_nothing(node: HostedNode, tmp_path:
         assert findings(node) == {"overdue", "failing"}
         (path,) = tmp_path.iterdir()
         assert str(path) == report["nodes"][0]["files"][0]["file"]
+        check_that_findings_stay_without_the_component(node)
     wait_for(node, lambda report: not report["overdue"] and not report["nodes"][0]["error"])

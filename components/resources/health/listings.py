@@ -15,6 +15,9 @@ MAX_TEXT_LENGTH = 1000
 
 _DOWN_BY_SERVICE_STATE = {"running": False, "starting": None, "stopping": None, "paused": None}
 
+_CODE_PREFIXES = {"failover": "doctor.failover", "backups": "doctor.backup"}
+"""The components whose findings can be told from the others by their codes."""
+
 
 class Row(NamedTuple):
     """A resource. `node` is the node that it is about, if any, and `values` is None if they are unknown."""
@@ -122,8 +125,7 @@ def finding_listing(
             return f"{node} does not respond"
         if code == "doctor.plugin" and any((state, node) in groups for state in ("doctor.offline", "doctor.pending")):
             return f"{node} is not online"
-        # Only failover's findings can be told from the others by their codes.
-        missing = [name for name in unchecked if name != "failover" or code.startswith("doctor.failover")]
+        missing = [component for component in unchecked if code.startswith(_CODE_PREFIXES.get(component, ""))]
         return f"{missing[0]} could not be checked" if missing else ""
 
     return Listing(rows, why_unknown)

@@ -29,8 +29,8 @@ DOCTOR_TIMEOUT_SECONDS = 60.0
 MAX_FAILOVER_NODES = 3
 """How many nodes are asked for the services, since failover may be blocked or failed on some."""
 
-FAILOVER_PREFIXES = ("/failover/services/", "/failover/state/")
-"""Failover is a plugin that starts on first use. Without keys under these prefixes, there are no services."""
+ON_DEMAND_PREFIXES = {"failover": ("/failover/services/", "/failover/state/"), "backups": ("/backups/",)}
+"""The plugins that start on first use. Without keys under its prefixes, one has nothing to report."""
 
 JOINING_PHASES = ("new", "undefined", "checking", "starting", "configuring")
 
@@ -169,14 +169,14 @@ class HealthSources:
                 await record_departure(self._bus, node["number"], departure)
         return departure
 
-    async def _uses_failover(self) -> bool:
-        for prefix in FAILOVER_PREFIXES:
+    async def _is_in_use(self, plugin: str) -> bool:
+        for prefix in ON_DEMAND_PREFIXES[plugin]:
             if (await self._bus.call("registry", "ls", prefix=prefix, limit=1, timeout=QUERY_TIMEOUT_SECONDS))["items"]:
                 return True
         return False
 
     async def _read_services(self, nodes: list[dict[str, Any]]) -> Listing:
-        if not await self._uses_failover():
+        if not await self._is_in_use("failover"):
             return Listing([])
         own = self._context.local.node
         others = [node["number"] for node in nodes if node["state"] == "online" and node["number"] != own]
@@ -194,7 +194,7 @@ class HealthSources:
         if status["node_state"] != "online":
             return Listing.failed("this node is not online")
         report = await self._bus.call("dcm", "doctor_report", timeout=DOCTOR_TIMEOUT_SECONDS)
-        expected = {SERVICE: False} | ({"failover": False} if await self._uses_failover() else {})
+        expected = {SERVICE: False} | {name: False for name in ON_DEMAND_PREFIXES if await self._is_in_use(name)}
         unchecked = [service for service, is_checked in (expected | report["checked"]).items() if not is_checked]
         return finding_listing(
             report["findings"], {node["number"]: node["name"] for node in status["nodes"]}, unchecked
