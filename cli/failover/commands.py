@@ -191,12 +191,19 @@ def pause(name: str | None) -> int:
 
 @command.subcommand("resume", examples=["covey failover resume", "covey failover resume web"])
 @click.argument("name", required=False)
-def resume(name: str | None) -> int:
+@click.option("--force", is_flag=True, help="Do not wait for a node that does not report. This fences it.")
+def resume(name: str | None, force: bool) -> int:
     """Manage a paused service, or all of them, again.
 
     It is probed on all nodes, and adopted without a restart where it is running.
+
+    If it has a fence command, its node must report first. The command waits up to a minute for that, and otherwise
+    leaves the service paused.
     """
-    return run_query(lambda session: _call(session, "resume", name=name), _table)
+    options = {"force": True} if force else {}  # An older node lacks the argument.
+    return run_query(
+        lambda session: _call(session, "resume", name=name, **options), _table, timeout=WAIT_TIMEOUT_SECONDS
+    )
 
 
 @command.subcommand("clear", examples=["covey failover clear web", "covey failover clear web --force"])

@@ -39,7 +39,7 @@ def check_restartable(situation: Situation, *, affected: bool) -> None:
         raise covey.Refused(f"{older[0]} runs an older release, which cannot keep {name} paused for a restart", hint)
 
 
-def _is_owner_ready(situation: Situation) -> bool:
+def is_owner_ready(situation: Situation) -> bool:
     """Whether a paused service's node has probed it and could adopt it. A node that does not report would be fenced."""
     owner = situation.state.owner
     if not situation.state.active:
@@ -95,7 +95,7 @@ class RestartPauses:
         mirror, node = self._mirror, self._context.local.node_name
         for name in list(mirror.states):
             situation = mirror.situation(name)
-            if situation.state.paused_for != node or not _is_owner_ready(situation):
+            if situation.state.paused_for != node or not is_owner_ready(situation):
                 continue
             # If the comparison fails, the mirror is about to change, and this is called again.
             if await mirror.write(name, situation.state.resumed(), mirror.unchanged(name)):

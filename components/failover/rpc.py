@@ -19,13 +19,19 @@ from .messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, S
 from .mirror import Mirror
 from .placement import Situation
 from .requirements import suggest_requirement
-from .restart_pauses import RestartPauses, check_restartable
+from .restart_pauses import RestartPauses, check_restartable, is_owner_ready
 from .section import FailoverSection
 from .settings import depends_on
 from .versions import Inspection, inspect_nodes, require_current_version
 
 POLL = 0.05
 """Seconds between reads while a call waits for its effect."""
+
+RESUME_WAIT_SECONDS = 60.0
+"""How long `resume` waits for a node that would be fenced. It takes at most half of the call's timeout."""
+
+OWNER_TIMEOUT_SECONDS = 2.0
+"""How long that node may take to respond."""
 
 Row = dict[str, Any]
 
@@ -253,14 +259,37 @@ class FailoverService:
         return [row["name"] for row in rows if row["paused_for"] == node]
 
     @covey.verb(covey.Role.OPERATOR)
-    async def resume(self, request: covey.Request, *, name: str | None = None) -> list[Row]:
-        """Manage a paused service (default: all) again. It is probed everywhere and adopted where it runs."""
+    async def resume(self, request: covey.Request, *, name: str | None = None, force: bool = False) -> list[Row]:
+        """Manage a paused service (default: all) again. It is probed everywhere and adopted where it runs.
+
+        Without `force`, a service stays paused while that would get its node fenced. The call waits for such a node,
+        and is refused if it does not report in time. The other services are resumed all the same.
+        """
 
         def change(situation: Situation) -> State:
             return situation.state.resumed()
 
         names = [name] if name is not None else sorted((await self._load()).definitions)
-        return [await self._change(request, "resume", each, change) for each in names]
+        deadline = covey.lease_clock() + min(RESUME_WAIT_SECONDS, request.budget / 2 or RESUME_WAIT_SECONDS)
+        rows: dict[str, Row] = {}
+        while True:
+            mirror = await self._load(name)
+            pending = [mirror.situation(each) for each in names if each not in rows]
+            endangered = {} if force else await self._endangered_owners(mirror, pending)
+            for each in pending:
+                if each.name not in endangered:
+                    rows[each.name] = await self._change(request, "resume", each.name, change)
+            if not endangered:
+                return [rows[each] for each in names]
+            if covey.lease_clock() >= deadline:
+                raise covey.Refused(
+                    "; ".join(
+                        f"{each} stays paused, because {owner} does not report and would be fenced"
+                        for each, owner in endangered.items()
+                    ),
+                    "try again when that node is back, or use --force to fence it and move the service",
+                )
+            await asyncio.sleep(10 * POLL)
 
     @covey.verb(covey.Role.OPERATOR)
     async def clear(self, request: covey.Request, *, name: str | None = None, force: bool = False) -> list[Row]:
@@ -318,6 +347,21 @@ class FailoverService:
         if any(state.blocked for state in mirror.states.values()):
             await mirror.load_cluster()  # It decides whether the node can be fenced.
         return mirror
+
+    async def _endangered_owners(self, mirror: Mirror, situations: Sequence[Situation]) -> dict[str, str]:
+        """Return, by paused service, the owner that could be fenced for its silence if the service were resumed."""
+        exposed = [each for each in situations if each.state.paused and each.state.active and each.definition.fence]
+        reporting = {each.state.owner for each in exposed if is_owner_ready(each)}
+        responding = set()
+        if reporting:
+            await mirror.load_cluster()
+        for owner in reporting & mirror.nodes.keys():  # A report outlasts a daemon that could not withdraw it.
+            with suppress(covey.CoveyError):
+                await self._bus.call(
+                    "failover", "ls", node=mirror.nodes[owner]["number"], timeout=OWNER_TIMEOUT_SECONDS
+                )
+                responding.add(owner)
+        return {each.name: each.state.owner for each in exposed if each.state.owner not in responding}
 
     async def _node_name(self, name_or_number: str | int) -> str:
         for node in (await self._bus.call("dcm", "cluster_status"))["nodes"]:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
+from covey import Lease
 from covey.cli.node.restart import Restart
-from covey.errors import CoveyError, RestartPostponed
+from covey.components.failover.manager import Manager
+from covey.errors import CoveyError, Refused, RestartPostponed
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.failover.pumps import SERVICE, pumps, wait_for_state
 
@@ -148,3 +151,46 @@ def test_a_node_that_does_not_return_is_reported_and_its_service_stays_paused(pu
     nodes[2].clock.advance("35s")
     assert service(nodes[2])["reason"] == "it resumes when n1 has restarted"
     assert pumps.running == {"n1"}
+
+
+def fence_attempts(node: HostedNode) -> list[str]:
+    return [event["detail"] for event in node.call("failover", "history") if "fencing" in event["detail"]]
+
+
+def test_resume_waits_for_an_absent_owner_and_fences_it_only_by_force(
+    pumps: Any, cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other, owner = start_service(cluster, size=2, servers=1, on=2)
+
+    async def resume_during_a_restart() -> None:
+        await other.bus.call("failover", "pause")
+        await set_state(owner, "offline")
+        resuming = asyncio.create_task(other.bus.call("failover", "resume", timeout=120))
+        await asyncio.sleep(6)
+        await set_state(owner, "online")
+        assert not (await resuming)[0]["paused"]
+
+    def check_adopted() -> None:
+        assert wait_for_state(other, "running") == "n2"
+        assert (fence_attempts(other), pumps.journal) == ([], ["Start n2"])
+
+    other.run(resume_during_a_restart())
+    check_adopted()
+
+    with monkeypatch.context() as patch:  # The owner leaves its report behind, as if it had been killed.
+        patch.setattr(Manager, "_hand_over", AsyncMock())
+        patch.setattr(Lease, "release", Lease.abandon)
+        other.run(resume_during_a_restart())
+    check_adopted()
+
+    other.call("failover", "pause")
+    other.run(set_state(owner, "offline"))
+    with pytest.raises(Refused, match="water stays paused, because n2 does not report and would be fenced"):
+        other.call("failover", "resume", timeout=5)
+    assert service(other)["paused"] and not fence_attempts(other)
+    assert not other.call("failover", "resume", force=True)[0]["paused"]
+    for _ in range(60):
+        if fence_attempts(other):
+            break
+        other.clock.advance("1s")
+    assert "fencing n2 failed" in fence_attempts(other)[0]
