@@ -202,12 +202,14 @@ def _format_incarnation(incarnation: list[int] | None) -> str:
 @node_file_option
 @number_option
 @click.option("--check", is_flag=True, help="Validate the backup, this host and any etcd, and only print the plan.")
+@click.option("--force", is_flag=True, help="Restore even if an old registry server still runs the cluster.")
 @yes_option
-def restore(file: str, node_file: str, number: int | None, check: bool, yes: bool) -> int:
+def restore(file: str, node_file: str, number: int | None, check: bool, force: bool, yes: bool) -> int:
     """Restore a cluster from a backup, with this host as its only registry server.
 
     Use this when all registry servers are lost. Make sure that none is still running, or there will be two clusters
-    with the same name.
+    with the same name. If the configuration file has a `cluster.secret`, the old servers are asked, and the restore is
+    refused if one answers as a member of this cluster. A server that does not answer may still be running.
 
     Requires a stopped daemon, an empty state directory, and a configuration file and key (see `covey node init`). With
     a `cluster` section, a missing key is generated. This node replaces the node with the same number; other nodes
@@ -230,13 +232,10 @@ def restore(file: str, node_file: str, number: int | None, check: bool, yes: boo
     section = config.registry.model_dump(mode="json")
     host, plan = _plan_recovery(config, loaded, number, dry_run=check)
     data = {"file": file, "consistency": loaded.header.consistency, **_plan_summary(plan, config, node_file)}
+    _check_old_servers(config, host, plan, only_warn=check or force)
     if check:
         check_install(section, plan.replica.cluster.id)
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
-    print_warning(
-        "restore cannot check the old registry servers. Make sure that they stay stopped, or there will be two "
-        "clusters, and each may run the same failover services"
-    )
     confirm(f"{_describe_restore(data)} Restore it here?", yes)
     _apply_recovery(config, loaded, host, plan, lambda node, plan: restore_backup.restore(node, plan, section))
     return _print_recovery(data, config, host, plan)
@@ -309,6 +308,30 @@ def _plan_recovery(config: Any, backup: Any, number: int | None, dry_run: bool) 
     )
     plan = restore_backup.plan_restore(backup, host, number)
     return host, plan
+
+
+def _check_old_servers(config: Any, host: Any, plan: Any, *, only_warn: bool) -> None:
+    """Raise Refused if an old registry server still runs the cluster, and warn about those that may."""
+    import asyncio
+
+    from ...components.dcm.recovery.old_servers import probe_old_servers
+
+    servers = asyncio.run(probe_old_servers(config, host, plan))
+    danger = "two clusters, and each may run the same failover services"
+    if running := ", ".join(server.name for server in servers if server.state == "running"):
+        message = f"{plan.replica.cluster.name} is still running on {running}. A restore would make {danger}"
+        if not only_warn:
+            raise Refused(
+                message,
+                "nothing was changed; stop covey there first. If that is the restored cluster, start this node instead. "
+                "--force restores all the same",
+            )
+        print_warning(message)
+    if unknown := "; ".join(f"{server.name} {server.reason}" for server in servers if server.state == "unknown"):
+        print_warning(
+            f"it is unknown whether old registry servers still run: {unknown}. Make sure that they stay stopped, or "
+            f"there will be {danger}"
+        )
 
 
 def _print_next_steps(config: Any, node_file: str, host: Any, plan: Any) -> None:

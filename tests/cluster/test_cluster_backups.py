@@ -61,6 +61,14 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
     assert len(first.covey("registry", "backups", str(directory), "-o", "json").data["files"]) == 3
     dumped = first.covey("cluster", "dump").out
 
+    # A spare host cannot start a second copy of the running cluster.
+    spare = flags.folder / "spare.yaml"
+    address = first.adapters[0].replace(".1/", ".9/")
+    spare.write_text(first.file.read_text().replace(", ".join(first.adapters), address).replace("n1\n", "spare\n"))
+    words = ("--state", str(flags.folder / "spare"), "registry", "restore", good[0]["file"], "--node", str(spare))
+    refused = first.covey(*words, "--yes")
+    assert refused.code == 5 and "prod is still running on n1, n2, n3" in refused.err, refused.err
+
     # The keys are lost too. The daemons restart and form an empty cluster, which somebody gives the same schedule.
     for node in cluster:
         flags.power_off(node)
@@ -80,7 +88,7 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
     assert "move this directory's contents away" in first.covey("registry", "restore", choices[0], *options).err
     shutil.rmtree(first.state)
     restored = first.covey("registry", "restore", choices[0], *options)
-    assert restored.code == 0, restored.err
+    assert restored.code == 0 and "warning" not in restored.err, restored.err  # The others are in another cluster.
     first.start()
 
     # One of the others is emptied, as the manual says. The last stays in the empty cluster, and follows the hint.

@@ -47,12 +47,13 @@ class HostIdentity(msgspec.Struct, frozen=True):
 
 
 class RestorePlan(msgspec.Struct, frozen=True):
-    """The local files and registry replica to write, and the node that this host replaces, if any."""
+    """The local files and registry replica to write, the node that this host replaces, and the backup's servers."""
 
     label: BackupHeader
     replica: Replica
     copy: NewReplica
     replaces: NodeDefinition | None
+    old_servers: tuple[NodeDefinition, ...]
 
 
 def read_host_identity(
@@ -101,6 +102,7 @@ def plan_restore(backup: Backup, host: HostIdentity, number: int | None = None) 
     cluster, nodes, servers = _read_cluster(backup)
     if number is None:
         number = _own_number(nodes, host) or min(servers)
+    old_servers = tuple(nodes[server].definition for server in servers if server in nodes)
     old = nodes.pop(number, None)
     for entry in nodes.values():
         _check_no_conflict(entry.definition, host)
@@ -121,7 +123,7 @@ def plan_restore(backup: Backup, host: HostIdentity, number: int | None = None) 
     revision = copy.store.revision
     table = NodeTable({**{other: entry.definition for other, entry in sorted(nodes.items())}, number: node}, revision)
     replica = Replica(cluster, node, ServerList((number,), number, revision), table)
-    return RestorePlan(backup.header, replica, copy, old.definition if old else None)
+    return RestorePlan(backup.header, replica, copy, old.definition if old else None, old_servers)
 
 
 def _read_cluster(backup: Backup) -> tuple[ClusterDefinition, dict[int, NodeEntry], list[int]]:

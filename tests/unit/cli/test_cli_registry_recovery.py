@@ -12,6 +12,9 @@ import pytest
 from covey.bus.transport.keys import load_keys, make_keys
 from covey.cli.registry import recovery
 from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, to_builtins
+from covey.components.dcm.enrolment.datagrams import Contact
+from covey.components.dcm.enrolment.messages import Status
+from covey.components.dcm.recovery import old_servers
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store as LocalStore
 from covey.components.registry.admin import backup
@@ -69,6 +72,7 @@ def test_restore_requires_confirmation_and_creates_the_node(covey, backup_file, 
     result = covey(*words, "--number", "2", "--yes")
     assert result.exit_code == 0, result.stderr
     assert "next: covey node start" in result.stderr
+    assert "old1 was not asked, because the node file has no `cluster.secret`" in result.stderr
     local = LocalStore(Layout(tmp_path / "n"))
     node = local.node(CLUSTER)
     assert node is not None and (node.number, node.name) == (2, "fresh")
@@ -77,21 +81,61 @@ def test_restore_requires_confirmation_and_creates_the_node(covey, backup_file, 
     assert (repeated.exit_code, "already contains a cluster" in repeated.stderr) == (5, True)
 
 
-def test_restore_generates_the_key_that_a_cluster_section_leaves_out(covey, backup_file, tmp_path) -> None:
-    cluster_secret.create(tmp_path / "secret")
-    (tmp_path / "n.yaml").write_text(
-        "node: {name: fresh, state_dir: ./n, identity: generated, adapters: [127.9.0.7/16]}\n"
-        "cluster: {name: lab, servers: [127.9.0.7], secret: {file: secret}}\n"
-    )
+def test_restore_generates_the_key_that_a_cluster_section_leaves_out(covey, backup_file, answers, tmp_path) -> None:
     words = ["registry", "restore", str(backup_file), "--node", str(tmp_path / "n.yaml")]
     assert covey(*words, "--check").exit_code == 0
     assert not (tmp_path / "n").exists()
     result = covey(*words, "--yes")
     assert result.exit_code == 0, result.stderr
     assert "enrol by themselves" in result.stderr
-    assert "Make sure that they stay stopped" in result.stderr
     node = LocalStore(Layout(tmp_path / "n")).node(CLUSTER)
     assert node is not None and node.key == load_keys(tmp_path / "n" / "node.key").public
+
+
+@pytest.fixture
+def answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Status]:
+    """Write a node file that lists a server which the backup lacks. Return the statuses that hosts answer with."""
+    statuses: dict[str, Status] = {}
+
+    async def contact_server(host: str, port: int, source: str, *_: Any) -> Contact | str:
+        assert port == 7401
+        return Contact(statuses[host], "", host, port, source) if host in statuses else "does not answer"
+
+    monkeypatch.setattr(old_servers, "contact_server", contact_server)
+    cluster_secret.create(tmp_path / "secret")
+    (tmp_path / "n.yaml").write_text(
+        "node: {name: fresh, state_dir: ./n, identity: generated, adapters: [127.9.0.7/16]}\n"
+        "cluster: {name: lab, servers: [127.9.0.1, 127.9.0.3, 127.9.0.7], secret: {file: secret}}\n"
+    )
+    return statuses
+
+
+@pytest.mark.parametrize(("host", "name"), [("127.9.0.1", "old1"), ("127.9.0.3", "127.9.0.3")])
+def test_restore_needs_force_while_an_old_server_runs(covey, backup_file, answers, tmp_path, host, name) -> None:
+    answers[host] = Status("", "run", "lab", "is a member", CLUSTER)
+    words = ["registry", "restore", str(backup_file), "--node", str(tmp_path / "n.yaml"), "--yes"]
+    for options, exit_code in (([], 5), (["--check"], 0), (["--force"], 0)):
+        result = covey(*words, *options)
+        assert (result.exit_code, f"lab is still running on {name}." in result.stderr) == (exit_code, True)
+        assert (tmp_path / "n" / CLUSTER).exists() == ("--force" in options)
+
+
+@pytest.mark.parametrize(
+    ("status", "warning"),
+    [
+        (None, "still run: old1 does not answer. Make sure that they stay stopped"),
+        (Status("", "run", "lab", "is a member, but is not online"), "old1 has a running daemon that is a member, but"),
+        (Status("", "run", "lab", "is a member", "d" * 32), ""),
+        (Status("", "run", "lab"), ""),
+    ],
+)
+def test_restore_warns_unless_the_old_servers_have_left(covey, backup_file, answers, tmp_path, status, warning) -> None:
+    answers["127.9.0.3"] = Status("", "run", "lab")
+    answers["127.9.0.2"] = Status("", "run", "lab", "is a member", CLUSTER)  # It is not a server, and may rejoin.
+    answers |= {"127.9.0.1": status} if status else {}
+    result = covey("registry", "restore", str(backup_file), "--node", str(tmp_path / "n.yaml"), "--yes")
+    assert result.exit_code == 0, result.stderr
+    assert warning in result.stderr and ("warning" in result.stderr) == bool(warning)
 
 
 def test_restore_rejects_unusable_input(covey, backup_file, node_file, tmp_path) -> None:

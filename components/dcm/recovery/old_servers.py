@@ -1,0 +1,90 @@
+"""Asks the registry servers of a backed-up cluster whether they still run it, before a restore starts a second one.
+
+It uses the `Hello` of enrolment, which needs the cluster's secret but no node key that the servers know.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Literal, NamedTuple
+
+from ....config.cluster import Server
+from ....config.cluster_secret import read_secrets
+from ....errors import SecretFileError
+from ..enrolment.addressing import LocalHost
+from ..enrolment.datagrams import Contact, contact_server
+from ..network.resolver import lookup_host
+from ..settings import MAX_HELLO_ADDRESSES
+from .restore_backup import HostIdentity, RestorePlan
+
+LOOKUP_TIMEOUT_SECONDS = 3.0
+
+
+class OldServer(NamedTuple):
+    """A server that is `running` the cluster, has `left` it, or whose state is `unknown` for a `reason`."""
+
+    name: str
+    state: Literal["running", "left", "unknown"]
+    reason: str = ""
+
+
+async def probe_old_servers(config: Any, host: HostIdentity, plan: RestorePlan) -> list[OldServer]:
+    """Probe the servers in the backup, and those that the node file lists, since they may have been added later.
+
+    This node is left out: the lock of its state directory shows whether a daemon runs here.
+    """
+    local_host, section = LocalHost(socket.gethostname(), host.addresses, host.port), config.cluster
+    targets = {
+        node.name: [Server(address, node.port) for address in node.hosts()]
+        for node in plan.old_servers
+        if not any(local_host.is_server(Server(address, node.port), [address]) for address in node.hosts())
+    }
+    secrets: Sequence[str] = ()
+    problem = "was not asked, because the node file has no `cluster.secret`"
+    if section is not None and section.secret is not None:
+        try:
+            secrets = read_secrets(section.secret.file)
+        except SecretFileError as error:
+            problem = f"was not asked: {error.message}"
+        known = {target for each in targets.values() for target in each}
+        listed = section.endpoints(host.port)
+        for server, addresses in zip(listed, await asyncio.gather(*map(_resolve, listed)), strict=True):
+            found = [Server(address, server.port) for address in addresses]
+            if known.isdisjoint(found) and not local_host.is_server(server, addresses):
+                targets.setdefault(server.host, []).extend(found)
+
+    async def probe(name: str, addresses: list[Server]) -> OldServer:
+        if not secrets:
+            return OldServer(name, "unknown", problem)
+        if not addresses:
+            return OldServer(name, "unknown", "could not be resolved")
+        # A node listens for datagrams on its peer port + 1. The key is only a label in a `Hello`.
+        contacts = (
+            contact_server(each.host, each.port + 1, local_host.source_for(each.host), "", secrets)
+            for each in addresses
+        )
+        return _classify(name, await asyncio.gather(*contacts), plan.replica.cluster.id)
+
+    return await asyncio.gather(*(probe(name, addresses) for name, addresses in targets.items()))
+
+
+async def _resolve(server: Server) -> list[str]:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
+            return (await lookup_host(server.host))[:MAX_HELLO_ADDRESSES]
+    return []
+
+
+def _classify(name: str, responses: Sequence[Contact | str], cluster_id: str) -> OldServer:
+    """Judge a server by the responses at its addresses. A node names its cluster only while it is online."""
+    statuses = [response.status for response in responses if isinstance(response, Contact)]
+    if not statuses:
+        return OldServer(name, "unknown", str(responses[0]))
+    if any(status.cluster_id == cluster_id for status in statuses):
+        return OldServer(name, "running")
+    if undecided := [status.holds for status in statuses if status.holds and not status.cluster_id]:
+        return OldServer(name, "unknown", f"has a running daemon that {undecided[0]}")
+    return OldServer(name, "left")
