@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from .messages import VERSION, Hazard, SlowStart, Status
+from .messages import VERSION, Hazard, SlowStart, Status, Wait
 from .placement import ACTIVITY, Situation
 from .settings import compare_settings
 
@@ -42,6 +43,14 @@ def old_terms(situation: Situation) -> str:
         return ""
     lease, stop = state.terms
     return f"{situation.name} keeps its lease of {lease:g} s and its stop time of {stop:g} s until it moves"
+
+
+def lease_left(situation: Situation, seconds: float) -> str:
+    """Return a sentence about the lease of a holder that does not report."""
+    return (
+        f"The lease of {situation.holder} expires in {math.ceil(seconds)} s, unless it is renewed. "
+        "It begins again after a restore, and when the registry's primary changes."
+    )
 
 
 def majority_hint(absent_servers: Sequence[str]) -> str:
@@ -98,6 +107,7 @@ def _summarize_holder(situation: Situation, status: Status) -> tuple[str, str, s
         return "stopping", holder, f"it is being killed, because {status.killed}" if status.killed else ""
     reasons = [f"it is being restarted after {status.problem}"] if status.failures else []
     reasons += [_describe_start(status.slow_start)] if status.slow_start else []
+    reasons += [f"{holder} {_describe_wait(status.waiting)}"] if status.waiting else []
     return "starting", holder, "; ".join(reasons)
 
 
@@ -106,6 +116,10 @@ def _describe_start(start: SlowStart) -> str:
     if start.timeout is None:
         return f"{text}, whose deadline is unknown"
     return f"{text}, which times out after {start.timeout:g} s, at {_format_time(start.since + start.timeout)}"
+
+
+def _describe_wait(wait: Wait) -> str:
+    return f"cannot probe it yet: it waits for {wait.subject}, at most until {_format_time(wait.until)}"
 
 
 def _format_time(seconds: float) -> str:
@@ -232,7 +246,9 @@ def _prospects(
             retry = "" if situation.unfit(other, retrying=True) else " It tries again if no other node can."
             yield f"{other} cannot run it: {reason}.{retry}"
         elif other != node and status is not None:
-            if status.phase != "stopped":
+            if status.waiting:
+                yield f"{other} {_describe_wait(status.waiting)}."
+            elif status.phase != "stopped":
                 yield f"{other} {ACTIVITY[status.phase]}."
             elif hazards := _takeover_hazards(situation, other, node):
                 yield f"{other} may be unable to take it over: {'; '.join(hazard.message for hazard in hazards)}."

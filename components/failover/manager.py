@@ -165,7 +165,7 @@ class Manager:
                 continue
             refresh_at = now + REFRESH if now >= refresh_at else refresh_at
             retry.reset()
-            await self._wait("plans", REFRESH)
+            await self._wait("plans", RETRY[0] if self._planner.waits else REFRESH)
 
     # --- reports ----------------------------------------------------------------------------------------------
 
@@ -188,11 +188,13 @@ class Manager:
         silent = mirror.definitions.keys() - statuses.keys()
         self._silent_since = {name: self._silent_since.get(name, now) for name in silent}
         for name, since in self._silent_since.items():
+            situation = mirror.situation(name)
+            known = (situation.definition.fingerprint, situation.state.epoch)
             if self._link.problem or now >= since + SILENCE:
-                situation = mirror.situation(name)
-                known = (situation.definition.fingerprint, situation.state.epoch)
                 problem = self._link.problem or "its guard or its controllers do not respond; see its log"
                 statuses[name] = Status("stopped", *known, missing=problem)
+            elif name in self._planner.waits:
+                statuses[name] = Status("probing", *known, waiting=self._planner.waits[name])
         return Member(statuses, self._shared.leaving, self._link.version, os.geteuid())
 
     def _renewed(self, _deadline: float) -> None:

@@ -203,6 +203,13 @@ class SlowStart(msgspec.Struct, frozen=True):
     timeout: float | None = None
 
 
+class Wait(msgspec.Struct, frozen=True):
+    """What a node waits for, and when it gives up, in seconds since the Unix epoch."""
+
+    subject: str
+    until: float
+
+
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """A service on one node, as of `fingerprint` and `epoch`.
 
@@ -211,6 +218,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     last stop. `failing` describes a check that has failed or is overdue, and `killed` why the last stop needed a
     kill. `adopted` resources were started by somebody else, and `outdated` ones with settings that have changed since.
     `digests` has an entry for each resource, to compare between nodes. `stop_cause` says why the last stop began.
+    `waiting` says what keeps the node from probing.
     """
 
     phase: Phase = "probing"
@@ -231,6 +239,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     stop_cause: str = ""
     hazards: tuple[Hazard, ...] = ()
     slow_start: SlowStart | None = None
+    waiting: Wait | None = None
 
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
+from typing import Any
 
 import covey
 
 from .hazards import HostFacts, inspect_host
-from .messages import Definition, Plan, ResourceRef, Source
+from .messages import Definition, Plan, ResourceRef, Source, Wait
 from .mirror import Mirror
 from .resources import narrow_source
 
@@ -19,17 +21,28 @@ REFRESH_TIMEOUT_SECONDS = 2.0
 """How long a takeover waits for the current settings, before it uses those of a few seconds ago."""
 
 
+def _awaited(definition: Definition, controllers: list[dict[str, Any]]) -> str:
+    """Return what a service waits for, or "". A controller that is starting may yet provide a class that it lacks."""
+    starting = [each["name"] for each in controllers if each["state"] == "starting"]
+    provided = {cls for each in controllers if each["state"] != "starting" for cls in each["classes"]}
+    if not starting or provided.issuperset(ref.cls for ref in definition.resources + definition.watched):
+        return ""
+    return f"the controller{'s' * (len(starting) > 1)} {', '.join(starting)} to start"
+
+
 class Planner:
-    """`plans` and `hosts` have an entry for each service that this node must look after."""
+    """`plans` and `hosts` have an entry for each service that this node must look after, unless it is in `waits`."""
 
     def __init__(self, context: covey.ComponentContext, mirror: Mirror) -> None:
         self.plans: dict[str, Plan] = {}
         self.hosts: dict[str, HostFacts] = {}
+        self.waits: dict[str, Wait] = {}
         self._context = context
         self._mirror = mirror
         self._node = context.local.node_name
         self._lock = asyncio.Lock()  # A slow update must not overwrite the result of a later one.
         self._wait_for_controllers_until = covey.lease_clock() + CONTROLLERS_TIMEOUT_SECONDS
+        self._wait_ends_at = time.time() + CONTROLLERS_TIMEOUT_SECONDS  # The same moment, for display.
 
     def duties(self) -> dict[str, Definition]:
         """Return the defined services, and those that were undefined while they may have been active here."""
@@ -44,26 +57,30 @@ class Planner:
         self.hosts.pop(name, None)
 
     async def update(self, *, everything: bool) -> bool:
-        """Plan all services, or those whose definitions have changed. Return whether there was anything to do."""
-        due = [
-            name
+        """Plan all services, or those whose definitions have changed. Return whether anything may have changed."""
+        due = {
+            name: definition
             for name, definition in self.duties().items()
             if everything or name not in self.plans or self.plans[name].definition != definition
-        ]
+        }
         if not due and not everything:
+            self.waits = {}
             return False
         if (await self._context.refresh()).node_name != self._node:
             raise RuntimeError(f"the node {self._node} was renamed, which takes a restart of the component")
         online = (await self._mirror.load_cluster())["node_state"] == "online"
         controllers = await self._context.bus.call("resources", "controllers")
-        started = online and not any(controller["state"] == "starting" for controller in controllers)
-        if not started and covey.lease_clock() < self._wait_for_controllers_until:
-            raise covey.Retry("controllers are starting")
-        for name in due:
+        waits = {}
+        for name, definition in due.items():
+            subject = _awaited(definition, controllers) if online else "the node to come online"
+            if subject and covey.lease_clock() < self._wait_for_controllers_until:
+                waits[name] = Wait(subject, self._wait_ends_at)
+                continue
             await self._plan(name)
             if plan := self.plans.get(name):
                 self.hosts[name] = inspect_host(plan.definition, self._context.options.watchdog)
-        return True
+        changed, self.waits = waits != self.waits or len(waits) < len(due) or not due, waits
+        return changed
 
     async def refresh(self, name: str) -> None:
         """Bring one plan up to date before a start, which may directly follow a reload."""

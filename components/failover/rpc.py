@@ -56,6 +56,10 @@ class FailoverService:
         mirror = await self._load(name)
         (situation,) = await self._situations(mirror, [name])
         explanation = list(explain.sentences(situation, list(mirror.nodes), mirror.essential, mirror.absent_servers))
+        if name in mirror.holders and situation.holder not in situation.members:
+            with suppress(covey.CoveyError):  # The lease may have just expired.
+                lease = await self._bus.call("registry", "lease_ttl", lease=mirror.holders[name].lease)
+                explanation.insert(1, explain.lease_left(situation, lease["remaining"]))
         if suggestion := await suggest_requirement(self._bus, name, situation.definition):
             explanation.append(f"Warning: {suggestion}.")
         return explain.row(situation) | {"explanation": explanation}

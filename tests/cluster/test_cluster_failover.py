@@ -183,7 +183,7 @@ def test_changed_definitions_do_not_promise_more_than_the_held_lock(start_flags)
     assert flags.journal() == []
 
     second.kill()
-    flags.wait(first, "unknown", "n2")
+    assert flags.wait(first, "unknown", "n2")["explanation"][1].startswith("The lease of n2 expires in ")
     file.write_text(file.read_text().replace('"web"', '"www"'))
     refused = first.covey("cluster", "apply", str(file), "--prune", "--yes")
     assert refused.code and "Flag a may still be active as part of the service web" in refused.err
