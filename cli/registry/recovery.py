@@ -323,8 +323,8 @@ def _check_old_servers(config: Any, host: Any, plan: Any, *, only_warn: bool) ->
         if not only_warn:
             raise Refused(
                 message,
-                "nothing was changed; stop covey there first. If that is the restored cluster, start this node instead. "
-                "--force restores all the same",
+                "nothing was changed; stop covey there first, or pass --force. If the cluster has already been "
+                "restored there, just start this node",
             )
         print_warning(message)
     if unknown := "; ".join(f"{server.name} {server.reason}" for server in servers if server.state == "unknown"):
