@@ -9,7 +9,7 @@ import socket
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -40,14 +40,18 @@ class Site:
         self.password.touch(mode=0o600)
         self.password.write_text(PASSWORD + "\n", encoding="utf-8")
         self._ports: dict[str, int] = {}
+        self._reservations = ExitStack()
 
     def add_server(self, name: str) -> dict[str, Any]:
         """Create a data directory, and return the options of a server that uses it."""
         (self.path / name).mkdir()
         if os.geteuid() == 0:
             shutil.chown(self.path / name, "redis")
-        with socket.create_server(("127.0.0.1", 0)) as unused:
-            self._ports[name] = unused.getsockname()[1]
+        # The kernel assigns a bound port to nobody else, but Redis may share it while this socket does not listen.
+        reservation = self._reservations.enter_context(socket.socket())
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        self._ports[name] = reservation.getsockname()[1]
         return {
             "directory": str(self.path / name),
             "password": {"file": str(self.password)},
@@ -64,6 +68,7 @@ class Site:
             if process.info["name"] == "redis-server" and Path(process.info["cwd"] or "/").parent == self.path:
                 with suppress(psutil.NoSuchProcess):
                     process.kill()
+        self._reservations.close()
         shutil.rmtree(self.path)
 
 
@@ -112,7 +117,7 @@ def site() -> Iterator[Site]:
 @pytest.fixture(scope="module")
 def servers(site: Site) -> dict[str, Any]:
     """The options of the servers, each for one test."""
-    names = ("plain", "metrics", "limit", "push", "save", "hung", "healthy", "invalid")
+    names = ("plain", "metrics", "limit", "push", "save", "progress", "hung", "healthy", "invalid")
     servers = {name: site.add_server(name) for name in names}
     servers["limit"]["max_memory"] = "16MiB"
     servers["invalid"]["settings"] = ["no-such-directive 1"]
@@ -214,12 +219,11 @@ def test_changes_are_pushed(host: Node, site: Site) -> None:
     wait_until(lambda: show(host, "push")["State"] == "stopped" and databases(host, "push") == [])
 
 
-def test_save_reports_progress_and_failure(host: Node, site: Site) -> None:
+def test_save_writes_a_snapshot_or_fails(host: Node, site: Site) -> None:
     run(host, "save", "Start")
     site.command("save", "SET", "needle", 1)
-    site.command("save", "CONFIG", "SET", "rdb-key-save-delay", 500_000)
     result = host.covey("resource", "run", "RedisServer", "save", "Save", "--node", "n1")
-    assert result.code == 0 and "saved 0 of 1 keys" in result.err, result
+    assert result.code == 0, result
     snapshot = site.path / "save/dump.rdb"
     assert b"needle" in snapshot.read_bytes()
 
@@ -228,6 +232,17 @@ def test_save_reports_progress_and_failure(host: Node, site: Site) -> None:
     with pytest.raises(covey.Failed, match="did not complete the snapshot"):
         run(host, "save", "Save")
     assert show(host, "save", fresh=True)["SaveFailed"] is True
+
+
+def test_save_reports_progress(host: Node, site: Site) -> None:
+    run(host, "progress", "Start")
+    site.command("progress", "SET", "key", 1)
+    site.command("progress", "CONFIG", "SET", "rdb-key-save-delay", 600_000_000)  # The save outlasts the test.
+    assert host.covey("resource", "run", "RedisServer", "progress", "Save", "--node", "n1", "--detach").code == 0
+    wait_until(lambda: "saved 0 of 1 keys" in host.covey("resource", "actions", "--running").out)
+    (saving,) = psutil.Process(site.command("progress", "INFO")["process_id"]).children()
+    saving.kill()
+    wait_until(lambda: "Save" not in host.covey("resource", "actions", "--running").out)
 
 
 def test_a_hung_server_is_not_stopped_and_does_not_hide_the_others(host: Node, site: Site) -> None:
@@ -244,21 +259,31 @@ def test_a_hung_server_is_not_stopped_and_does_not_hide_the_others(host: Node, s
 
 
 def test_the_cluster_file_runs_a_service_that_moves_with_its_data(nodes: Cluster, site: Site) -> None:
-    first, second = nodes
     document = yaml.safe_load(CLUSTER_FILE.read_text())
     document["controllers"]["redis"]["options"]["servers"]["sessions"] |= site.add_server("sessions")
 
     def wait_running_on(node: Node) -> None:
-        wait_until(lambda: show(node, "sessions", fresh=True)["State"] == "running")
+        about = {"cls": "RedisServer", "key": "sessions", "of_node": node.number, "fresh": True}
+        node.wait(
+            "the server", lambda row: row["attributes"].get("State") == "running", ask=("resources", "show"), **about
+        )
         assert site.command("sessions", "INFO")["maxmemory"] == 256 * MIB
         path = site.command("sessions", "CONFIG GET", "unixsocket")["unixsocket"]
         assert Path(path).is_relative_to(site.path / node.name)
 
-    apply(first, document)
+    def wait_for_service(what: str, holds: Callable[[Any], bool]) -> Any:
+        return nodes[1].wait(what, holds, ask=("failover", "why"), name="sessions")
+
+    # The service starts on the node that gets the new controller settings first.
+    apply(nodes[1], document)
+    owner = wait_for_service("the service to run", lambda service: service["state"] == "running")["node"]
+    first, second = sorted(nodes, key=lambda node: node.name != owner)
     wait_running_on(first)
     site.command("sessions", "SET", "cart", "milk")
 
-    result = first.covey("failover", "move", "sessions", "--to", "n2")
+    ready = {f"{second.name} can take it over.", f"{second.name} can run it after a planned move."}
+    wait_for_service("the other node to be ready", lambda service: not ready.isdisjoint(service["explanation"]))
+    result = first.covey("failover", "move", "sessions", "--to", second.name)
     assert result.code == 0, result
     wait_running_on(second)
     assert show(first, "sessions", fresh=True)["State"] == "stopped"
