@@ -75,22 +75,15 @@ def test_no_secret_is_shown_or_written(nodes: Callable[..., Cluster], tmp_path: 
     assert failed.code == 1
     assert "['false', '<redacted>', '<redacted>', '<redacted>']" in failed.err
     assert "issued-s3cr3t" in node.covey(*RUN, "Issue", "Password=argument-s3cr3t").out
-    log = (node.state / "dcm" / "logs" / "node.log").read_text()
-    assert "Traceback" in log
-    assert "printed <redacted> <redacted> <redacted>" in log
-    assert "complained [" in log and "logged [" in log
+    log = node.state / "dcm" / "logs" / "node.log"
+    logged = ("Traceback", "printed <redacted> <redacted> <redacted>", "complained [", "logged [")
+    node.wait(f"{logged} in the log", lambda _: all(text in log.read_text() for text in logged))
     assert node.covey("tap", "snap", str(tmp_path / "all.pcapng")).code == 0
     tap = (tmp_path / "all.pcapng").read_text(errors="replace")
     assert all(text in tap for text in ("CalledProcessError", "Uses", "refused '<redacted>'"))
-    shown = [
-        str(plugins),
-        failed.err,
-        log,
-        tap,
-        node.covey("resource", "actions", "-o", "json").out,
-        node.log.read_text(),
-    ]
-    shown += [file.read_text(errors="replace") for file in node.state.rglob("*") if file.is_file()]
+    shown = [str(plugins), failed.err, tap, node.covey("resource", "actions", "-o", "json").out]
+    node.kill()  # A running node renames files while they are being read.
+    shown += [file.read_text(errors="replace") for file in (node.log, *node.state.rglob("*")) if file.is_file()]
     assert [text for text in shown if "s3cr3t" in text or "xargument" in text] == []
 
 

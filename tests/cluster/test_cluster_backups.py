@@ -105,6 +105,7 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
     assert third.call("registry", "get", key="/app/kept")["value"] == 42
     assert first.covey("cluster", "dump").out == dumped
     flags.wait_for_row(first, lambda row: row["state"] == "running" and len(flags.active) == 1)
+    third.wait_discovered()
     (flags.folder / "on" / "n3.b").touch()
     assert first.covey("resource", "ls", "Flag", "--fresh").code == 0
     first.wait("the alert's response", lambda _: (flags.folder / "alerted").exists())

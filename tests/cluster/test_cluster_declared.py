@@ -101,7 +101,12 @@ def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster
         block_until(lambda node=node: not obstacles(node), "the lamps")
         node.call("resources", "refresh")
     assert apply(cluster, "failover: {light: {nodes: [n1, n2], resources: [{class: Lamp, key: desk}]}}").code == 0
-    assert first.covey("failover", "move", "light", "--to", "n1").code == 0
+    first.wait(
+        "the service to run on n1",
+        lambda service: (service["state"], service["node"]) == ("running", "n1"),
+        ask=("failover", "why"),
+        name="light",
+    )
 
     assert apply(cluster, lamps(desk="green", hall="green")).code == 0
     block_until(lambda: colours(cluster, "hall") == ["green"] * 2 and colours(cluster, "desk")[0] == "green", "green")

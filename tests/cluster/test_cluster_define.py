@@ -8,9 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -253,6 +255,17 @@ def test_a_changed_id_is_replaced_an_unreadable_one_waits_and_an_undefined_one_i
     assert cluster_directories(second) == []
 
 
+def copy_state(original: Node, copy: Node) -> None:
+    """Copy the state of a running inline node. It is suspended meanwhile, so that no temporary file vanishes."""
+    daemon = psutil.Process(original.pid)
+    daemon.suspend()
+    try:
+        block_until(lambda: daemon.status() == psutil.STATUS_STOPPED, "the daemon to be suspended")
+        shutil.copytree(original.state, copy.state, ignore=shutil.ignore_patterns("run"))
+    finally:
+        daemon.resume()
+
+
 @pytest.mark.parametrize("number", [1, 2])
 def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(
     nodes: ClusterFactory, number: int
@@ -269,7 +282,7 @@ def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(
     boot_id = first.call("dcm", "node_show", number=number)["boot_id"]
 
     original = lab[number]
-    shutil.copytree(original.state, copy.state, ignore=shutil.ignore_patterns("run"))
+    copy_state(original, copy)
     if original.key.exists():
         shutil.copy(original.key, copy.key)
     hard_states = [(file, file.read_bytes()) for file in copy.state.glob("*/configuration/registry/hard-state")]

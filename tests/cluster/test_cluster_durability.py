@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +23,9 @@ WRITES_BEFORE_KILL = 25
 def kill_all_processes(lab: Cluster) -> None:
     """Send SIGKILL to every process of every node in quick succession, each node's daemon last."""
     for node in lab:
-        for pid in sorted(node.processes(), reverse=True):
-            os.kill(pid, signal.SIGKILL)
+        for pid in (*node.processes().keys() - {node.pid}, node.pid):
+            with suppress(ProcessLookupError):  # It may have ended by itself after the others.
+                os.kill(pid, signal.SIGKILL)
     for node in lab:
         node.kill()
 

@@ -181,6 +181,8 @@ def test_only_a_current_secret_admits_a_node_and_enrolment_can_be_switched_off(n
     server.define(third)  # a join token still works
     formed(server, "n1 n2 n3", "n1")
 
+    for node in cluster:
+        node.kill()  # A running node renames files while they are being read.
     secrets = [(cluster.folder / "cluster.secret").read_text().strip(), secret_of(server).read_text().strip()]
     written = [path for node in cluster for path in (node.log, *node.state.rglob("*")) if path.is_file()]
     assert not [path for path in written for secret in secrets if secret.encode() in path.read_bytes()]

@@ -135,6 +135,7 @@ def test_undefined_node_exits_with_5_and_a_hint(undefined_node: Node, arguments:
     assert "`covey " in result.error["hint"]
 
 
+@pytest.mark.xdist_group("undefined-node")
 @pytest.mark.parametrize(
     "arguments", [["node", "ls"], ["cluster", "ls"], ["plugin", "ls"], ["ping", "dcm"]], ids=" ".join
 )

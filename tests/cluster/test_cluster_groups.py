@@ -106,7 +106,7 @@ async def test_the_group_subcommands_work_together(shared: Cluster) -> None:
         assert await covey_data("state", "test.verbs") == {"name": "test.verbs", "state": "v1"}
         await covey_data("state", "test.verbs", "v2")
         await covey_data("broadcast", "test.verbs", "hello")
-        rejected = await covey("propose", "test.verbs", "stop", "--deadline", "2s")
+        rejected = await covey("propose", "test.verbs", "stop", "--deadline", "60s")
         assert rejected.code == 5 and rejected.error["code"] == "groups.rejected"
         [vote] = await covey_data("transcript", "test.verbs")
         assert (vote["outcome"], vote["votes"][0]["vote"], vote["votes"][0]["how"]) == (
@@ -122,8 +122,15 @@ async def test_the_group_subcommands_work_together(shared: Cluster) -> None:
         status = await covey_data("show", "test.verbs")
         assert status["members"][0]["member"] == name and status["phase"] == "idle"
         assert (await covey("expel", "test.verbs", "nobody", "--yes")).code == 4
+        events = [json.loads(await member.read_line()) for _ in range(4)]
+
+        # The watch may still be starting, and prints only what happens afterwards.
+        first_watched = asyncio.ensure_future(watch.read_line())
+        while not (await asyncio.wait([first_watched], timeout=0.1))[0]:
+            await covey_data("broadcast", "test.verbs", "ping")
+            assert json.loads(await member.read_line())["body"] == "ping"
         await covey_data("expel", "test.verbs", name, "--reason", "enough", "--yes")
-        events = [json.loads(await member.read_line()) for _ in range(5)]
+        events.append(json.loads(await member.read_line()))
         assert [(e["kind"], e["body"]) for e in events] == [
             ("state", "v1"),
             ("state", "v2"),

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 
 import pytest
-from covey.testing import Cluster
+from covey.testing import PATIENCE, Cluster
 
 pytestmark = pytest.mark.cluster
 
@@ -21,7 +21,7 @@ def test_closing_the_terminal_stops_the_node_gracefully(nodes: Callable[..., Clu
     if not pid:
         argv = [sys.executable, "-P", "-m", "covey.cli", "node", "start", str(node.file)]
         os.execve(sys.executable, argv, node.environment)
-    deadline = time.monotonic() + 25
+    deadline = time.monotonic() + 2 * PATIENCE
     try:
         while not (node.state / "run" / "bus.sock").exists() or node.covey("cluster", "ls").code != 0:
             assert time.monotonic() < deadline, "it does not start"

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from covey.testing import Cluster, Node
 from support.nodes.fake_packages import put_package
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -99,7 +100,8 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     one.call("resources", "refresh")
     result = conditions(two, "gone alerts", lambda rows: bool(rows["full"]["gone"] and rows["slow"]["gone"]))
     assert [item["key"] for item in result["slow"]["gone"]] == [{"Name": "n1-b"}]
-    assert "doctor.gone" in codes(two) and "slow gone: Tank n1-b" in one.covey("log", "show").out
+    assert "doctor.gone" in codes(two)
+    block_until(lambda: "slow gone: Tank n1-b" in one.covey("log", "show").out, "the response")
     assert two.covey("condition", "clear", "slow", "n1-a").code == 4
     assert len(two.covey("condition", "clear", "slow", "n1-b", "-o", "json").data["cleared"]) == 1
     assert two.covey("condition", "clear", "full").code == 0

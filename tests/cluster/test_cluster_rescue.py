@@ -42,12 +42,12 @@ def test_a_backup_restores_the_cluster_on_another_host(nodes: ClusterFactory) ->
     one.wait_online()
     one.define(two, name="n2", number=2)
     two.wait_online()
-    for key, value in VALUES.items():
-        one.call("registry", "put", key=key, value=value)
+    written = [one.call("registry", "put", key=key, value=value)["revision"] for key, value in VALUES.items()]
     file = str(lab.folder / "night.backup")
     result = two.covey("registry", "backup", file, "-o", "json").data  # not a registry server
     assert result["cluster"]["name"] == "lab"
-    assert result["revision"] == one.call("registry", "status")["revision"]
+    # A node that has just joined may still be storing its resources.
+    assert written[-1] <= result["revision"] <= one.call("registry", "status")["revision"]
     assert put(one, "/app/late", 1) == 0
     repeated_backup = two.covey("-o", "json", "registry", "backup", file)
     assert (repeated_backup.code, repeated_backup.error["code"]) == (5, "core.refused")

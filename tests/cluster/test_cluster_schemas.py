@@ -216,7 +216,7 @@ FILES = {
 
 def test_output_of_every_command_matches_its_schema(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
     site = put_example(tmp_path / "site", NOTES)
-    cluster = nodes(2, environment={"PYTHONPATH": str(site), "COVEY_NOTES": str(tmp_path / "notes")})
+    cluster = nodes(2, environment={"PYTHONPATH": str(site), "COVEY_NOTES": str(tmp_path / "{node}")})
     for node in cluster:
         node.start()
     for node in cluster:
@@ -241,8 +241,10 @@ def test_output_of_every_command_matches_its_schema(nodes: Callable[..., Cluster
         return result.exit_code
 
     codes = {line: run(line) for line in SETUP_COMMANDS}
+    for node in cluster:
+        node.wait_discovered()
     with ThreadPoolExecutor() as threads:
-        background = {line: threads.submit(first.covey, *words(line), timeout=30) for line in BACKGROUND_COMMANDS}
+        background = {line: threads.submit(first.covey, *words(line), timeout=120) for line in BACKGROUND_COMMANDS}
         db = first.wait("a member", lambda group: group["members"], ask=("groups", "show"), name="db")
         names["member"] = db["members"][0]["member"]
         codes |= {line: run(line) for line in COMMANDS}

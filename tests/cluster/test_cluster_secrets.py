@@ -108,7 +108,8 @@ def test_secrets_appear_in_no_output_or_file(nodes: Callable[..., Cluster], tmp_
     ]
     assert [result.code for result in results[:2]] == [0, 0], results[:2]
     assert "x.pcapng" in results[8].err and (tmp_path / "x.pcapng").stat().st_size > 1000
-    assert list(node.state.glob("*/core/*")) or list(node.state.glob("**/core/*")), "the crash left a record"
+    node.wait("the crash record", lambda _: list(node.state.glob("*/core/*.json")))
+    node.kill()  # A running node renames files while they are being read.
     assert RETURNED in results[1].out, "the caller of an action receives its sensitive result"
     del results[1]
     output = "".join(result.out + result.err for result in results)

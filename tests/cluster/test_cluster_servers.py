@@ -19,6 +19,7 @@ from covey.errors import CoveyError
 from covey.testing import Cluster, Node
 from support.nodes.boot_order import out_of_order
 from support.registry.workload import status, wait_for_three_voters
+from support.waiting import block_until
 
 pytestmark = pytest.mark.xdist_group("servers")
 
@@ -309,8 +310,12 @@ def test_servers_are_added_and_removed_under_writes(three_servers: Cluster) -> N
         assert {server["state"] for server in definition.data["servers"]} == {"primary", "follower"}
     refusal = first.covey("node", "undefine", "3", "--yes", "-o", "json")
     assert refusal.code == 5 and "covey registry undefine-server 3" in refusal.error["hint"]
-    local = [node.call("dcm", "local") for node in three_servers]
-    assert all(sorted(result["servers"]) == [1, 2, 3] and not result["learners"] for result in local)
+    for node in three_servers:
+        node.wait(
+            "its own list of servers",
+            lambda local: sorted(local["servers"]) == [1, 2, 3] and not local["learners"],
+            ask=("dcm", "local"),
+        )
     wait_for_three_voters(three_servers)
 
 
@@ -322,12 +327,10 @@ def test_a_server_can_be_taken_offline_and_online(three_servers: Cluster) -> Non
     assert three_servers[3].call("registry", "get", key="/cluster/definition")["value"]["name"] == "lab", (
         "it is a client now"
     )
-    assert three_servers[3].call("dcm", "local")["stopped"] == [3]
+    three_servers[3].wait("the stop to be recorded", lambda local: local["stopped"] == [3], ask=("dcm", "local"))
     forced = first.covey("registry", "offline", "2", "--force", "-o", "json")
     assert forced.code == 0, forced
-    deadline = time.monotonic() + 10
-    while read_error(first, "/cluster/definition")[0] != "registry.no_quorum":
-        assert time.monotonic() < deadline, "one of three is no majority"
+    block_until(lambda: read_error(first, "/cluster/definition")[0] == "registry.no_quorum", "the loss of quorum")
     for number in ("2", "3"):  # The first of them completes the quorum that its own start needs.
         started = first.covey("registry", "online", number, "--wait", "-o", "json")
         assert started.code == 0, started

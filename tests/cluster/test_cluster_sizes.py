@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import closing
+from typing import Any
 
 import pytest
 from covey.testing import Cluster, Node
@@ -30,8 +31,13 @@ def undefine_servers(via: Node, *servers: int) -> None:
 
 
 def assert_voters(cluster: Cluster, *numbers: int, via_node: int = 1) -> None:
-    status = cluster.wait_voting(*numbers, ask=via_node)
-    assert sorted(server["number"] for server in status["servers"]) == sorted(numbers)
+    """Wait until exactly these servers are left and vote. Without a primary, the status may list a removed one."""
+
+    def holds(status: Any) -> bool:
+        votes = {server["number"]: server["state"] in ("primary", "follower") for server in status["servers"]}
+        return votes == dict.fromkeys(numbers, True) and bool(status["primary"])
+
+    cluster[via_node].wait(f"only the servers {numbers}", holds, ask=("registry", "status"))
 
 
 def test_resizing_between_one_and_five_servers_stays_linearizable_even_with_a_dead_server() -> None:

@@ -153,6 +153,7 @@ def plant(cluster: Cluster, directory: Path) -> list[str]:
     )
     block_until(lambda: guard_log.exists() and PLANTED["parameter"] in guard_log.read_text(), "the agent's error")
     block_until(lambda: list(cluster[1].state.glob("*/core/*.json")), "the crash record")
+    cluster[2].wait("the service's history", bool, ask=("failover", "history"))
     return secrets
 
 

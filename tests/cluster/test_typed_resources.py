@@ -20,7 +20,7 @@ Watch = SyncIterator[covey.ResourceChange]
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("notes")
-    environment = {"PYTHONPATH": str(put_example(directory / "site", NOTES)), "COVEY_NOTES": str(directory / "notes")}
+    environment = {"PYTHONPATH": str(put_example(directory / "site", NOTES)), "COVEY_NOTES": str(directory / "{node}")}
     with running_cluster(2, environment=environment) as cluster:
         for node in cluster:
             node.wait_discovered()

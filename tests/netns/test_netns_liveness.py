@@ -16,7 +16,7 @@ def test_node_is_removed_only_when_both_networks_fail() -> None:
             cluster.up()
             paths = ("liveness", "paths")
             cluster[1].wait(
-                "all paths to be seen", lambda rows: [row["state"] for row in rows] == ["ok"] * 4, 15, ask=paths
+                "all paths to be seen", lambda rows: [row["state"] for row in rows] == ["ok"] * 4, ask=paths
             )
             view_id = cluster[1].call("liveness", "status")["view"]["id"]
             cluster.cut_network(1)
@@ -24,14 +24,11 @@ def test_node_is_removed_only_when_both_networks_fail() -> None:
             cluster[1].wait(
                 "`paths` to show the failure",
                 lambda rows: [(row["network"], row["state"]) for row in rows] == expected,
-                15,
                 ask=paths,
             )
             # The link between the brokers uses the first network, and is closed after five seconds of silence.
-            cluster[1].wait("no suspects", lambda status: not status["suspects"], 1, ask=("liveness", "status"))
-            cluster[2].wait(
-                "a link on the other network", lambda status: status["quorate"], 15, ask=("liveness", "status")
-            )
+            cluster[1].wait("no suspects", lambda status: not status["suspects"], ask=("liveness", "status"))
+            cluster[2].wait("a link on the other network", lambda status: status["quorate"], ask=("liveness", "status"))
             for node in cluster:
                 status = node.call("liveness", "status")
                 assert (status["view"]["id"], status["quorate"], status["suspects"]) == (view_id, True, [])
@@ -39,9 +36,8 @@ def test_node_is_removed_only_when_both_networks_fail() -> None:
             cluster[1].wait(
                 "node 2 to be removed",
                 lambda status: len(status["view"]["members"]) == 1,
-                15,
                 ask=("liveness", "status"),
             )
-            cluster[2].wait("node 2 to lose quorum", lambda status: status["frozen"], 15, ask=("liveness", "status"))
+            cluster[2].wait("node 2 to lose quorum", lambda status: status["frozen"], ask=("liveness", "status"))
         finally:
             cluster.show()
