@@ -22,14 +22,17 @@ def test_adoption_moves_pause_and_node_offline_keep_one_owner(start_flags) -> No
     flags = start_flags(2)
     first, second = flags.cluster
     (flags.folder / "on" / "n2.a").touch()  # already half running on the second choice, so it is adopted there
-    assert failover(first, "define", flags.file(nodes=["n1", "n2"]))[0]["change"] == "created"
+    settings = {"nodes": ["n1", "n2"], "lease": "600s"}
+    assert failover(first, "define", flags.file(**settings))[0]["change"] == "created"
     flags.wait(first, "running", "n2")
+    flags.wait_standby(first, "n1")
     assert flags.journal() == ["start n2.b"]
     assert "where it stays although n1 comes first" in failover(first, "why", "web")["explanation"][0]
-    assert failover(second, "define", flags.file(nodes=["n1", "n2"], restarts=3))[0]["change"] == "unchanged"
+    assert failover(second, "define", flags.file(**settings, restarts=3))[0]["change"] == "unchanged"
     assert findings(first) <= {"doctor.failover_unprotected"}, "what was adopted cannot be killed"
 
     assert failover(second, "move", "web", "--to", "1")["node"] == "n1"
+    flags.wait_standby(first, "n2")
     assert failover(first, "move", "web", "--to", "n2")["state"] == "running"
     assert flags.journal() == handed("n2", "n1") + handed("n1", "n2")
     assert first.covey("failover", "move", "web", "--to", "n9").code == 4
@@ -50,7 +53,7 @@ def test_adoption_moves_pause_and_node_offline_keep_one_owner(start_flags) -> No
     assert flags.journal() == handed("n2", "n1")
 
     dumped = first.covey("cluster", "dump", "-o", "json").data
-    assert dumped["failover"] == json.loads(Path(flags.file(nodes=["n1", "n2"])).read_text())["failover"]
+    assert dumped["failover"] == json.loads(Path(flags.file(**settings)).read_text())["failover"]
     assert failover(first, "undefine", "web", "--yes") == {"name": "web", "stopped": True}
     assert (flags.active, failover(first, "ls")) == ([], [])
     block_until(lambda: not has_guard(first.state), "the guard to exit")
@@ -60,8 +63,9 @@ def test_adoption_moves_pause_and_node_offline_keep_one_owner(start_flags) -> No
 def test_a_failing_service_restarts_then_moves_and_a_failed_stop_blocks_it(start_flags) -> None:
     flags = start_flags(2)
     first, _ = flags.cluster
-    failover(first, "define", flags.file(restarts=1, monitor="100ms"))
+    failover(first, "define", flags.file(restarts=1, monitor="100ms", lease="10m"))
     flags.wait(first, "running", "n1")
+    flags.wait_standby(first, "n2")
     flags.journal()
     (flags.folder / "on" / "n1.b").unlink()
     flags.wait_for_row(first, lambda row: (row["state"], row["failures"]) == ("running", 1))
@@ -90,7 +94,7 @@ def test_a_killed_node_stops_and_is_fenced_before_the_takeover(start_flags, tmp_
     flags = start_flags(2, "process", {2: {"watchdog": str(device)}})
     first, second = flags.cluster
     fence = ["sh", "-c", f"cd {flags.folder} && test -e power && echo fence $1 >>journal", "sh", "{node}"]
-    failover(first, "define", flags.file(nodes=["n2", "n1"], fence=fence))
+    failover(first, "define", flags.file(nodes=["n2", "n1"], lease="15s", fence=fence))
     token = flags.wait(first, "running", "n2")["token"]
     flags.journal()
 
@@ -111,9 +115,7 @@ def test_a_killed_node_stops_and_is_fenced_before_the_takeover(start_flags, tmp_
 def test_a_hung_daemon_loses_its_service_in_time(start_flags) -> None:
     flags = start_flags(2)
     first, second = flags.cluster
-    failover(first, "define", flags.file(nodes=["n2", "n1"]))
-    flags.wait(first, "running", "n2")
-    flags.journal()
+    run_on_second(flags, "15s")
     family = daemon_processes(second.pid)
     for process in family:
         os.kill(process.pid, signal.SIGSTOP)
@@ -297,9 +299,9 @@ def test_a_renamed_service_waits_for_the_stop_under_its_old_name(start_flags) ->
     assert first.covey("cluster", "apply", flags.file("www", nodes=["n1"]), "--prune", "--yes").code == 0
     second.kill()  # its guard goes on stopping
     flags.wait_absent(first, "n2")
-    row = flags.wait(first, "waiting", None, "www")
-    assert row["reason"] == "its resources may still be active as part of the service web"
-    assert flags.active == ["n2.a", "n2.b"]
+    reason = "its resources may still be active as part of the service web"
+    row = flags.wait_for_row(first, lambda row: row["reason"] == reason, "www")
+    assert (row["state"], row["node"], flags.active) == ("waiting", None, ["n2.a", "n2.b"])
 
     (flags.folder / "delay-stop.n2.b").unlink()
     second.start()

@@ -167,7 +167,7 @@ def test_stop_start_standby_append_and_history(start_flags):
     row = flags.wait_for_row(first, lambda row: "n2 can run it after a planned move." in row["explanation"])
     assert row["node"] == "n1" and "a small third host will do as a witness" in row["explanation"][-1]
 
-    block_until(lambda: events(flags)[-1] == ("n1", "started"))
+    block_until(lambda: events(flags)[-1] == ("n1", "started") and events(flags).count(("n2", "stopped")) >= 2)
     history = failover(first, "history")
     commands = [event["detail"] for event in history if event["event"] == "command"]
     assert commands == [f"{command}, by uid {os.getuid()}" for command in ("stop", "clear", "start", "standby n2")]

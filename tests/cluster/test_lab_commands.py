@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import shutil
@@ -17,7 +18,8 @@ from typing import Any
 import pytest
 from covey.cli.lab import processes
 from covey.components.dcm.storage.lock import StateLock
-from covey.testing import Answer, run_covey
+from covey.testing import Answer, preloaded, run_covey
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -73,10 +75,10 @@ def test_lab_commands_work_from_up_to_down(lab: Lab) -> None:
         watched.communicate(timeout=TIMEOUT_SECONDS)
     assert (watched.returncode, lab.pids()) == (0, first), "previously started nodes keep running"
 
-    for verb, states in (("pause", {"T"}), ("resume", {"S", "R", "D"})):
-        assert lab.lab(verb, "2")["pid"] == first["n2"]
-        stat = Path(f"/proc/{first['n2']}/stat").read_text()
-        assert stat.rpartition(")")[2].split()[0] in states, verb
+    assert lab.lab("pause", "2")["pid"] == first["n2"]
+    block_until(lambda: processes.read_process(first["n2"]).state == "T", "the signal to be delivered")
+    assert lab.lab("resume", "2")["pid"] == first["n2"]
+    assert processes.read_process(first["n2"]).state in "SRD"
 
     assert lab.lab("cut", "1", "2", "--one-way")["networks"] == ["default"]
     assert lab.lab("heal")["nodes"] == [1, 2]
@@ -178,13 +180,17 @@ def test_ctrl_c_stops_a_foreground_lab(lab: Lab) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_signal_during_startup_stops_the_started_nodes(lab: Lab, number: signal.Signals) -> None:
-    command = [*COVEY, "lab", "up", "--nodes", "1", "--isolation", "inline", "--dir", str(lab.directory), "--detach"]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as starting:
-        assert starting.stderr is not None
-        assert "n1 started" in starting.stderr.readline()
+    """The command reports to a full pipe, so it cannot finish before the signal has been sent."""
+    command = ["covey", "lab", "up", "--nodes", "1", "--isolation", "inline", "--dir", str(lab.directory), "--detach"]
+    read_end, write_end = os.pipe()
+    with os.fdopen(read_end) as reader:
+        with os.fdopen(write_end, "wb", buffering=0) as writer:
+            writer.write(b" " * fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ))
+            starting = preloaded().start(command, os.environ, writer, writer)
+        block_until((lab.directory / "n1.pid").exists, "the node to be started")
         os.kill(starting.pid, number)
-        _, stderr = starting.communicate(timeout=TIMEOUT_SECONDS)
-    assert (starting.returncode, "n1 stopped" in stderr) == (130, True), stderr
+        output = reader.read().strip()
+    assert (starting.wait(TIMEOUT_SECONDS), "n1 started" in output, "n1 stopped" in output) == (130, True, True), output
     assert lab.pids() == {"n1": None}
 
 
