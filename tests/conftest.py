@@ -60,13 +60,14 @@ def pytest_xdist_auto_num_workers() -> int:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Spread each directory over a parallel run, so that tests that wait overlap with tests that compute.
 
-    The unit tests come last. They are short, so they keep the CPUs busy while the long tests end.
+    The quick unit tests come last. They are short, so they keep the CPUs busy while the long tests end.
     """
     if not hasattr(config, "workerinput"):
         return
     directories = defaultdict(list)
     for item in items:
-        directories[item.nodeid.removeprefix("tests/").partition("/")[0]].append(item)
+        directory = item.nodeid.removeprefix("tests/").partition("/")[0]
+        directories["slow" if item.get_closest_marker("slow") else directory].append(item)
     positions = {
         item: 1.0 if name == "unit" else LAST_START.get(name, 1.0) * index / len(members)
         for name, members in directories.items()
