@@ -6,6 +6,7 @@ Nodes are identified by name. Deadlines are seconds on `covey.lease_clock()`, an
 from __future__ import annotations
 
 import hashlib
+from functools import cached_property
 from typing import Any, Literal
 
 import msgspec
@@ -54,7 +55,7 @@ class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.cls, f"{self.key}.service" if short else self.key
 
 
-class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
+class Definition(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
     """A service as stored, with durations in seconds. See `definition.ServiceEntry` for the fields.
 
     `resources` are those that covey starts and stops, and `checks` those that it only monitors. The condition of each
@@ -105,7 +106,7 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
         """The lease and the stop time, which cannot change while a lock is held."""
         return self.ttl, self.stop_timeout
 
-    @property
+    @cached_property
     def fingerprint(self) -> str:
         """Identifies the list of resources."""
         return hashlib.sha256(msgspec.json.encode(self.resources)).hexdigest()[:16]

@@ -53,6 +53,7 @@ class Registry:
         self.data: dict[str, tuple[Any, int]] = {}
         self.revision = 0
         self.results: dict[str, tuple[bool, int]] = {}
+        self._nodes: tuple[NodeEntry, ...] | None = None
         for definition in nodes:
             self.txn(node_transactions.define(definition))
 
@@ -65,6 +66,7 @@ class Registry:
         )
         if succeeded:
             self.revision += 1
+            self._nodes = None
             for operation in transaction["then"]:
                 if operation["op"] == "put":
                     self.data[operation["key"]] = (operation["value"], self.revision)
@@ -75,12 +77,15 @@ class Registry:
         return succeeded, self.revision
 
     def nodes(self) -> tuple[NodeEntry, ...]:
-        entries = (
-            node_transactions.parse_entry(key, *stored)
-            for key, stored in sorted(self.data.items())
-            if key.startswith(node_transactions.NODES_PREFIX)
-        )
-        return tuple(entry for entry in entries if entry)
+        """Return the nodes' entries. Invariants read them at every step, so they are parsed once per transaction."""
+        if self._nodes is None:
+            entries = (
+                node_transactions.parse_entry(key, *stored)
+                for key, stored in sorted(self.data.items())
+                if key.startswith(node_transactions.NODES_PREFIX)
+            )
+            self._nodes = tuple(entry for entry in entries if entry)
+        return self._nodes
 
     def entry(self, definition_id: str) -> NodeEntry | None:
         return next((entry for entry in self.nodes() if entry.definition.definition_id == definition_id), None)
