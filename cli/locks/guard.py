@@ -22,6 +22,8 @@ import time
 MAX_WAIT_SECONDS = 0.1
 """Longest wait in seconds. A timeout of `select` does not count the time that the host is suspended."""
 
+MAX_PEEK_BYTES = 65536
+
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 IGNORED_SIGNALS = (
     signal.SIGHUP,
@@ -81,7 +83,7 @@ class Guard:
         ):
             signal.signal(number, lambda *_: None)  # Unlike SIG_IGN, a handler is not inherited.
         _prctl(PR_SET_CHILD_SUBREAPER, 1)  # Reap orphans, or a zombie would keep the group in existence.
-        if now() >= self._deadline:
+        if self._is_past_deadline():
             self._report("expired 0")
             return
         owner_group = os.getpgid(os.getppid())
@@ -109,7 +111,7 @@ class Guard:
         while self._reap():
             if self._exit_code is not None:
                 self._terminate()  # Nothing that the command left behind may outlive the lock.
-            elif now() >= self._deadline and self._kill_at is None:
+            elif self._kill_at is None and self._is_past_deadline():
                 self._expired = True
                 self._terminate()
             if self._kill_at is not None and now() >= self._kill_at:
@@ -121,6 +123,16 @@ class Guard:
                     os.read(wakeup, 4096)
                 else:
                     self._receive_commands()
+
+    def _is_past_deadline(self) -> bool:
+        """Also consider the renewals that arrived while this process was starting or was not scheduled."""
+        if now() >= self._deadline:
+            with contextlib.suppress(OSError):
+                unread = self._partial_line + self._control.recv(MAX_PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+                commands = dict(line.decode().split() for line in unread.split(b"\n")[:-1])
+                if "deadline" in commands and "stop" not in commands:
+                    self._deadline = float(commands["deadline"])
+        return now() >= self._deadline
 
     def _reap(self) -> bool:
         """Collect the children that have ended. Return whether the process group still has members."""

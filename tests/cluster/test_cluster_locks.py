@@ -25,6 +25,9 @@ LOCK = ("-m", "covey.cli", "lock")
 IGNORES_SIGTERM = ("--", "sh", "-c", "trap '' TERM; sleep 600 & echo $$ $COVEY_FENCING_TOKEN; wait")
 """A command that prints its process group and fencing token. Only SIGKILL ends it and its child."""
 
+SHORT_TTL_SECONDS = 6
+"""The shortest time to live with which a holder survives a stall of 3 s."""
+
 Start = Callable[..., "subprocess.Popen[str]"]
 
 
@@ -46,6 +49,12 @@ def start() -> Iterator[Start]:
 def read_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
+
+
+def read_group_and_token(holder: subprocess.Popen[str]) -> list[str]:
+    line = read_line(holder)
+    assert line, holder.communicate(timeout=PATIENCE)[1]
+    return line.split()
 
 
 def check_successor(node: Node, name: str, group: str, token: str) -> None:
@@ -136,8 +145,8 @@ def test_the_cron_line_fails_for_a_user_without_a_role(shared: Cluster, start: S
 
 @pytest.mark.parametrize("fault", ["kill", "stop", "kill the guard"])
 def test_the_command_ends_before_the_next_holder_starts(shared: Cluster, start: Start, fault: str) -> None:
-    holder = start(shared[2], *LOCK, fault, "--ttl", "4s", *IGNORES_SIGTERM)
-    group, token = read_line(holder).split()
+    holder = start(shared[2], *LOCK, fault, "--ttl", f"{SHORT_TTL_SECONDS}s", *IGNORES_SIGTERM)
+    group, token = read_group_and_token(holder)
     if fault == "kill the guard":
         [guard] = psutil.Process(holder.pid).children()
         members = guard.children(recursive=True)
@@ -155,11 +164,11 @@ def test_the_command_ends_before_the_next_holder_starts(shared: Cluster, start: 
     assert holder.wait(PATIENCE) == (-signal.SIGKILL if fault == "kill" else 6)
 
 
-BLOCKING_CLIENT_PROGRAM = """
+BLOCKING_CLIENT_PROGRAM = f"""
 import time, covey
 with covey.connect_sync() as bus:
     try:
-        with bus.lock("sync", ttl=4):
+        with bus.lock("sync", ttl={SHORT_TTL_SECONDS}):
             print("held", flush=True)
             time.sleep(600)
     except covey.LockLost:
@@ -170,8 +179,8 @@ with covey.connect_sync() as bus:
 def test_holders_lose_the_lock_while_their_daemon_hangs(reusable: Callable[[int, str], Cluster], start: Start) -> None:
     cluster = reusable(2, "inline")
     blocking = start(cluster[2], "-c", BLOCKING_CLIENT_PROGRAM)
-    holder = start(cluster[2], *LOCK, "hang", "--ttl", "4s", *IGNORES_SIGTERM)
-    group, token = read_line(holder).split()
+    holder = start(cluster[2], *LOCK, "hang", "--ttl", f"{SHORT_TTL_SECONDS}s", *IGNORES_SIGTERM)
+    group, token = read_group_and_token(holder)
     assert read_line(blocking) == "held"
     os.kill(cluster[2].pid, signal.SIGSTOP)
     try:
