@@ -12,6 +12,7 @@ import pytest
 from covey.testing import Node
 from support.dcm.enrolling_nodes import configure, formed, generating_keys
 from support.failover.flags import Flags
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -25,6 +26,12 @@ def backed_up(node: Node, generation: int | None = None) -> list[dict[str, Any]]
         return all(generation in (None, each["files"][0]["incarnation"][0]) for each in schedules[0]["nodes"])
 
     return [each["files"][0] for each in node.wait("three backups", holds, 90, ask=("backups", "ls"))[0]["nodes"]]
+
+
+def complete_listing(node: Node, *options: str) -> str:
+    """Return the output of `covey registry backups`, or "" if a node took longer to respond than that waits."""
+    listing = node.covey("registry", "backups", *options).out
+    return "" if "unknown" in listing or '"responded": false' in listing else listing
 
 
 def apply(node: Node, path: Path, **sections: Any) -> None:
@@ -56,8 +63,10 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
     schedule = {"nightly": {"directory": str(directory), "every": "24h", "keep": 1}}
     apply(first, file, **settings, backups=schedule)
     good = backed_up(first)
-    assert all(Path(each["file"]).name in first.covey("registry", "backups").out for each in good)
-    assert first.covey("registry", "backups", "-o", "json").data[0]["copies"] == 3
+    listing = block_until(lambda: complete_listing(first), "all nodes to respond")
+    assert all(Path(each["file"]).name in listing for each in good)
+    listing = block_until(lambda: complete_listing(first, "-o", "json"), "all nodes to respond")
+    assert json.loads(listing)["data"][0]["copies"] == 3
     assert len(first.covey("registry", "backups", str(directory), "-o", "json").data["files"]) == 3
     dumped = first.covey("cluster", "dump").out
 

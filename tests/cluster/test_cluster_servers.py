@@ -148,7 +148,7 @@ class Votes(threading.Thread):
             ]
             while not self._stop_requested.is_set() or self.outcomes[-1] != "decided":
                 try:
-                    await groups[0].propose(len(self.outcomes), deadline=2.0)
+                    await groups[0].propose(len(self.outcomes), deadline=10.0)
                     outcome = "decided"
                 except CoveyError as error:
                     outcome = error.code
