@@ -71,6 +71,8 @@ class Settings(msgspec.Struct, frozen=True):
     hedge_seconds: float = 0.01  # After this long without a commit, spare followers get entries immediately.
     append_bytes: int = 1 * MIB  # The target size of an `AppendEntries`.
     snapshot_chunk_bytes: int = 256 * KIB
+    # The log that is kept for a follower that catches up from a snapshot, or twice the snapshot's size if that is more.
+    max_catch_up_bytes: int = 256 * MIB
     max_promotion_lag: int = 100  # A learner is promoted once it lacks at most this many entries.
     transfer_timeout_seconds: float = 2.0
 

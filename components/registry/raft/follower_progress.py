@@ -42,6 +42,7 @@ class Progress(msgspec.Struct):
     damaged: bool = False
     rebuild_min_index: int = 0  # A snapshot that rebuilds the damaged replica must include this entry.
     snapshot: SnapshotTransfer | None = None
+    is_catching_up: bool = False  # It is being sent a snapshot or the entries after it, so compaction waits for it.
     format: int = BASE_FORMAT  # The newest log format that it reads.
 
     def accept_response(self, run_id: int, round: int, current_round: int) -> bool:

@@ -488,9 +488,26 @@ class Leadership:
             if progress.damaged and progress.rebuild_min_index > raft.state_machine.applied_index:
                 return
             progress.snapshot = SnapshotTransfer(raft.state_machine.applied_index, raft.state_machine.take_snapshot())
+            progress.is_catching_up = True
             self._encode_snapshot_slice(server, progress, progress.snapshot)
         elif progress.snapshot.encoding.is_done and progress.snapshot.idle_heartbeats >= RESEND_AFTER_HEARTBEATS:
             self._send_snapshot_chunk(server, progress, progress.snapshot)
+
+    def limit_compaction(self, index: int, max_lag_bytes: int) -> int:
+        """Return how far up to `index` the log may be compacted, without a follower needing a second snapshot.
+
+        A follower that lags by more than `max_lag_bytes` is not waited for.
+        """
+        log, limit = self._raft.log, index
+        for progress in self.followers.values():
+            if not progress.is_catching_up:
+                continue
+            reached = progress.snapshot.index if progress.snapshot else progress.match_index
+            if log.base.index <= reached < index and log.committed_bytes_after(reached) <= max_lag_bytes:
+                limit = min(limit, reached)
+            elif not progress.snapshot:
+                progress.is_catching_up = False
+        return limit
 
     def work_on_snapshots(self) -> None:
         """Encode a slice of each snapshot that a follower is waiting for."""

@@ -89,9 +89,15 @@ class SnapshotJobs:
 
     def on_written(self, index: int) -> None:
         """Record that a snapshot is durable, and compact the log."""
-        if (compactable_index := self.schedule.on_written(index)) is not None:
-            # A full disk may lack entries that the snapshot covers. They stay in memory until they are written.
-            self._start(self._raft.log.compact_to(min(compactable_index, self._raft.unsynced.durable_index)))
+        raft = self._raft
+        if (compactable_index := self.schedule.on_written(index)) is None:
+            return
+        # A full disk may lack entries that the snapshot covers. They stay in memory until they are written.
+        compactable_index = min(compactable_index, raft.unsynced.durable_index)
+        if raft.leadership:
+            max_lag_bytes = max(raft.settings.max_catch_up_bytes, 2 * self.schedule.snapshot_bytes)
+            compactable_index = raft.leadership.limit_compaction(compactable_index, max_lag_bytes)
+        self._start(raft.log.compact_to(compactable_index))
 
     def on_installed(self, index: int, size: int, old_store: Store, old_log: Log) -> None:
         """Record a snapshot that was installed from the leader, and free what it replaced."""

@@ -62,7 +62,7 @@ class SnapshotSchedule:
     def __init__(self, min_log_bytes: int, log_bytes: int, snapshot_bytes: int, index: int) -> None:
         self._min_log_bytes = min_log_bytes
         self._log_bytes = log_bytes  # The log's growth since the last snapshot.
-        self._snapshot_bytes = snapshot_bytes
+        self.snapshot_bytes = snapshot_bytes
         self._durable_index = index  # The index of the newest snapshot on disk.
         self._writing_index = 0  # The index of the snapshot being written, or 0.
 
@@ -73,7 +73,7 @@ class SnapshotSchedule:
     @property
     def has_grown(self) -> bool:
         """Whether the log has grown enough for another snapshot since the last one was started."""
-        return self._log_bytes >= max(self._min_log_bytes, self._snapshot_bytes // 2)
+        return self._log_bytes >= max(self._min_log_bytes, self.snapshot_bytes // 2)
 
     @property
     def is_due(self) -> bool:
@@ -87,7 +87,7 @@ class SnapshotSchedule:
 
     def on_encoded(self, size: int) -> None:
         """Record the size of the snapshot."""
-        self._snapshot_bytes = size
+        self.snapshot_bytes = size
 
     def on_written(self, index: int) -> int | None:
         """Record a durable snapshot. Return the previous one's index, up to which the log can be trimmed."""
@@ -104,6 +104,6 @@ class SnapshotSchedule:
     def on_installed(self, index: int, size: int) -> None:
         """Record a snapshot installed from the leader."""
         self._log_bytes = 0
-        self._snapshot_bytes = size
+        self.snapshot_bytes = size
         self._durable_index = index
         self._writing_index = 0

@@ -254,6 +254,57 @@ def test_a_snapshot_in_progress_is_not_written_into_a_replica_that_was_found_obs
     assert not sim.machines[1]._snapshots.queue and not sim.snapshots
 
 
+# --- log compaction during a snapshot transfer ---
+
+
+def _write_and_run(sim: Stepper, rounds: int) -> None:
+    """Overwrite a key of 1,000 bytes in each round, in which every message travels one hop."""
+    for _ in range(rounds):
+        sim.put(1, "x" * 1000, key=f"/app/{len(sim.requests) % 30}")
+        sim.run(0.02)
+
+
+def _start_slow_rebuild(**settings: int) -> Stepper:
+    """Damage replica 3. The log grows by several snapshot intervals while a snapshot is sent to it."""
+    slow = replace(SETTINGS, append_bytes=4000, snapshot_interval_bytes=1, snapshot_chunk_bytes=1000, **settings)
+    sim = Stepper(3, settings=slow)
+    sim.establish_leader(1)
+    _write_and_run(sim, 40)
+    sim.damage(3)
+    return sim
+
+
+def _entries_in_memory(sim: Stepper, number: int) -> int:
+    return sim.last_index(number) - sim.raft(number).log.base.index
+
+
+@pytest.mark.slow
+def test_one_snapshot_rebuilds_a_replica_under_steady_writes() -> None:
+    sim = _start_slow_rebuild()
+    _write_and_run(sim, 120)
+    assert sim.checker.counts["replicas rebuilt"] == 1 and not sim.checker.counts["snapshots installed"]
+    assert sim.last_index(1) - sim.last_index(3) < 10
+    assert _entries_in_memory(sim, 1) < 50
+
+    sim.crash(3)  # It has caught up, so the log is no longer kept for it.
+    _write_and_run(sim, 60)
+    assert _entries_in_memory(sim, 1) < 50
+
+
+@pytest.mark.slow
+def test_the_log_that_is_kept_for_a_stalled_snapshot_transfer_is_bounded() -> None:
+    sim = _start_slow_rebuild(max_catch_up_bytes=120_000)
+    _write_and_run(sim, 30)
+    assert sim.raft(1).leadership.followers[3].snapshot
+    sim.cuts |= {(1, 3), (3, 1)}
+    lengths = []
+    for _ in range(150):
+        _write_and_run(sim, 1)
+        lengths.append(_entries_in_memory(sim, 1))
+    assert 100 < max(lengths) < 150 and lengths[-1] < 50
+    sim.heal_and_settle()
+
+
 # --- bursts of entries ---
 
 
