@@ -17,6 +17,8 @@ from covey import errors
 from covey.components.registry.administration import check_install, stored_clusters
 from covey.components.registry.etcd import connection, server, session
 from covey.components.registry.etcd.faults import Fault
+from covey.components.registry.etcd.layout import Row
+from covey.components.registry.etcd.mirror import Mirror
 from covey.components.registry.etcd.options import Options, PasswordFile
 from covey.components.registry.etcd.seeding import connect
 from covey.components.registry.settings import Settings
@@ -139,6 +141,38 @@ async def test_a_deletion_at_the_compacted_revision_is_not_missed(folder: Path, 
             await call("watch", prefix="/app/", from_revision=deleted)
         batch = await call("watch", prefix="/app/", from_revision=raised.value.details["compacted"])
         assert [event["revision"] for event in batch["events"]] == [later]
+
+
+async def test_a_mirror_that_is_loaded_in_pages_equals_one_that_followed_the_writes(
+    folder: Path, etcd: Etcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """etcd lists in key order, which is not the order of the writes, and has the keys before their leases."""
+    monkeypatch.setattr(connection, "PAGE_SIZE", 3)
+    monkeypatch.setattr(server, "Settings", lambda: Settings(slice_bytes=1))
+    keys_per_part: list[int] = []
+    load = Mirror.load
+
+    def counted_load(mirror: Mirror, rows: list[Row], revision: int) -> Any:
+        keys_per_part.append(sum(row.name.startswith("keys/") for row in rows))
+        return load(mirror, rows, revision)
+
+    async def read_state(call: Call) -> list[Any]:
+        items = (await call("ls", prefix="/app/"))["items"]
+        return [items, (await call("lease_ttl", lease=lease))["keys"], (await call("system", kind="k"))["entries"]]
+
+    async with single_server(folder, etcd.section()) as (nodes, call):
+        lease, epoch = (await call("lease_grant", ttl=600))["lease"], (await call("status"))["epoch"]
+        await call("txn", then=puts(10))
+        for number in (7, 4, 1):
+            await call("put", key=f"/app/{number}", value="later", lease=lease)
+            await call("append_system", epoch=epoch, kind="k", body=b"%d" % number, keep=2)
+        expected = await read_state(call)
+        assert [len(part) for part in expected] == [10, 3, 2]
+        await nodes[1].stop()
+        monkeypatch.setattr(Mirror, "load", counted_load)
+        await (await nodes[1].start()).wait_for("registry.writes")
+        assert await read_state(functools.partial(nodes[1].bus.call, "registry", timeout=30.0)) == expected
+        assert sum(keys_per_part) > 10 and max(keys_per_part) == 3
 
 
 async def test_old_records_are_cleaned_up(folder: Path, etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:

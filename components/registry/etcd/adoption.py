@@ -17,6 +17,7 @@ from .mirror import Mirror
 from .options import Options
 from .seeding import connect, generation_operations
 from .session import parse_header
+from .slices import fill_mirror
 
 
 class _Definition(msgspec.Struct):
@@ -64,7 +65,7 @@ async def read_cluster(options: Options, cluster_id: str) -> Mirror:
         rows, revision = await etcd.read(layout.CLUSTER)
         header, header_revision = parse_header(etcd, rows.get(layout.CLUSTER))
         mirror = Mirror(cluster_id, header, header_revision, Settings())
-        mirror.load(await etcd.list_all(revision), revision)
+        await fill_mirror(etcd, mirror, revision)
     if mirror.connected_servers:
         numbers = ", ".join(map(str, sorted(mirror.connected_servers)))
         raise Refused(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -168,13 +168,17 @@ class Connection:
 
     async def list_all(self, revision: int) -> list[Row]:
         """Return all keys under the root as of an etcd revision."""
-        rows: list[Row] = []
-        request = rpc.RangeRequest(**self.root_range(), revision=revision, limit=PAGE_SIZE)
+        return [row async for page in self.list_pages(revision) for row in page]
+
+    async def list_pages(self, revision: int, start: str = "", end: str = "") -> AsyncIterator[list[Row]]:
+        """Yield the keys from `start` up to but excluding `end` as of an etcd revision. The default is all keys."""
+        range_end = self.key(end) if end else self.root_range()["range_end"]
+        request = rpc.RangeRequest(key=self.key(start), range_end=range_end, revision=revision, limit=PAGE_SIZE)
         while True:
             response = await self._call("Range", request, timeout=4 * ATTEMPT_TIMEOUT_SECONDS)
-            rows += map(self.to_row, response.kvs)
+            yield [self.to_row(pair) for pair in response.kvs]
             if not response.more:
-                return rows
+                return
             request.key = response.kvs[-1].key + b"\0"
 
     async def list_directories(self) -> list[str]:

@@ -27,6 +27,7 @@ REQUESTS = "requests/"  # An `Outcome` for each request id.
 SYSTEM = "system/"  # An `EntryHeader` and a body for each system entry.
 LEASES = "leases/"  # A `LeaseRecord` for each lease, attached to the etcd lease that groups its keys.
 KEYS = "keys"  # The registry key follows this prefix.
+KEYS_START, KEYS_END = KEYS + "/", KEYS + "0"  # The range of those names; "0" is the character after the slash.
 
 MAX_BATCH_OPERATIONS = 120
 """Operations per transaction in covey's own writes. etcd's default limit is 128."""

@@ -19,6 +19,7 @@ from ....errors import BadKey
 from ..keys import check_key
 from ..settings import Settings
 from ..state.entries import SystemEntry
+from ..state.jobs import ROW_COST_BYTES, Steps
 from ..state.lease_table import Lease
 from ..state.store import Store, View, WatchBatch
 from ..state.watch_history import Event, History
@@ -26,7 +27,6 @@ from . import layout
 from .layout import EntryHeader, Header, LeaseRecord, Outcome, PrimaryRecord, Row, Successor
 
 _outcomes = msgspec.json.Decoder(Outcome)
-_KEYS = layout.KEYS + "/"
 
 
 class Witness(NamedTuple):
@@ -65,14 +65,14 @@ class Mirror(Store):
         self._lease_ids: dict[int, str] = {}
         self._entry_names: dict[int, str] = {}  # By index.
 
-    def load(self, rows: Iterable[Row], revision: int) -> None:
-        """Fill an empty mirror with a listing taken at an etcd revision."""
-        rows = list(rows)
-        records = sorted((row for row in rows if row.name.startswith(layout.LEASES)), key=attrgetter("created"))
-        others = sorted((row for row in rows if not row.name.startswith(layout.LEASES)), key=attrgetter("modified"))
-        for row in records:
+    def load(self, rows: Iterable[Row], revision: int) -> Steps[None]:
+        """Add part of a listing taken at an etcd revision.
+
+        The first part must have all rows that are not registry keys. The keys may follow in any order.
+        """
+        for row in sorted(rows, key=lambda row: row.created if row.name.startswith(layout.LEASES) else row.modified):
             self._apply_revision(row.modified, [row])
-        self.apply_changes(others, 0.0)
+            yield ROW_COST_BYTES + len(row.value or b"")
         self.revision = self.index = revision + self.offset
         self._history = History(self.settings, self.revision + 1)
 
@@ -89,7 +89,7 @@ class Mirror(Store):
         events: list[Event] = []
         control_changed = False
         for row in rows:
-            if row.name.startswith(_KEYS):
+            if row.name.startswith(layout.KEYS_START):
                 events += self.events_of([row])
                 continue
             with suppress(msgspec.MsgspecError, ValueError):  # Another program may have written the key.
@@ -109,7 +109,7 @@ class Mirror(Store):
         """Return the changes of registry keys among rows."""
         events = []
         for row in rows:
-            if row.name.startswith(_KEYS):
+            if row.name.startswith(layout.KEYS_START):
                 try:
                     key = check_key(row.name[len(layout.KEYS) :])
                 except BadKey:

@@ -6,7 +6,6 @@ import asyncio
 import secrets
 import weakref
 from itertools import islice
-from mmap import mmap
 from typing import Any
 
 from ....bus.rpc.client import Client
@@ -14,33 +13,22 @@ from ....errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch, UsageError
 from .. import messages
 from ..messages import RegistryRequest
 from ..requests import leases, queries, validation
-from ..state import records, snapshot_codec
 from ..state.entries import Transaction
-from ..state.jobs import Job
 from . import large_writes, layout
 from .connection import EtcdLeaseNotFound
 from .faults import Fault
 from .fence import Fence
 from .layout import EntryHeader, PrimaryRecord
 from .leases import Leases
-from .mirror import Mirror
 from .servers import Servers
 from .session import Session
+from .slices import take_snapshot
 from .watches import Watches
 
 CLEANUP_INTERVAL_SECONDS = 5.0
 """Seconds between deletions of the system entries that are no longer retained."""
 
 GROUP_NOT_FORMED = "the group sys.registry has not formed yet"
-
-
-async def take_snapshot(mirror: Mirror) -> mmap:
-    """Encode the mirror's current state in slices, so that other requests are served meanwhile."""
-    job = Job(snapshot_codec.encode(mirror.view(), records.INITIAL_DIGEST))
-    while not job.is_done:
-        await asyncio.sleep(mirror.settings.slice_pause_seconds)
-        job.advance(mirror.settings.slice_bytes)
-    return job.result
 
 
 class Primary:

@@ -29,8 +29,9 @@ from .connection import Connection, EtcdLeaseNotFound, RevisionCompacted
 from .faults import Fault
 from .mirror import Mirror
 from .options import Options
-from .primary import GROUP_NOT_FORMED, Primary, take_snapshot
+from .primary import GROUP_NOT_FORMED, Primary
 from .session import RestartSession, Session, load_mirror
+from .slices import take_snapshot
 
 log = logging.getLogger(__name__)
 

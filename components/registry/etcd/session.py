@@ -26,6 +26,7 @@ from .faults import Fault
 from .layout import Header, Outcome, PrimaryRecord
 from .mirror import Mirror, Witness
 from .progress import Progress
+from .slices import fill_mirror
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +67,7 @@ async def load_mirror(etcd: Connection, cluster_id: str, seen: Progress, setting
     if halted := rows.get(layout.HALTED):
         raise Fault("rolled_back", (halted.value or b"").decode(errors="replace"))
     mirror = Mirror(cluster_id, header, header_revision, settings)
-    await asyncio.to_thread(mirror.load, await etcd.list_all(revision), revision)
+    await fill_mirror(etcd, mirror, revision)
     stored = Progress(mirror.generation, mirror.witness.modified + mirror.offset)
     if stored < seen:
         message = (
