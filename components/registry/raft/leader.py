@@ -88,7 +88,6 @@ class Leadership:
         if self.transfer and now >= self.transfer.deadline:
             self.transfer = None
         if now >= self._next_spare_send_at:
-            self._next_spare_send_at = inf
             self.broadcast_append(now)
         if now < self._next_heartbeat_at:
             return
@@ -275,6 +274,7 @@ class Leadership:
         # `_uncommitted_since` is infinite while nothing is pending, so this starts the clock but never restarts it.
         if now < self._uncommitted_since and self._raft.log.commit_index < self._raft.log.last_index:
             self._uncommitted_since = now
+        self._next_spare_send_at = inf  # Each follower whose entries are still delayed sets this again.
         for server, progress in self.followers.items():
             self._maybe_send_append(now, server, progress, heartbeat)
 

@@ -7,6 +7,7 @@ would be accepted although it costs the quorum.
 from __future__ import annotations
 
 from covey.components.registry.messages import Status
+from covey.components.registry.settings import Settings
 from covey.errors import Busy, Refused
 from support.registry.stepper import Stepper
 
@@ -56,3 +57,17 @@ def test_a_newly_defined_server_is_reported_as_a_learner_before_it_responds() ->
     sim.crash(2)
     sim.wait(1, sim.settings.max_election_seconds)
     assert sim.result_of(sim.submit(1, Status()))["servers"][1]["state"] == "offline"
+
+
+def test_a_spare_follower_gets_an_entry_early_only_if_its_commit_stalls() -> None:
+    sim = Stepper(3, settings=Settings())
+    sim.establish_leader(1)
+    (spare,) = (server for server, progress in sim.raft(1).leadership.followers.items() if progress.is_spare)
+    sim.put(1, "committed at once")
+    sim.deliver_all()
+    sim.wait(1, 0.6 * sim.settings.hedge_seconds)
+    sim.put(1, "stalled")
+    sim.drop(1)
+    assert sim.machines[1].deadline == sim.clock[1] + sim.settings.hedge_seconds, "the first write's timer is obsolete"
+    sim.wait(1, sim.settings.hedge_seconds)
+    assert [item.to for item in sim.in_flight(1)] == [spare]
