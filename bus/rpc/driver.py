@@ -44,12 +44,10 @@ class Driver(Generic[E]):
         self,
         machine: Steppable[E],
         perform: Callable[[E], None],
-        after_effects: Callable[[], None] = lambda: None,
         soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
-        """`after_effects` runs after each step's effects. `soon` schedules a callback after the pending input."""
+        """`soon` schedules a callback after the pending input."""
         self.machine = machine
-        self._after_effects = after_effects
         self._perform = perform
         self._loop = asyncio.get_running_loop()
         self._soon = soon or self._loop.call_soon
@@ -80,16 +78,13 @@ class Driver(Generic[E]):
             return
         try:
             self._now = max(self._now, self._loop.time())
-            effects = self.machine.step(self._now, input)
-            for effect in effects:
+            for effect in self.machine.step(self._now, input):
                 if isinstance(effect, Reply):
                     on_result = self._callbacks.pop(effect.request, None)
                     if on_result:
                         on_result(effect.result)
                 else:
                     self._perform(effect)
-            if effects:
-                self._after_effects()
         except Exception as error:
             log.exception("%s failed on %r", type(self.machine).__name__, input)
             self.stop()

@@ -66,7 +66,7 @@ class EmbeddedEngine:
         self._rebuild_disk = rebuild_disk
         self._disk = disk
         self._disk_generation = generation
-        self._driver = Driver(machine, self._perform, self._flush_writer, bus.soon)
+        self._driver = Driver(machine, self._perform, bus.soon)
         self._background = Background()
         self._transport = PeerTransport(bus, self._on_direct_message)
         self._failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -256,11 +256,6 @@ class EmbeddedEngine:
     def _on_damage_marker_written(self) -> None:
         self._writing_damage_marker = False
 
-    def _flush_writer(self) -> None:
-        """Wake the writer last, so that it does not compete for the GIL while messages are being sent."""
-        if self._writer is not None:
-            self._writer.flush()
-
     def _persist(self, write: Persist) -> None:
         if self._writes_during_rebuild is not None:
             self._writes_during_rebuild.append(write)
@@ -290,7 +285,6 @@ class EmbeddedEngine:
         queued, self._writes_during_rebuild = self._writes_during_rebuild or [], None
         for queued_write in queued:
             self._persist(queued_write)
-        self._flush_writer()
         self._on_persisted(write.number)
 
     def _start_writer(self, disk: Disk) -> Writer:

@@ -65,14 +65,17 @@ class Writer:
         self._stopped = False  # The disk is closed or has failed.
 
     def write(self, number: int, records: Sequence[bytes]) -> None:
-        """Buffer records until `flush`. Once they are durable, `on_durable` receives this number or a higher one."""
+        """Write records. Once they are durable, `on_durable` receives this number or a higher one."""
+        if not self._buffer:
+            # The thread is woken just before the event loop sleeps. Any earlier, the two would take turns at the GIL.
+            self._loop.call_soon(self.flush)
         self._buffer.extend(records)
         self._last_buffered_number = number
         if len(self._buffer) >= MAX_BATCH_RECORDS:
             self.flush()
 
     def flush(self) -> None:
-        """Submit the buffered records to the thread."""
+        """Submit the buffered records to the thread now."""
         if self._buffer:
             self._queue.put(_Write(self._last_buffered_number, self._buffer))
             self._buffer = []

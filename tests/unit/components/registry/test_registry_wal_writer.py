@@ -53,6 +53,17 @@ async def test_writes_submitted_during_a_sync_share_the_next_one() -> None:
     assert not harness.thread.is_alive()
 
 
+async def test_the_writes_of_one_loop_iteration_share_a_sync_without_a_flush() -> None:
+    harness = WriterHarness()
+    harness.running.set()
+    for first in (1, 3):
+        harness.writer.write(first, [b"a"])
+        harness.writer.write(first + 1, [b"b"])
+        assert await harness.done.get() == first + 1
+    await harness.writer.close()
+    assert harness.batches == [[b"a", b"b"]] * 2
+
+
 async def test_a_write_submitted_as_the_thread_goes_idle_is_not_lost() -> None:
     harness = WriterHarness()
     harness.running.set()
