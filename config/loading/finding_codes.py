@@ -167,8 +167,9 @@ FINDINGS: dict[str, str] = {
     "doctor.etcd_data": "The cluster's data is not under the configured etcd prefix, or this node cannot use it. Check "
     "the `registry` section.",
     "doctor.no_spare": "The failure of any one registry server stops all writes. Three servers tolerate one failure.",
-    "doctor.unreachable": "A node is unreachable at some or all of its addresses. Firewalls must allow the node port "
-    "(TCP and UDP) and the next port, which is the join port (TCP).",
+    "doctor.unreachable": "A node is unreachable at some or all of its addresses. `covey doctor` probes twice, and "
+    "only warns while an existing link works. Firewalls must allow the node port (TCP and UDP) and the next port, "
+    "which is the join port (TCP).",
     "doctor.udp": "Liveness probes do not arrive on a network path, usually because a firewall blocks UDP to the node "
     "port. Nodes fall back to TCP, but can no longer tell which network has failed.",
     "doctor.network": "A node cannot reach any peer on one of its networks. Check the interface, cable and switch. "

@@ -7,7 +7,7 @@ its `doctor.` code for `covey explain`.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, Literal
 
 import msgspec
@@ -64,7 +64,8 @@ class Health(msgspec.Struct, frozen=True):
     entry of `node.adapters` that the host lacks. `moving` means that the node has yet to record its new addresses.
     `operator` means that an operator took it offline, and `identity` is the code of its last identity check. `defined`
     and `listens` are the endpoints in its definition and in use. `number` is 0 for a node in no cluster.
-    `free` and `used` are bytes on the file system of the state directory.
+    `free` and `used` are bytes on the file system of the state directory. `linked` has the nodes that failed every
+    probe, but responded over the link that the bus ordinarily uses.
     """
 
     number: int
@@ -92,6 +93,7 @@ class Health(msgspec.Struct, frozen=True):
     unit_findings: tuple[Finding, ...] = ()
     other_clusters: tuple[str, ...] = ()
     used: int | None = None
+    linked: tuple[int, ...] = ()
 
 
 class Survey(msgspec.Struct, frozen=True):
@@ -152,9 +154,13 @@ def _check_clock(node: int | None, subject: str, skew: float) -> Iterator[Findin
 
 
 def _check_probes(
-    node: int | None, subject: str, probes: Iterable[ProbeResult], name: Callable[[int], str]
+    node: int | None,
+    subject: str,
+    probes: Iterable[ProbeResult],
+    name: Callable[[int], str],
+    linked: Collection[int] = (),
 ) -> Iterator[Finding]:
-    """Yield an error for each probed node that was reached at no endpoint, and a warning if some endpoints failed."""
+    """Yield an error for each probed node that was not reached at all, and a warning if only some attempts failed."""
     by_node: dict[int, list[ProbeResult]] = {}
     for probe in probes:
         by_node.setdefault(probe.node, []).append(probe)
@@ -163,15 +169,18 @@ def _check_probes(
         if not failed:
             continue
         endpoints = ", ".join(probe.endpoint for probe in failed)
-        severity: Severity = "error" if len(failed) == len(results) else "warning"
-        extent = (
-            "at any of its addresses" if severity == "error" else f"at {len(failed)} of its {len(results)} addresses"
-        )
+        severity: Severity = "warning"
+        if len(failed) < len(results):
+            problem = f"cannot reach {name(other)} at {len(failed)} of its {len(results)} addresses"
+        elif other in linked:
+            problem = f"has a working link to {name(other)}, but a new connection got no response"
+        else:
+            severity, problem = "error", f"cannot reach {name(other)} at any of its addresses"
         yield Finding(
             "doctor.unreachable",
             severity,
             node,
-            f"{subject} cannot reach {name(other)} {extent}: {endpoints}: {failed[0].problem}",
+            f"{subject} {problem}: {endpoints}: {failed[0].problem}",
             "allow TCP and UDP to the node port and TCP to the join port (node port + 1) in the firewall, and check "
             "the address and route",
         )
@@ -433,8 +442,10 @@ def _check_reachability(survey: Survey) -> Iterator[Finding]:
             for probe in health.report.probes
             if probe.node not in survey.silent and probe.node not in survey.elsewhere
         ]
+        # Every report reached the surveying node over one of its own links.
+        linked = [each.number for each in survey.health] if health.number == survey.own_number else health.linked
         yield from _check_probes(
-            health.number, health.name, probes, lambda number: survey.names.get(number, f"node {number}")
+            health.number, health.name, probes, lambda number: survey.names.get(number, f"node {number}"), linked
         )
 
 

@@ -14,6 +14,7 @@ import shutil
 import time
 from collections.abc import Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -81,6 +82,21 @@ async def probe_endpoint(bus: Client, node: int, target: str, method: str, **arg
         # An error response also shows that the endpoint is reachable.
         pass
     return ProbeResult(node, endpoint)
+
+
+async def find_linked_nodes(bus: Client, report: NodeReport) -> tuple[int, ...]:
+    """Return the nodes that failed every probe, but respond over the link that the bus ordinarily uses."""
+
+    async def responds(node: int) -> bool:
+        try:
+            await bus.call("bus", "ping", node=node, timeout=PROBE_TIMEOUT_SECONDS)
+        except CoveyError:
+            return False
+        return True
+
+    reached = {probe.node for probe in report.probes if not probe.problem}
+    failed = sorted({probe.node for probe in report.probes} - reached)
+    return tuple(compress(failed, await asyncio.gather(*map(responds, failed))))
 
 
 # --- before a define ------------------------------------------------------------------------------------------

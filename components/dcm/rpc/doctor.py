@@ -18,6 +18,7 @@ from ....config.host.adapter_selection import is_fixed
 from ....errors import CoveyError, Timeout
 from ...sections.plan import hidden_sections
 from ..health import checks, probes, systemd_unit, udp_paths
+from ..health.confirmation import confirm_failures
 from ..hosting.host import ComponentHost
 from ..messages import NodeReport
 from ..model.endpoints import peer_endpoints
@@ -142,7 +143,10 @@ class DoctorHandlers:
         silent = {number: reason for result in results if isinstance(result, tuple) for number, reason in [result]}
         elsewhere = frozenset(result for result in results if isinstance(result, int))
         networks, subnets = self._address_topology()
-        return checks.Survey(own_number, names, health, silent, status, elsewhere, networks, subnets, hops)
+        return await confirm_failures(
+            checks.Survey(own_number, names, health, silent, status, elsewhere, networks, subnets, hops),
+            lambda number: self._local_health() if number == own_number else self._query_health(number),
+        )
 
     async def _measure_hops(self) -> tuple[dict[str, Any], ...]:
         """Return the hop counts to the other subnetworks, or nothing if measuring takes too long."""
@@ -216,6 +220,10 @@ class DoctorHandlers:
             ]
         report = await probes.node_report(path_probes)
         mtus = await asyncio.to_thread(probes.interface_mtus, local_node.addresses())
+        linked, mtu_mismatches = await asyncio.gather(
+            probes.find_linked_nodes(local_node.bus, report),
+            asyncio.to_thread(probes.find_mtu_mismatches, self._reached_paths(report), mtus),
+        )
         free, used = await asyncio.to_thread(probes.disk_space, local_node.layout.state_dir)
         verdict = machine.verdict
         plugins = self._plugins.rows(self._daemon.crashed, machine.running)
@@ -238,7 +246,8 @@ class DoctorHandlers:
             absent=self._absent_addresses(),
             moving=local_node.relocating,
             mtus=mtus,
-            mtu_mismatches=await asyncio.to_thread(probes.find_mtu_mismatches, self._reached_paths(report), mtus),
+            mtu_mismatches=mtu_mismatches,
+            linked=linked,
             free=free,
             used=used,
             open_files=probes.open_files_limit(),
