@@ -229,13 +229,21 @@ class Subscribe(msgspec.Struct, frozen=True):
     subscription in `details`.
 
     `since` also requests the last event of every source that published within that many seconds. With `reader`, a
-    broker requests the retained events for one of its clients only.
+    broker requests the retained events for one of its clients only. A client adds `sent_at`, the Unix time from which
+    `since` counts back, so that a delay on the way to its broker hides no loss. Brokers share no clock, and omit it.
     """
 
     topic: str
     node: int = 0
     since: float = 0.0
     reader: str = ""
+    sent_at: float | msgspec.UnsetType = msgspec.UNSET
+
+    def gap_start(self, now: float) -> float:
+        """Return the Unix time from which events may have been missed, which is infinite for a new subscription."""
+        if not self.since:
+            return float("inf")
+        return (now if self.sent_at is msgspec.UNSET else min(now, self.sent_at)) - self.since
 
 
 class Resolve(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -35,7 +36,7 @@ MAX_SOURCES = 20_000
 """Sequence numbers tracked per subscription. The next gap of an evicted source and topic goes undetected."""
 
 TRANSIT_SECONDS = 0.02
-"""Seconds that a message to the broker may take."""
+"""Seconds that a subscription may take to another node, or to an older broker, which ignores `sent_at`."""
 
 CONFIRM_TIMEOUT_SECONDS = 5.0
 """Seconds a broker may take to confirm a subscription."""
@@ -341,6 +342,12 @@ class Subscription:
         self._positions[key] = _Position(run, sequence)
 
 
+def _with_gap(spec: Subscribe, missing_since: float) -> Subscribe:
+    """Return a subscription that also asks for what was missed since a loop time."""
+    sent_at = time.time()  # This is read first, so that a pause between the two clocks can only widen the gap.
+    return msgspec.structs.replace(spec, since=asyncio.get_running_loop().time() - missing_since, sent_at=sent_at)
+
+
 class Subscriptions:
     """The subscriptions of one client. `send_control` sends to the broker, and `on_loss` is called for each gap."""
 
@@ -401,8 +408,7 @@ class Subscriptions:
             self._remove_peer(subscription, node)
         for node in sorted(peers - subscription.peers):
             subscription.add_peer(node)
-            since = asyncio.get_running_loop().time() - subscription.started_at
-            self._attach(subscription, Subscribe(subscription.spec.topic, node), since)
+            self._attach(subscription, Subscribe(subscription.spec.topic, node), subscription.started_at)
 
     def _remove_peer(self, subscription: Subscription, node: int) -> None:
         assert subscription.peers is not None
@@ -410,8 +416,8 @@ class Subscriptions:
         subscription.stop_waiting_for(node)
         self._detach(subscription, Subscribe(subscription.spec.topic, node))
 
-    def _attach(self, subscription: Subscription, spec: Subscribe, since: float = 0.0) -> None:
-        body = codec.encode_item(msgspec.structs.replace(spec, since=since))
+    def _attach(self, subscription: Subscription, spec: Subscribe, missing_since: float | None = None) -> None:
+        body = codec.encode_item(spec if missing_since is None else _with_gap(spec, missing_since))
         self._by_spec.setdefault(spec, []).append(subscription)
         self._subscriber_cache.clear()
         self._send_control(SUBSCRIBE, body)
@@ -449,7 +455,7 @@ class Subscriptions:
                     gap_start = max(subscription.started_at - TRANSIT_SECONDS, now - since)
                     subscription.missing_since = min(subscription.missing_since, gap_start)
                 missing_since = min(subscription.missing_since for subscription in subscriptions)
-            self._send_control(SUBSCRIBE, codec.encode(msgspec.structs.replace(spec, since=now - missing_since)))
+            self._send_control(SUBSCRIBE, codec.encode(_with_gap(spec, missing_since)))
         for name in sorted(names):
             self._send_control(RESOLVE, codec.encode(Resolve(name)))
 

@@ -225,8 +225,7 @@ class Fanout:
     def initial_events(self, endpoint: Endpoint, spec: Subscribe) -> list[Output]:
         """Return the retained events for a new subscription. Those that do not fit are sent later."""
         outputs: list[Output] = []
-        if spec.since:
-            endpoint.missing_since = min(endpoint.missing_since, time.time() - spec.since)
+        endpoint.missing_since = min(endpoint.missing_since, spec.gap_start(time.time()))
         # `lost` excludes the retained event itself, whereas `_redeliver` and `missed` include it.
         for key, lost in self.retained.initial_events(spec):
             if endpoint.missed or not self._redeliver(endpoint, key, outputs, lost + 1, spec.reader):

@@ -137,7 +137,7 @@ class RetainedEvents:
         topics = [topic]
         if topic.endswith("*"):
             topics = [name for number, name in self._sources if number == node and name.startswith(topic[:-1])]
-        since = time.time() - spec.since if spec.since else float("inf")
+        since = spec.gap_start(time.time())
         initial: list[tuple[Key, int]] = []
         for name in topics:
             keys = [(node, source, name) for source in self._sources.get((node, name), ())]

@@ -76,6 +76,7 @@ class _SubscriptionRequest(msgspec.Struct):
     node: int | str | None = None
     since: float = 0.0
     reader: str = ""
+    sent_at: float | msgspec.UnsetType = msgspec.UNSET
 
 
 class Router:
@@ -642,7 +643,7 @@ class Router:
                 topic, node = request.topic[: 2 * MAX_NAME_LENGTH], node[:MAX_NAME_LENGTH]
                 raise UnknownNode(f"unknown node '{node}'", "`covey node ls` lists the nodes", topic=topic, node=node)
             node = self.exchange.node_numbers[node]
-        return Subscribe(request.topic, node, request.since, request.reader)
+        return Subscribe(request.topic, node, request.since, request.reader, request.sent_at)
 
     def _reject_subscription(self, endpoint: Endpoint, header: Header, error: CoveyError) -> list[Output]:
         error_header = Header(Kind.ERROR, header.ids, f"bus@{self.node.number}", topic=SUBSCRIBE)
@@ -650,17 +651,18 @@ class Router:
 
     def _subscribe_remotely(self, endpoint: LocalClient | InboundPeer, spec: Subscribe, is_first: bool) -> list[Output]:
         """Forward a subscription to its node. `is_first` means that no other client here has it."""
-        node = spec.node
-        if spec.since and (node, spec.topic) not in self.fanout.confirmed:
-            self.fanout.mark_gap(node, spec.topic, spec.since)
+        node, now = spec.node, time.time()
+        since = now - spec.gap_start(now) if spec.since else 0.0
+        if since and (node, spec.topic) not in self.fanout.confirmed:
+            self.fanout.mark_gap(node, spec.topic, since)
         is_link_open = self._link_for(node, spec.topic) in self._open_links
         if is_first:  # If the link is down, `link_up` sends it.
-            return self._send_to_link(SUBSCRIBE, node, Subscribe(spec.topic, since=spec.since)) if is_link_open else []
+            return self._send_to_link(SUBSCRIBE, node, Subscribe(spec.topic, since=since)) if is_link_open else []
         if (node, spec.topic) not in self.fanout.confirmed:
             return []
         # Only the remote broker knows which sources have disconnected, so ask it for the retained events.
         request = Subscribe(
-            spec.topic, since=spec.since, reader=endpoint.source if isinstance(endpoint, LocalClient) else ""
+            spec.topic, since=since, reader=endpoint.source if isinstance(endpoint, LocalClient) else ""
         )
         return self._make_confirmation(endpoint, spec) + self._send_to_link(SUBSCRIBE, node, request)
 

@@ -172,10 +172,7 @@ async def test_remote_subscriptions_resume_after_a_broker_restart(folder: Path) 
 
 
 async def test_events_lost_with_the_old_broker_are_reported_as_missed(folder: Path, monkeypatch) -> None:
-    """This holds even for a source that the subscriber has never received from."""
-    # On a busy host, the new subscription can take longer to reach the broker than the defaults allow for.
-    monkeypatch.setattr("covey.bus.rpc.client.RESUBSCRIBE_MARGIN_SECONDS", 60.0)
-    monkeypatch.setattr("covey.bus.rpc.subscription.TRANSIT_SECONDS", 60.0)
+    """This holds even for a source that the subscriber has never received from, and if it resubscribes late."""
     first_broker = run_broker(settings(folder))
     await first_broker.__aenter__()
     async with connect(folder) as reader, connect(folder) as source, reader.subscribe("app.*") as events:
@@ -184,8 +181,13 @@ async def test_events_lost_with_the_old_broker_are_reported_as_missed(folder: Pa
         for number in range(5):
             await source.publish("app.x", number)
         await source.call("bus", "ping")
+        send, delayed = reader._subscriptions._send_control, []
+        monkeypatch.setattr(reader._subscriptions, "_send_control", lambda *message: delayed.append(message))
         await first_broker.__aexit__(None, None, None)
         async with run_broker(settings(folder)):
+            await wait_until(lambda: delayed)
+            await asyncio.sleep(0.2)  # This exceeds every margin of the client.
+            send(*delayed[0])
             event = await anext(events)
             assert (event.body, event.missed, event.welcome) == (4, 4, False)
 

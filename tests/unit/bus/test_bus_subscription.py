@@ -158,7 +158,9 @@ async def test_only_closing_the_last_identical_subscription_unsubscribes(broker:
     broker.received.clear()
     other.started_at -= 60
     broker.subscriptions.resubscribe(7.0)
-    assert broker.received == [(SUBSCRIBE, Subscribe("app.y", since=7.0))]
+    ((verb, spec),) = broker.received
+    assert (verb, spec.topic) == (SUBSCRIBE, "app.y") and 7.0 <= spec.since < 60
+    assert spec.gap_start(spec.sent_at + 3600) == spec.sent_at - spec.since, "the time of arrival does not matter"
 
 
 async def test_a_rejected_subscription_raises_and_ends(broker: FakeBroker) -> None:
