@@ -268,12 +268,13 @@ class ConditionsChanged(msgspec.Struct, frozen=True):
 
 
 class ResponsesFinished(msgspec.Struct, frozen=True):
-    """The attempt `id` to run a response has ended on `node`."""
+    """The attempt `id` to run a response has ended on `node`. Its receiver asks for a pause of `retry_after` s."""
 
     id: str
     node: int
     outcome: str
     failed: bool = False
+    retry_after: float = 0.0
 
 
 class ClassesDeclared(msgspec.Struct, frozen=True):

@@ -220,3 +220,15 @@ def test_alertmanager_shows_an_alert_until_it_resolves(alertmanager: str) -> Non
         body = webhook_body(webhook, payload | {"cluster": "prod", "node_name": "n1"}, 60.0, wall_clock.now())
         assert post(webhook, body, 30) == "HTTP 200 OK"
         assert [alert["labels"] for alert in active_alerts(alertmanager) or ()] == expected
+
+
+def test_a_receiver_gets_the_pause_that_it_asks_for(cluster: Start, receiver: Receiver) -> None:
+    node = cluster(controllers={"host": {}})[1]
+    receiver.respond = lambda handler: handler.wfile.write(b"HTTP/1.1 429\r\nRetry-After: 40\r\n\r\n")
+    node.call("resources", "condition_define", text=file_with(chat={"webhook": {"url": receiver.url}}))
+    text = "covey: 1\nconditions:\n  up: {class: Host, event: 'Name != \"\"', responses: [chat]}"
+    node.call("resources", "condition_define", text=text)
+    node.clock.advance("30s")
+    assert len(receiver.requests) == 1
+    node.clock.advance("30s")
+    assert len(receiver.requests) == 2

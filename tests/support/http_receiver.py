@@ -49,7 +49,7 @@ class _Handler(BaseHTTPRequestHandler):
                 self.send_response(status, f"echo {self.path}")
                 self.end_headers()
 
-    do_GET = do_POST
+    do_GET = do_CONNECT = do_POST
 
     def log_message(self, format: str, *args: Any) -> None:
         pass

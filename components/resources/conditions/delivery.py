@@ -8,6 +8,7 @@ shows that result, so even after a crash a receiver never sees an older state fo
 from __future__ import annotations
 
 import heapq
+import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 
@@ -23,6 +24,9 @@ MAX_CONCURRENT_ATTEMPTS = 4
 
 RETRY_SECONDS = (1.0, 30.0)
 """The first and the longest delay before a retry."""
+
+MAX_RETRY_AFTER_SECONDS = 300.0
+"""The longest pause that a receiver can ask for, so that a wrong value does not hold alerts back for long."""
 
 MAX_RETRIES_PER_SECOND = 10.0
 """The average rate of retries for each response. When many of its alerts fail, the delay grows accordingly."""
@@ -74,6 +78,7 @@ class DeliveryQueue:
         self._running: dict[str, tuple[str, str]] = {}  # The path and response of each attempt.
         self._slots_in_use: Counter[str] = Counter()
         self._failing_lanes: Counter[str] = Counter()
+        self._pauses: dict[str, tuple[Response | None, float]] = {}  # The definition that must wait, and until when.
 
     @property
     def deadline(self) -> float | None:
@@ -117,6 +122,9 @@ class DeliveryQueue:
         lane = self._lanes[path][name]
         attempt, lane.attempt = lane.attempt, None
         assert attempt is not None
+        if message.retry_after:
+            until = now + min(message.retry_after, MAX_RETRY_AFTER_SECONDS)
+            self._pauses[name] = attempt.response, max(until, self._paused_until(name, attempt.response))
         is_final = not message.failed or attempt.is_last
         if lane.is_obsolete:
             self._close_lane(path, name)
@@ -144,7 +152,11 @@ class DeliveryQueue:
         attempts = []
         for name, paths in list(self._ready.items()):
             while paths and self._slots_in_use[name] < MAX_CONCURRENT_ATTEMPTS:
-                attempts.append(self._start_attempt(now, paths.popitem(last=False)[0], name))
+                path, _ = paths.popitem(last=False)
+                if (until := self._paused_until(name, self._lanes[path][name].response)) > now:
+                    self._set_timer(until, path, name)
+                else:
+                    attempts.append(self._start_attempt(now, path, name))
             if not paths:
                 del self._ready[name]
         return attempts
@@ -216,6 +228,11 @@ class DeliveryQueue:
         delay = max(backoff(*RETRY_SECONDS, lane.failures), self._failing_lanes[name] / MAX_RETRIES_PER_SECOND)
         lane.failures += 1
         self._set_timer(now + delay, path, name)
+
+    def _paused_until(self, name: str, response: Response | None) -> float:
+        """Return when a receiver accepts requests again. That concerns all its alerts, but not a new definition."""
+        paused, until = self._pauses.get(name, (None, -math.inf))
+        return until if paused == response else -math.inf
 
     def _set_timer(self, at: float, path: str, name: str) -> None:
         if len(self._timer_heap) > 2 * len(self._timers):  # Cancelled reminders would otherwise stay for days.

@@ -64,10 +64,11 @@ class Responder:
 
     async def _respond(self, attempt: Attempt) -> None:
         subject = f"response {attempt.name} to {attempt.record.condition}"
+        retry_after = 0.0
         try:
             outcome, failed = await self._run_attempt(attempt), False
         except CoveyError as error:
-            outcome, failed = error.message, True
+            outcome, failed, retry_after = error.message, True, error.details.get("retry_after", 0.0)
         except Exception as error:  # Without an outcome, all later notifications of the alert would wait forever.
             log.exception("%s failed unexpectedly", subject)
             outcome, failed = f"internal error: {type(error).__name__}", True
@@ -77,7 +78,9 @@ class Responder:
             log.warning("%s failed and will be retried: %s", subject, outcome)
         elif not failed and attempt.failures:
             log.info("%s succeeded at attempt %d", subject, attempt.failures + 1)
-        self._feed(ResponsesFinished(attempt.id, self.node.number, outcome[:MAX_OUTCOME_CHARACTERS], failed))
+        self._feed(
+            ResponsesFinished(attempt.id, self.node.number, outcome[:MAX_OUTCOME_CHARACTERS], failed, retry_after)
+        )
 
     async def _run_attempt(self, attempt: Attempt) -> str:
         response = attempt.response

@@ -2,21 +2,27 @@
 
 The URL and the headers may be secrets, and a receiver may echo them. An outcome therefore has only the status code or a
 fixed description of the error: nothing from the request, and no text from the receiver. Redirects are not followed.
+
+Only HTTPS uses a proxy, as a tunnel, so a proxy in the daemon's environment learns no more than the receiver's host.
 """
 
 from __future__ import annotations
 
 import base64
 import http.client
+import ipaddress
 import socket
 import ssl
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from datetime import UTC
+from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 from ....config.fields.field_types import read_secret_file
 from ....config.webhooks import header_problem, url_problem
@@ -33,6 +39,7 @@ class Target(NamedTuple):
     url: SplitResult
     headers: dict[str, str]
     tls: ssl.SSLContext | None
+    proxy: SplitResult | None = None
 
 
 def load_target(webhook: Webhook) -> Target:
@@ -44,14 +51,13 @@ def load_target(webhook: Webhook) -> Target:
             raise Failed(problem)
     url = urlsplit(url_text)
     if url.username is not None:
-        credentials = base64.b64encode(unquote_to_bytes(f"{url.username}:{url.password or ''}"))
-        headers.setdefault("Authorization", f"Basic {credentials.decode()}")
+        headers.setdefault("Authorization", _basic_credentials(url))
     if url.scheme == "http":
         if webhook.ca_file:
             raise Failed("'ca_file' needs a URL with https://")
         return Target(url, headers, None)
     try:
-        return Target(url, headers, ssl.create_default_context(cafile=webhook.ca_file or None))
+        return Target(url, headers, ssl.create_default_context(cafile=webhook.ca_file or None), _find_proxy(url))
     except OSError as error:
         reason = "it contains no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
         raise Failed(f"'{webhook.ca_file}' cannot be read: {reason}") from None
@@ -60,32 +66,76 @@ def load_target(webhook: Webhook) -> Target:
 def post(webhook: Webhook, body: bytes, timeout: float) -> str:
     """Send a request and return its status. Raises Failed unless a status of 2xx arrives within `timeout` seconds.
 
-    The body of the response is not read.
+    The body of the response is not read. The error's detail `retry_after` has the seconds that the receiver asks for.
     """
     deadline = time.monotonic() + timeout
-    url, headers, tls = load_target(webhook)
+    target = load_target(webhook)
+    url = target.url
     content_type = webhook.content_type + ("; charset=utf-8" if webhook.content_type.startswith("text/") else "")
-    headers = {"User-Agent": "covey", **headers, "Content-Type": content_type, "Connection": "close"}
-    host = url.hostname or ""
-    connection = (
-        http.client.HTTPSConnection(host, url.port or http.client.HTTPS_PORT, timeout=timeout, context=tls)
-        if tls
-        else http.client.HTTPConnection(host, url.port or http.client.HTTP_PORT, timeout=timeout)
-    )
+    headers = {"User-Agent": "covey", **target.headers, "Content-Type": content_type, "Connection": "close"}
     try:
-        with closing(connection):
+        with closing(_new_connection(target, timeout)) as connection:
             connection.connect()
             with _shut_down_at(connection.sock, deadline):
                 connection.request("POST", (url.path or "/") + (f"?{url.query}" if url.query else ""), body, headers)
                 with connection.getresponse() as response:
-                    status = response.status
+                    status, retry_after = response.status, response.getheader("Retry-After", "")
     except (OSError, ValueError, http.client.HTTPException) as error:
         is_late = isinstance(error, TimeoutError) or time.monotonic() >= deadline
-        raise Failed(f"no response within {timeout:g} s" if is_late else _describe_error(error)) from None
+        problem = f"no response within {timeout:g} s" if is_late else _describe_error(error)
+        raise Failed(f"through the proxy: {problem}" if target.proxy else problem) from None
     outcome = f"HTTP {status} {http.client.responses.get(status, '')}".rstrip()
+    if status in (http.HTTPStatus.TOO_MANY_REQUESTS, http.HTTPStatus.SERVICE_UNAVAILABLE):
+        raise Failed(outcome, retry_after=_parse_retry_after(retry_after))
     if not 200 <= status < 300:
         raise Failed(f"{outcome}; redirects are not followed" if 300 <= status < 400 else outcome)
     return outcome
+
+
+def _find_proxy(url: SplitResult) -> SplitResult | None:
+    """Return the proxy that the environment names for an HTTPS URL. Raises Failed."""
+    proxy = getproxies().get("https")
+    if not proxy or _is_loopback(url.hostname or "") or proxy_bypass(url.netloc.rpartition("@")[2]):
+        return None
+    proxy = proxy if "://" in proxy else f"http://{proxy}"
+    if url_problem(proxy) or urlsplit(proxy).scheme != "http":
+        raise Failed("https_proxy in the daemon's environment must have the form http://HOST:PORT")
+    return urlsplit(proxy)
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _basic_credentials(url: SplitResult) -> str:
+    return "Basic " + base64.b64encode(unquote_to_bytes(f"{url.username}:{url.password or ''}")).decode()
+
+
+def _new_connection(target: Target, timeout: float) -> http.client.HTTPConnection:
+    url, _, tls, proxy = target
+    if tls is None:
+        return http.client.HTTPConnection(url.hostname or "", url.port or http.client.HTTP_PORT, timeout=timeout)
+    host, port = url.hostname or "", url.port or http.client.HTTPS_PORT
+    if proxy is None:
+        return http.client.HTTPSConnection(host, port, timeout=timeout, context=tls)
+    proxy_port = proxy.port or http.client.HTTP_PORT
+    connection = http.client.HTTPSConnection(proxy.hostname or "", proxy_port, timeout=timeout, context=tls)
+    connection.set_tunnel(host, port, {"Proxy-Authorization": _basic_credentials(proxy)} if proxy.username else {})
+    return connection
+
+
+def _parse_retry_after(value: str) -> float:
+    """Return the seconds that a number or an HTTP date stands for, or 0 if it is neither."""
+    if value.strip().isdecimal():
+        return float(value)
+    try:
+        date = parsedate_to_datetime(value)
+        return max(date.replace(tzinfo=date.tzinfo or UTC).timestamp() - time.time(), 0.0)
+    except (ValueError, OverflowError):
+        return 0.0
 
 
 def _read_text(value: str | SecretFile) -> str:
@@ -123,6 +173,8 @@ def _describe_error(error: Exception) -> str:
         return f"TLS error: {(error.reason or 'unknown').lower().replace('_', ' ')}"
     if isinstance(error, socket.gaierror):
         return f"the host name cannot be resolved: {error.strerror}"
+    if type(error) is OSError and error.errno is None:  # http.client raises this, with the proxy's own text.
+        return "it refused the tunnel; check its credentials, and that it allows and reaches the receiver"
     if isinstance(error, OSError):
         return f"the connection failed: {error.strerror or 'the receiver closed it without a response'}"
     return "the receiver's response is not valid HTTP"

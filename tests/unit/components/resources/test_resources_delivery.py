@@ -192,6 +192,26 @@ def test_a_corrected_response_is_tried_at_once(new_rig: Any) -> None:
     assert [attempt.response for attempt in node.attempts()] == [COMMAND]
 
 
+@pytest.mark.parametrize(("retry_after", "expected"), [(45.0, 45), (float("inf"), 300)])
+def test_all_alerts_wait_for_a_receiver_that_asks_for_it(new_rig: Any, retry_after: float, expected: int) -> None:
+    node = Node(new_rig, hook=HOOK)
+    node.set_disks("bad")
+    node.rig.feed(messages.ResponsesFinished(node.attempts()[0].id, 1, "429", True, retry_after))
+    node.set_disks("bad", "bad")
+    assert [second for second, _, _ in node.run(310)] == [expected, expected]
+
+
+def test_a_pause_concerns_neither_another_response_nor_a_new_definition(new_rig: Any) -> None:
+    node = Node(new_rig, hook=HOOK, other=HOOK)
+    node.set_disks("bad")
+    node.rig.feed(messages.ResponsesFinished(node.attempts()[0].id, 1, "429", True, 60.0))
+    node.set_disks("bad", "bad")
+    assert [attempt.name for attempt in node.attempts()] == ["other"]
+    node.responses["hook"] = COMMAND
+    node.define()
+    assert [attempt.response for attempt in node.attempts()] == [COMMAND, COMMAND]
+
+
 def test_a_full_queue_keeps_its_first_and_newest_transitions(new_rig: Any) -> None:
     node = Node(new_rig, hook=HOOK)
     for _ in range(25):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import select
 import socket
 import ssl
 import time
@@ -16,7 +17,7 @@ from urllib.parse import parse_qs
 
 import pytest
 from covey.components.resources.conditions.payloads import build_payload, readable_values, webhook_body
-from covey.components.resources.conditions.webhook import post
+from covey.components.resources.conditions.webhook import load_target, post
 from covey.components.resources.health.classes import load_descriptions
 from covey.components.resources.model.condition_definitions import (
     BUILT_IN_CONDITIONS,
@@ -186,6 +187,86 @@ def test_the_certificate_is_verified(tmp_path: Path, address: str, days: int, tr
             )
         else:
             assert post(webhook, b"{}", 30) == "HTTP 200 OK"
+
+
+@pytest.mark.parametrize(
+    ("status", "value", "seconds"),
+    [
+        (429, "120", 120),
+        (503, "Thu, 01 Jan 2026 00:01:30 GMT", 90),
+        (503, "Thu Jan  1 00:01:30 2026", 90),
+        (503, "Wed, 31 Dec 2025 00:00:00 GMT", 0),
+        (429, "9" * 5000, float("inf")),
+        *((429, value, 0) for value in ("", "-5", "nan", "soon", "Thu, 01 Jan 99999999999 00:00:00 GMT")),
+        (500, "120", 0),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_retry_after_is_passed_on(
+    receiver: Receiver, monkeypatch: pytest.MonkeyPatch, status: int, value: str, seconds: float
+) -> None:
+    monkeypatch.setattr(time, "time", datetime(2026, 1, 1, tzinfo=UTC).timestamp)
+    receiver.respond = lambda handler: handler.wfile.write(
+        f"HTTP/1.1 {status}\r\nRetry-After: {value}\r\n\r\n".encode()
+    )
+    with pytest.raises(Failed) as caught:
+        post(Webhook(receiver.url), b"{}", 30)
+    assert caught.value.details.get("retry_after", 0) == seconds
+
+
+@pytest.fixture
+def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[Receiver]:
+    with http_receiver() as server:
+        for name in ("https_proxy", "http_proxy"):
+            monkeypatch.setenv(name, server.url.replace("//", f"//me:{TOKEN}@"))
+        monkeypatch.setenv("no_proxy", ".internal.invalid")
+        yield server
+
+
+def relay(handler: BaseHTTPRequestHandler, port: int) -> None:
+    """Serve a CONNECT request with a tunnel to a local port, whichever host it names."""
+    with socket.create_connection(("127.0.0.1", port)) as upstream:
+        handler.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        peers = {upstream: handler.connection, handler.connection: upstream}
+        while data := (source := select.select(list(peers), [], [])[0][0]).recv(65536):
+            peers[source].sendall(data)
+
+
+def test_https_is_tunnelled_through_the_proxy_and_verified(proxy: Receiver, tmp_path: Path) -> None:
+    write_certificate(tmp_path, "ca")
+    write_certificate(tmp_path, "server", address="192.0.2.1")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "server.pem", tmp_path / "server.key")
+    webhook, other = (
+        Webhook(f"https://192.0.2.{n}/hook", {"X-Token": "x"}, ca_file=f"{tmp_path}/ca.pem") for n in (1, 2)
+    )
+    assert load_target(webhook).proxy and load_target(other).proxy, "the test must stay on loopback"
+    with http_receiver(tls) as receiver:
+        proxy.respond = lambda handler: relay(handler, receiver.server_port)
+        assert post(webhook, b"{}", 30) == "HTTP 200 OK"
+        assert failure(other).endswith("it is for another host")
+    (delivered,), tunnel = receiver.requests, proxy.requests[0]
+    assert (delivered.path, delivered.headers["Host"], tunnel.path) == ("/hook", "192.0.2.1", "192.0.2.1:443")
+    assert tunnel.headers["Proxy-Authorization"] == f"Basic {base64.b64encode(f'me:{TOKEN}'.encode()).decode()}"
+    assert "X-Token" not in tunnel.headers and "Proxy-Authorization" not in delivered.headers
+
+    proxy.respond = lambda handler: handler.send_error(407, TOKEN)
+    assert failure(webhook).startswith("through the proxy: it refused the tunnel")
+
+
+@pytest.mark.usefixtures("proxy")
+def test_plain_http_loopback_and_excluded_hosts_use_no_proxy() -> None:
+    for url in ("http://chat.invalid", "https://localhost", "https://[::1]:1", "https://chat.internal.invalid:8443"):
+        assert load_target(Webhook(url)).proxy is None
+    assert load_target(Webhook("https://chat.invalid")).proxy is not None
+
+
+@pytest.mark.usefixtures("proxy")
+@pytest.mark.parametrize("value", ["socks5://127.0.0.1:1", "https://127.0.0.1:1", f"http://127.0.0.1:{TOKEN}"])
+def test_an_unusable_proxy_is_not_bypassed(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+    monkeypatch.setenv("https_proxy", value)
+    with pytest.raises(Failed, match=r"^https_proxy in the daemon's environment must have the form http://HOST:PORT$"):
+        load_target(Webhook("https://chat.invalid"))
 
 
 def test_a_ca_file_is_never_ignored(receiver: Receiver, tmp_path: Path) -> None:
