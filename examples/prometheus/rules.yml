@@ -164,7 +164,8 @@ groups:
           summary: covey cannot deliver alerts to the response {{ $labels.response }}.
           description: Run `covey condition ls` for the reason.
 
-  # Each node reports these facts only about itself.
+  # Each node reports these facts only about itself. The summaries look up its name; a join in the expression would
+  # resolve the alert whenever the name is unknown.
   - name: covey-node
     rules:
       - alert: CoveyStateDiskFull
@@ -184,7 +185,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Plugin {{ $labels.plugin }} does not work on {{ $labels.instance }}.
+          summary: >-
+            Plugin {{ $labels.plugin }} does not work on
+            {{ with printf "covey_node_info{job='covey', instance=%q}" $labels.instance | query -}}
+            {{ . | first | label "name" }}{{ else }}{{ $labels.instance }}{{ end }}.
           description: Run `covey plugin why {{ $labels.plugin }}` on that node.
 
       - alert: CoveyResourcesUnreadable
@@ -192,7 +196,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Resources of the class {{ $labels.class }} cannot be read on {{ $labels.instance }}.
+          summary: >-
+            Resources of the class {{ $labels.class }} cannot be read on
+            {{ with printf "covey_node_info{job='covey', instance=%q}" $labels.instance | query -}}
+            {{ . | first | label "name" }}{{ else }}{{ $labels.instance }}{{ end }}.
           description: Run `covey resource ls {{ $labels.class }}` for the reason.
 
       - alert: CoveyExporterDown
@@ -200,7 +207,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Prometheus cannot scrape {{ $labels.instance }}.
+          summary: >-
+            Prometheus cannot scrape
+            {{ with printf "last_over_time(covey_node_info{job='covey', instance=%q}[1d])" $labels.instance | query -}}
+            {{ . | first | label "name" }} at {{ end }}{{ $labels.instance }}.
           description: Check that `covey metrics` is running there.
 
       - alert: CoveyCollectorFailing
@@ -208,7 +218,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The {{ $labels.collector }} metrics of {{ $labels.instance }} are missing.
+          summary: >-
+            The {{ $labels.collector }} metrics of
+            {{ with printf "covey_node_info{job='covey', instance=%q}" $labels.instance | query -}}
+            {{ . | first | label "name" }}{{ else }}{{ $labels.instance }}{{ end }}
+            are missing.
           description: Run `covey doctor` on that node.
 
       - alert: CoveyResourcesOmitted
@@ -216,5 +230,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Resources of the class {{ $labels.class }} are not exported by {{ $labels.instance }}.
+          summary: >-
+            Resources of the class {{ $labels.class }} are not exported by
+            {{ with printf "covey_node_info{job='covey', instance=%q}" $labels.instance | query -}}
+            {{ . | first | label "name" }}{{ else }}{{ $labels.instance }}{{ end }}.
           description: Pass --exclude-class or a higher --max-series to `covey metrics`.

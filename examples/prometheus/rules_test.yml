@@ -248,10 +248,19 @@ tests:
           - {labels: '{alertname="CoveyResourcesOmitted", instance="1", class="Disk"}', value: 1}
           - {labels: '{alertname="CoveyCollectorFailing", instance="1", collector="alerts"}', value: 1}
 
-  - name: a full disk is reported with the name of its node
+  - name: the problems of a node are reported with its name, or else with its instance
     interval: 1m
     input_series:
-      - {series: 'covey_node_info{job="covey", cluster="a", instance="1", name="n3"}', values: '1x5'}
+      - {series: 'covey_node_info{job="covey", cluster="a", instance="1", name="n3"}', values: '1x10'}
+      - {series: 'covey_node_info{job="covey", cluster="a", instance="2", name="n4"}', values: '1 stale'}
+      - {series: 'up{job="covey", cluster="a", instance="2"}', values: '1 0x10'}
+      - {series: 'up{job="covey", cluster="a", instance="3"}', values: '0x10'}
+      - {series: 'covey_plugin_state{job="covey", instance="1", plugin="redis", state="failed"}', values: '1x10'}
+      - {series: 'covey_plugin_state{job="covey", instance="4", plugin="redis", state="failed"}', values: '1x10'}
+      - {series: 'covey_class_resources_unreadable{job="covey", instance="1", class="Disk"}', values: '3x10'}
+      - {series: 'covey_class_resources_omitted{job="covey", instance="1", class="Disk"}', values: '3x10'}
+      - {series: 'covey_quorate{job="covey", instance="1"}', values: '1x10'}
+      - {series: 'covey_collector_success{job="covey", instance="1", collector="alerts"}', values: '0x10'}
       - {series: 'covey_state_directory_capacity_bytes{job="covey", cluster="a", instance="1"}', values: '100x5'}
       - {series: 'covey_state_directory_available_bytes{job="covey", cluster="a", instance="1"}', values: '1x5'}
     alert_rule_test:
@@ -262,3 +271,46 @@ tests:
             exp_annotations:
               summary: The state directory of n3 has less than 5% free space.
               description: Free some space. A registry server with a full disk cannot store writes.
+      - alertname: CoveyPluginFailed
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: covey, instance: '1', plugin: redis, severity: warning}
+            exp_annotations:
+              summary: Plugin redis does not work on n3.
+              description: Run `covey plugin why redis` on that node.
+          - exp_labels: {job: covey, instance: '4', plugin: redis, severity: warning}
+            exp_annotations:
+              summary: Plugin redis does not work on 4.
+              description: Run `covey plugin why redis` on that node.
+      - alertname: CoveyResourcesUnreadable
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: covey, instance: '1', class: Disk, severity: warning}
+            exp_annotations:
+              summary: Resources of the class Disk cannot be read on n3.
+              description: Run `covey resource ls Disk` for the reason.
+      - alertname: CoveyResourcesOmitted
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: covey, instance: '1', class: Disk, severity: warning}
+            exp_annotations:
+              summary: Resources of the class Disk are not exported by n3.
+              description: Pass --exclude-class or a higher --max-series to `covey metrics`.
+      - alertname: CoveyCollectorFailing
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: covey, instance: '1', collector: alerts, severity: warning}
+            exp_annotations:
+              summary: The alerts metrics of n3 are missing.
+              description: Run `covey doctor` on that node.
+      - alertname: CoveyExporterDown
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: covey, cluster: a, instance: '2', severity: warning}
+            exp_annotations:
+              summary: Prometheus cannot scrape n4 at 2.
+              description: Check that `covey metrics` is running there.
+          - exp_labels: {job: covey, cluster: a, instance: '3', severity: warning}
+            exp_annotations:
+              summary: Prometheus cannot scrape 3.
+              description: Check that `covey metrics` is running there.
