@@ -91,6 +91,11 @@ def summary(situation: Situation) -> tuple[str, str, str]:
         return "stopped", "", "it was undefined"
     if not situation.choice:
         reasons = [f"{node}: {situation.unfit(node)}" for node in situation.definition.nodes or situation.members]
+        candidates = set(situation.definition.nodes or situation.awaited).intersection(situation.awaited)
+        silent = sorted(candidates - situation.members.keys() - situation.standby)
+        # The component starts with the first service, so these nodes may only be slow to report a new one.
+        if silent and state.fingerprint != situation.definition.fingerprint:
+            return "waiting", "", "; ".join([f"it has not been probed on {', '.join(silent)} yet", *reasons[:5]])
         return "stopped", "", "; ".join(["no node can run it", *reasons[:5]])
     return "waiting", "", situation.obstacle(situation.choice) or f"{situation.choice} is about to start it"
 

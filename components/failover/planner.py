@@ -43,6 +43,7 @@ class Planner:
         self._lock = asyncio.Lock()  # A slow update must not overwrite the result of a later one.
         self._wait_for_controllers_until = covey.lease_clock() + CONTROLLERS_TIMEOUT_SECONDS
         self._wait_ends_at = time.time() + CONTROLLERS_TIMEOUT_SECONDS  # The same moment, for display.
+        self._known_resources: set[ResourceRef] = set()
 
     def duties(self) -> dict[str, Definition]:
         """Return the defined services, and those that were undefined while they may have been active here."""
@@ -66,6 +67,7 @@ class Planner:
         if not due and not everything:
             self.waits = {}
             return False
+        await self._await_new_settings()
         if (await self._context.refresh()).node_name != self._node:
             raise RuntimeError(f"the node {self._node} was renamed, which takes a restart of the component")
         online = (await self._mirror.load_cluster())["node_state"] == "online"
@@ -88,6 +90,16 @@ class Planner:
             async with asyncio.timeout(REFRESH_TIMEOUT_SECONDS):
                 await self._context.refresh()
                 await self._plan(name)
+
+    async def _await_new_settings(self) -> None:
+        """A cluster file can bring a resource together with its controller's settings, which take longer to apply."""
+        resources = {ref for each in self._mirror.definitions.values() for ref in (*each.resources, *each.watched)}
+        has_new, self._known_resources = not resources <= self._known_resources, resources
+        if has_new:
+            self._wait_for_controllers_until = covey.lease_clock() + CONTROLLERS_TIMEOUT_SECONDS
+            self._wait_ends_at = time.time() + CONTROLLERS_TIMEOUT_SECONDS
+            with suppress(covey.CoveyError):  # The periodic update corrects a plan that was made too early.
+                await self._context.bus.call("dcm", "controllers_catch_up", timeout=CONTROLLERS_TIMEOUT_SECONDS)
 
     async def _plan(self, name: str) -> None:
         async with self._lock:

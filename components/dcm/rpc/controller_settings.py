@@ -18,7 +18,8 @@ from ....config.overrides import merge_settings
 from ....controllers.api.base import Node
 from ....controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
 from ....errors import CoveyError, NoService
-from ...sections.plan import ClusterFile
+from ...registry.client import read_all
+from ...sections.plan import ClusterFile, Stored
 from ..hosting.inspector import call_in_new_process, call_on_thread
 from ..node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, overrides, own_entries
 from ..node.cluster_queries import read_value
@@ -62,6 +63,7 @@ class ControllerSettingsHandlers:
         self._reload = reload
         self._obstacle = ""
         self._switching = False
+        self._last_switched: list[str] = []
         self._restart_warnings: list[str] = []
 
     async def follow_cluster(self) -> None:
@@ -79,6 +81,7 @@ class ControllerSettingsHandlers:
                 log.warning("cannot apply the cluster's controller settings, will retry: %s", self._obstacle)
             else:
                 self._obstacle = ""
+                self._last_switched = sorted({setting.split(".")[1] for setting in changed if "." in setting})
                 retry.reset()
                 log.info("applied the cluster's controller settings; changed: %s", ", ".join(changed) or "nothing")
                 await local_node.audit("dcm", "controller_settings", "done", changed=changed)
@@ -122,6 +125,14 @@ class ControllerSettingsHandlers:
                 missing = [f"the controller {name} is not installed" for name in names if name in configured]
                 return [*missing, *await self._reload.controller_warnings(names), *self._restart_warnings]
         return ["the controllers do not run with the new settings yet; see `covey cluster drift`"]
+
+    @verb(Role.COMPONENT)
+    async def controllers_catch_up(self) -> None:
+        """Wait a limited time for the settings that the registry has now, and the controllers that they restart."""
+        items = await read_all(self._local_node.bus, CONTROLLERS_PREFIX)
+        entries = Stored(CONTROLLERS_PREFIX, items).values
+        await self.controllers_wait(digest=digest_of(entries), names=[])
+        await self._reload.controller_warnings(self._last_switched)
 
     @verb(Role.COMPONENT)
     async def controller_is_current(self, *, name: str) -> bool:

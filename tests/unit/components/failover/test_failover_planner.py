@@ -63,6 +63,27 @@ async def test_a_slow_controller_delays_only_the_services_that_may_need_it(
     assert (list(plans.plans), plans.waits) == (["web", "db"], {})
 
 
+async def test_a_later_service_waits_for_the_controller_that_was_applied_with_it(
+    context: Mock, mirror: Mirror, controllers: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(covey, "lease_clock", clock := Mock(return_value=0.0))
+    del mirror.definitions["db"]
+    plans, added, respond = planner.Planner(context, mirror), controllers.pop(), context.bus.call.side_effect
+    await plans.update(everything=True)
+
+    def call(service: str, method: str, **_: Any) -> Any:
+        if method == "controllers_catch_up":  # Until this returns, the node runs the previous settings.
+            controllers.append(added)
+        return respond(service)
+
+    context.bus.call.side_effect, clock.return_value, mirror.definitions["db"] = call, 1000.0, DB
+    await plans.update(everything=False)
+    assert (list(plans.plans), list(plans.waits)) == (["web"], ["db"])
+    clock.return_value += planner.CONTROLLERS_TIMEOUT_SECONDS
+    await plans.update(everything=False)
+    assert (list(plans.plans), plans.waits) == (["web", "db"], {}), "a controller that never starts ends the wait"
+
+
 async def test_why_names_the_controller_that_a_node_waits_for(
     context: Mock, mirror: Mirror, monkeypatch: pytest.MonkeyPatch
 ) -> None:

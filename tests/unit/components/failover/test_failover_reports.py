@@ -102,3 +102,15 @@ def test_no_node_is_said_to_take_over_a_blocked_service():
     situation = Situation("web", WEB, State("n1", 1, WEB.fingerprint, blocked={"n1": "busy"}), members, "")
     why = " ".join(explain.sentences(situation, ["n1", "n2"], ()))
     assert "n2 can run it once it is no longer blocked." in why and "take" not in why
+
+
+@pytest.mark.parametrize(
+    ("nodes", "state", "severity"),
+    [((), State(), "warning"), (("n1",), State(), "error"), ((), State(fingerprint=WEB.fingerprint), "error")],
+)
+def test_a_new_service_is_no_error_until_its_online_nodes_have_reported(nodes, state, severity):
+    definition = replace(WEB, nodes=nodes)
+    members = {"n1": Member({"web": Status("stopped", definition.fingerprint, missing="no class")}, version=VERSION)}
+    (finding,) = explain.findings(Situation("web", definition, state, members, awaited=("n1", "n2")), ())
+    assert finding[1] == severity and "no class" in finding[2]
+    assert ("no node can run it" if severity == "error" else "it has not been probed on n2 yet") in finding[2]
