@@ -104,7 +104,7 @@ async def main(context: DcmContext) -> None:
     history = SettingsHistory(local_node, lambda wait: files.read_settings(wait))  # noqa: PLW0108
     networks = NetworkHandlers(rpc, watcher, host.graphs, history)
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
-    reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock)
+    reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
     features = FeatureHandlers(rpc)
     drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins))
     shared = ControllerSettingsHandlers(rpc, plugins, reload)

@@ -78,3 +78,11 @@ def test_a_reload_that_cannot_do_what_the_file_says_fails_or_names_the_command(t
         assert "covey registry define-server" in result.err
         rows = [line for line in result.out.splitlines() if line.startswith(("cluster.name", "cluster.servers"))]
         assert len(rows) == 2 and all(row.endswith("at the next enrolment") for row in rows)
+
+        status = node.call("dcm", "cluster_status")
+        own = status["nodes"][0]["addresses"][0].partition("/")[0]
+        for servers, warns in ((f"{own}, 127.9.0.9", False), (own, False), ("127.9.0.9", True)):
+            node.file.write_text(
+                original + f"cluster: {{name: {status['name']}, servers: [{servers}], enrol: false}}\n"
+            )
+            assert ("removes none" in " ".join(node.call("dcm", "reload")["warnings"])) == warns, servers

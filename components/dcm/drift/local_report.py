@@ -17,20 +17,15 @@ import msgspec
 
 from .... import __version__
 from ....bus.transport.keys import load_keys
-from ....config.cluster import Server
 from ....config.install_hints import CURRENT_RUNTIME, is_packaged
 from ....errors import CoveyError, InvalidFile, Refused, SecretFileError
-from ..definitions import endpoint
 from ..enrolment.local_state import LocalState
-from ..network.resolver import lookup_host
 from ..node.plugin_status import CONTROLLERS, PluginList
 from ..node.state import LocalNode
 from .comparison import Correction, Difference, Report, compare_runtimes, compare_servers, enumerate_some
 
 CHECK_TIMEOUT_SECONDS = 12.0
 """Seconds for each check of a node. They run concurrently."""
-
-LOOKUP_TIMEOUT_SECONDS = 3.0
 
 MAX_RESOURCES = 100
 """Declared resources that a node's report lists."""
@@ -117,20 +112,7 @@ class LocalReporter:
         if section is None or replica is None or self._enrolment.snapshot(section).defined != replica.cluster.id:
             return []
         nodes = self._local_node.nodes
-
-        async def node_at(server: Server) -> int | None:
-            """Return the number of the node at an entry: 0 if there is none, and None if the name does not resolve."""
-            hosts: list[str] = []
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
-                    hosts = await lookup_host(server.host)
-            if self._enrolment.local_host().is_server(server, hosts):
-                return replica.node.number
-            targets = {endpoint(host, server.port) for host in hosts}
-            matches = [number for number, node in nodes.items() if not targets.isdisjoint(node.endpoints())]
-            return None if not hosts else matches[0] if matches else 0
-
-        numbers = await asyncio.gather(*map(node_at, section.endpoints(self._local_node.port)))
+        numbers = await self._enrolment.find_listed_nodes(section)
         servers = {number: nodes[number].name for number in sorted(replica.servers.all) if number in nodes}
         return list(compare_servers(dict(zip(section.servers, numbers, strict=True)), servers))
 

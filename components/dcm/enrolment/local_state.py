@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import suppress
 
 import msgspec
 
-from ....config.cluster import ClusterSection
+from ....config.cluster import ClusterSection, Server
 from ....config.cluster_secret import read_secrets
 from ....errors import LocalDamaged, SecretFileError
+from ..definitions import endpoint
 from ..lifecycle.driver import Daemon
+from ..network.resolver import lookup_host
 from ..node.state import LocalNode
 from ..storage.store import read_document, remove_file, write_document
 from .addressing import LocalHost
 from .machine import LocalSnapshot
 
 DOCUMENT_KIND = "enrolment"
+
+LOOKUP_TIMEOUT_SECONDS = 3.0
 
 
 class EnrolmentRecord(msgspec.Struct, frozen=True):
@@ -62,6 +67,23 @@ class LocalState:
 
     def local_host(self) -> LocalHost:
         return LocalHost(socket.gethostname(), tuple(self._local_node.selection.present), self._local_node.port)
+
+    async def find_listed_nodes(self, section: ClusterSection) -> list[int | None]:
+        """Return the number of the node at each of `servers`: 0 for none, and None if the name does not resolve."""
+        nodes = self._local_node.nodes
+
+        async def node_at(server: Server) -> int | None:
+            hosts: list[str] = []
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
+                    hosts = await lookup_host(server.host)
+            if self.local_host().is_server(server, hosts):
+                return self._local_node.require_replica().node.number
+            targets = {endpoint(host, server.port) for host in hosts}
+            matches = [number for number, node in nodes.items() if not targets.isdisjoint(node.endpoints())]
+            return None if not hosts else matches[0] if matches else 0
+
+        return await asyncio.gather(*map(node_at, section.endpoints(self._local_node.port)))
 
     def snapshot(self, section: ClusterSection) -> LocalSnapshot:
         """Return the node's state with respect to the section's cluster."""

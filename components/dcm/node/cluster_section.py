@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from ....config.cluster import ClusterSection
 from ..definitions import Replica
 
+ListedNodeFinder = Callable[[ClusterSection], Awaitable[list[int | None]]]
+"""Returns the number of the node at each entry of `servers`."""
 
-def enrolment_only_settings(
-    old: ClusterSection | None, new: ClusterSection | None, replica: Replica | None
+
+async def enrolment_only_settings(
+    old: ClusterSection | None,
+    new: ClusterSection | None,
+    replica: Replica | None,
+    find_listed_nodes: ListedNodeFinder,
 ) -> dict[str, str]:
     """Return what to run instead, by the name of each changed setting that only a later enrolment will use."""
     if new is None or replica is None:
@@ -20,8 +28,14 @@ def enrolment_only_settings(
             f"{new.name}` if the node is defined there"
         )
     listed = set(old.servers if old else ())
-    # A member that finds itself in the list of its own cluster becomes a server, so an addition needs no command.
-    if listed - set(new.servers) or (new.name != current and set(new.servers) != listed):
+    if new.name != current:
+        needs_command = set(new.servers) != listed
+    else:
+        # A member that finds itself in the list of its own cluster becomes a server, so an addition needs no command.
+        # Neither does a list that still leads to every server.
+        is_shorter = bool(listed - set(new.servers))
+        needs_command = is_shorter and not set(replica.servers.all).issubset(await find_listed_nodes(new))
+    if needs_command:
         servers = ", ".join(node.name for number, node in replica.nodes.nodes.items() if number in replica.servers.all)
         notes["cluster.servers"] = (
             f"the registry servers of {current} are {servers}, and this list removes none of them. To change them, run "

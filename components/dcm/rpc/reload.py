@@ -23,7 +23,7 @@ from ..hosting.controllers import ControllerProcesses, describe_actions
 from ..hosting.host import ComponentHost
 from ..node import config_file
 from ..node.cluster_controllers import ControllerEntries, with_cluster_controllers
-from ..node.cluster_section import enrolment_only_settings
+from ..node.cluster_section import ListedNodeFinder, enrolment_only_settings
 from ..node.crash_points import reach_step
 from ..node.plugin_status import COMPONENTS, CONTROLLERS, PluginList
 from ..settings import DRAIN_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS, STOP_TIMEOUT_SECONDS
@@ -68,6 +68,7 @@ class ReloadHandlers:
         host: ComponentHost,
         controllers: ControllerProcesses,
         lock: asyncio.Lock,
+        find_listed_nodes: ListedNodeFinder,
     ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
@@ -76,6 +77,7 @@ class ReloadHandlers:
         self._host = host
         self._controllers = controllers
         self._lock = lock
+        self._find_listed_nodes = find_listed_nodes
 
     @verb(Role.ADMIN)
     async def reload(self, request: Request, *, plan: bool = False, force: bool = False) -> dict[str, Any]:
@@ -189,7 +191,9 @@ class ReloadHandlers:
             warnings += [
                 f"{name}: {INLINE_CODE_WARNING}" for (_, name), change in changes.plugins.items() if change == "updated"
             ]
-        notes = enrolment_only_settings(previous.cluster, new.cluster, self._local_node.replica)
+        notes = await enrolment_only_settings(
+            previous.cluster, new.cluster, self._local_node.replica, self._find_listed_nodes
+        )
         warnings += [f"{name}: {note}" for name, note in notes.items()]
         return {
             "file": str(file),
