@@ -34,16 +34,20 @@ FAILING_FIELDS = ("response", "condition", "node", "since", "reason")
 SEVERITY_RANKS = {"critical": 0, "warning": 1, "info": 2}
 
 
-async def add_node_health(session: Session, status: Row) -> list[Row]:
-    """Return the nodes, with `health` where `state` would mislead: `unknown` without quorum, or `down`."""
+async def add_node_health(session: Session, status: Row, timeout: float | None = None) -> list[Row]:
+    """Return the nodes, with `health` where `state` would mislead: `unknown` without quorum, or `down`.
+
+    A stream must give a `timeout`, because it outlives its session's.
+    """
     nodes: list[Row] = status["nodes"]
     if not status["quorate"]:
         return [node if node["number"] == session.bus.node.number else node | {"health": "unknown"} for node in nodes]
     if all(node["state"] != "offline" for node in nodes):
         return nodes
+    timeout = timeout or min(NODE_HEALTH_TIMEOUT_SECONDS, session.remaining_seconds * 0.4)
     try:
-        async with asyncio.timeout(min(NODE_HEALTH_TIMEOUT_SECONDS, session.remaining_seconds * 0.4)):
-            rows = (await session.call("resources", "ls", cls="ClusterNode"))["items"]
+        async with asyncio.timeout(timeout):
+            rows = (await session.call_with_timeout("resources", "ls", timeout, cls="ClusterNode"))["items"]
     except (TimeoutError, CoveyError):
         return nodes  # An older release cannot tell, and `offline` still holds.
     down = {row["key"].get("Name") for row in rows if row["attributes"].get("State") == "down"}

@@ -38,6 +38,7 @@ STYLES = {
     "pending offline": "yellow",
     "blocked": "yellow",
     "offline": "red",
+    "down": "red",
     "failed": "red",
     "damaged": "red",
     "killed": "red",

@@ -323,7 +323,8 @@ lines:
   network.traffic --watch: *traffic
   web: {url: text, listen: text, token~: text}
   log.show --follow: *line
-  top: {at: time, cluster~: text, state~: text, registry~: text, nodes: [{number: int, name: text, state: text}],
+  top: {at: time, cluster~: text, state~: text, registry~: text,
+    nodes: [{number: int, name: text, state: text, (health): down|unknown}],
     services: [{topic: text, rate: number, p50_ms~: number, p99_ms~: number, errors: int, unanswered: int}],
     resources: [{class: text, key: *values, attributes: *values, changed: [text]}]}
   tap: &message {at: time, node: int, direction: in|out, kind: request|reply|error|event|control, source: text,

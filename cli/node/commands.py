@@ -247,9 +247,18 @@ def _node_request(method: str, name_or_number: str | None) -> Any:
 def show(node: str | None) -> int:
     """Show a node's number, name, id, boot id, state and addresses.
 
-    NODE defaults to the local node.
+    NODE defaults to the local node. `health` appears if a node is down or its state is unknown; see `covey node ls`.
     """
-    return run_query(_node_request("node_show", node), _render_fields)
+    from ..cluster.overview import add_node_health
+
+    async def request(session: Session) -> Any:
+        shown = await _node_request("node_show", node)(session)
+        if shown["number"] == session.bus.node.number:
+            return shown
+        status = await session.call("dcm", "cluster_status")
+        return (await add_node_health(session, status | {"nodes": [shown]}))[0]
+
+    return run_query(request, _render_fields)
 
 
 @command.subcommand(

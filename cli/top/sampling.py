@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from ...errors import CoveyError
+from ..cluster.overview import add_node_health
 from ..core.output import timestamp
 from ..core.session import Session
 from ..tap.brokers import subtract_histograms
@@ -14,6 +15,8 @@ from ..tap.latency import latency_rows
 
 REQUEST_TIMEOUT_SECONDS = 5.0
 """Request timeout in seconds."""
+
+NODE_FIELDS = ("number", "name", "state", "health")
 
 Sample = dict[str, Any]
 """One sample, in the format of `top` in `core/schemas.yaml`."""
@@ -37,13 +40,14 @@ class LiveSampler:
 
         now, status = asyncio.get_running_loop().time(), await self._call("dcm", "cluster_status")
         histograms = await self._call("bus", "latencies")
+        nodes = await add_node_health(self._session, status, REQUEST_TIMEOUT_SECONDS)
         cluster = self._session.bus.node.cluster_name
         sample = {
             "at": timestamp(),
             "cluster": cluster or None,
             "state": status["node_state"],
             "registry": status["registry"]["phase"],
-            "nodes": [{name: node[name] for name in ("number", "name", "state")} for node in status["nodes"]],
+            "nodes": [{name: node[name] for name in NODE_FIELDS if name in node} for node in nodes],
             "services": request_rates(histograms, self._histograms, now - self._sampled_at) if self._sampled_at else [],
             "resources": await self._resources(),
         }

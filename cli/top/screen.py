@@ -143,8 +143,11 @@ class Top(App[None]):
             )
         )
         nodes = sample["nodes"]
-        states = [Text(row["state"], STYLES.get(row["state"], "")) for row in nodes]
-        rows = [(row["number"], row["name"], state) for row, state in zip(nodes, states, strict=True)]
+        states = [row.get("health", row["state"]) for row in nodes]
+        rows = [
+            (row["number"], row["name"], Text(state, STYLES.get(state, "")))
+            for row, state in zip(nodes, states, strict=True)
+        ]
         self._fill("nodes", rows, filter_text="")
         self._fill_services(request_rows(sample))
         self._fill(

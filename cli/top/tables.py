@@ -10,7 +10,7 @@ from .sampling import Sample
 
 def render_sample(sample: Sample) -> list[Block]:
     """Render a sample as text blocks."""
-    nodes = [(row["number"], one_line(row["name"]), row["state"]) for row in sample["nodes"]]
+    nodes = [(row["number"], one_line(row["name"]), row.get("health", row["state"])) for row in sample["nodes"]]
     changes = [
         (one_line(row["class"]), _format_values(row["key"]), _format_changes(row))
         for row in sample["resources"]

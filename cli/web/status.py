@@ -7,6 +7,7 @@ import time
 from typing import Any
 
 from ...errors import CoveyError
+from ..cluster.overview import add_node_health
 from ..core.session import Session
 from .connections import Connections
 
@@ -57,4 +58,5 @@ class Status:
 
     async def _fetch(self, session: Session) -> dict[str, Any]:
         data = await session.call("dcm", "cluster_status")
+        data["nodes"] = await add_node_health(session, data, session.remaining_seconds * 0.8)
         return {"stale": stale_reason(data), "status": session.envelope("cluster.status").wrap(data)}

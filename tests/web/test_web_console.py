@@ -363,11 +363,11 @@ def test_a_lost_node_quorum_or_daemon_never_looks_healthy(lab: Cluster, page: Pa
     assert console.get("/healthz").status == 200
 
     lab[3].kill()
-    expect(health).to_contain_text("n3 is not online")
-    expect(nodes.get_by_role("row", name="n3")).to_contain_text("offline")
+    expect(health).to_contain_text("n3 is down")
+    expect(nodes.get_by_role("row", name="n3")).to_contain_text("down")
     expect(panel(page, "Membership")).to_contain_text("n3 left")
     nodes.get_by_role("link", name="n3").click()
-    expect(health).to_contain_text(re.compile("Needs attention.*n3 is offline.*Loadunknown"))
+    expect(health).to_contain_text(re.compile("Needs attention.*n3 is down.*Loadunknown"))
     page.go_back()
 
     for number, reason in ((1, "no quorum|registry is unavailable"), (2, "daemon is unavailable")):

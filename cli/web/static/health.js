@@ -25,8 +25,11 @@ export function health(status, stale, checks) {
   const found = [];
   const { registry } = status;
   if (!registry.writable) found.push({ serious: true, text: `the registry is read-only: ${registry.closed_because}` });
-  const away = status.nodes.filter((node) => node.state !== "online").map((node) => node.name);
-  if (away.length) found.push({ serious: false, text: `${some(away)} ${away.length > 1 ? "are" : "is"} not online` });
+  const away = status.nodes.filter((node) => node.state !== "online");
+  for (const [state, nodes] of Map.groupBy(away, (node) => (node.health === "down" ? "down" : "not online"))) {
+    const names = nodes.map((node) => node.name);
+    found.push({ serious: state === "down", text: `${some(names)} ${names.length > 1 ? "are" : "is"} ${state}` });
+  }
   return judge(stale, found, checks, "all nodes are online");
 }
 
@@ -50,7 +53,7 @@ export function nodeHealth(node, stale, { details, ...checks }) {
   const found = [];
   if (node.state !== "online") {
     const { reason, waiting_for = [] } = (!details.error && details.data) || {};
-    found.push({ serious: true, text: `${node.name} is ${node.state}${reason ? `: ${reason}` : ""}` });
+    found.push({ serious: true, text: `${node.name} is ${node.health ?? node.state}${reason ? `: ${reason}` : ""}` });
     if (waiting_for.length) found.push({ serious: true, text: `waiting for ${some(waiting_for)}` });
   }
   const broken = (checks.plugins.data ?? []).filter((plugin) => ["failed", "incompatible"].includes(plugin.state));

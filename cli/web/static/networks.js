@@ -52,7 +52,8 @@ function matrix(nodes, paths) {
   const cell = (from, to) => {
     const path = byPair.get(`${from.number} ${to.number}`);
     if (from === to) return h("td");
-    if (!path) return [from, to].some((node) => node.state === "offline") ? h("td.bad", "offline") : h("td.plain", { title: "not probed" }, "–");
+    const absent = [from, to].find((node) => node.state === "offline");
+    if (!path) return absent ? h("td.bad", absent.health ?? absent.state) : h("td.plain", { title: "not probed" }, "–");
     const text = path.state === "ok" && path.rtt_ms != null ? (path.rtt_ms < 0.01 ? "<0.01" : path.rtt_ms.toFixed(2)) : path.state;
     return h("td", { class: tone(path.state), title: describe(path) }, text);
   };

@@ -68,7 +68,7 @@ function nodes(status) {
   }
   const troubledFirst = status.nodes.toSorted((a, b) => (a.state === "online") - (b.state === "online"));
   return h("ul.tiles", troubledFirst.map((node) => {
-    const note = !app.stale && (node.state === "online" ? servers.get(node.number)?.state : node.state);
+    const note = !app.stale && (node.state === "online" ? servers.get(node.number)?.state : nodeState(node));
     const attributes = { href: href("node", { number: node.number }), class: tone(nodeState(node)), title: `${node.name}: ${nodeState(node)}` };
     return h("li", { class: note && "double" }, h("a", attributes, h("span", node.name), note && h("small", note)));
   }));

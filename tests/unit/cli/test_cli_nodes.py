@@ -40,6 +40,11 @@ def test_unknown_or_ambiguous_name_is_rejected(typed: str, code: int, message: s
     assert (result.exit_code, message in result.stderr) == (code, True)
 
 
+def test_show_says_that_a_node_is_down(covey, nodes) -> None:
+    nodes.responses["resources", "ls"] = {"items": [{"key": {"Name": "db"}, "attributes": {"State": "down"}}]}
+    assert json.loads(covey("node", "show", "2", "-o", "json").stdout)["data"] == NODES[1] | {"health": "down"}
+
+
 def test_show_fails_and_ls_works_outside_a_cluster(covey, nodes) -> None:
     nodes.node = NodeInfo()
     result = covey("node", "show", "-o", "json")

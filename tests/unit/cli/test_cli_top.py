@@ -20,6 +20,7 @@ from covey.errors import NoDaemon
 from support.waiting import block_until, wait_until
 
 STATUS = {
+    "quorate": True,
     "node_state": "online",
     "registry": {"phase": "writes"},
     "nodes": [{"number": 1, "name": "n1", "state": "online", "id": "x"}],
@@ -48,6 +49,24 @@ def test_each_sample_has_rates_and_changed_attributes(busy_node: Any, covey: Any
     assert [service["topic"] for service in second["services"]] == ["app.get"] and second["services"][0]["rate"] > 0
     assert [sample["resources"][0]["changed"] for sample in (first, second)] == [[], ["Load"]]
     assert {call[2]["cls"] for call in busy_node.calls if call[1] == "ls"} == {"Host"}, "only local classes are read"
+
+
+@pytest.mark.parametrize(
+    ("quorate", "state", "shown"), [(True, "down", "down"), (True, "offline", None), (False, "", "unknown")]
+)
+def test_a_node_that_is_down_is_told_from_one_that_is_offline(
+    busy_node: Any, covey: Any, quorate: bool, state: str, shown: str | None
+) -> None:
+    busy_node.responses |= {
+        ("dcm", "cluster_status"): STATUS
+        | {"quorate": quorate, "nodes": [{"number": 2, "name": "n2", "state": "offline"}]},
+        ("resources", "classes"): {"items": []},
+        ("resources", "ls"): {"items": [{"key": {"Name": "n2"}, "attributes": {"State": state}}]},
+    }
+    (node,) = json.loads(covey("top", "--every", "10ms", "--count", "1").stdout)["nodes"]
+    assert (node["state"], node.get("health")) == ("offline", shown)
+    table = covey("top", "--every", "10ms", "--count", "1", "-o", "table").stdout
+    assert ["2", "n2", shown or "offline"] in [line.split() for line in table.splitlines()]
 
 
 def test_table_output_shows_services_and_changes(busy_node: Any, covey: Any) -> None:
