@@ -125,17 +125,20 @@ def test_registry_traffic_follows_priorities_and_fails_over_and_back(cluster: Ne
     def assert_carried_by(network: str, values: int = 15) -> None:
         """Assert that new values travel on one network only, by the kernel's counters and by covey's.
 
-        The kernel also counts heartbeats and other services, which amount to less than half of the payload.
+        The kernel also counts heartbeats and other services, which amount to less than half of the payload. A long
+        poll that began before a change of routes gets its small response over the old network.
         """
         interfaces, counted = interface_bytes(cluster), [registry_bytes(node) for node in cluster]
         writer.wait_for_writes(values, 30.0)
+        payload_bytes = values * VALUE_BYTES
         for name, before, after in zip(networks, interfaces, interface_bytes(cluster), strict=True):
-            payload_bytes = values * VALUE_BYTES
             carried = after - before
             assert carried > payload_bytes if name == network else carried < payload_bytes / 2, (name, carried)
         for earlier, node in zip(counted, cluster, strict=True):
             now = registry_bytes(node)
-            assert {name for name in networks if now.get(name, 0) != earlier.get(name, 0)} == {network}
+            for name in networks:
+                carried = now.get(name, 0) - earlier.get(name, 0)
+                assert carried > payload_bytes / 2 if name == network else carried < VALUE_BYTES / 10, (name, carried)
 
     writer.start()
     try:
