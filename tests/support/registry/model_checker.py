@@ -100,11 +100,13 @@ class Disk(NamedTuple):
 
 
 class Server:
-    """One server at one moment; never changed once it is part of a state."""
+    """One server at one moment; its Raft object and disk never change once it is part of a state."""
 
     def __init__(self, raft: Raft, disk: Disk) -> None:
         self.raft, self.disk = raft, disk
         self.key = hash(self._key())
+        self.results: dict[tuple[Packet, bool] | str, tuple[Server, list[Packet]]] = {}
+        """For each input so far, the resulting server and its messages. Many states share one server."""
 
     def clone(self) -> Raft:
         """Return a copy of the `Raft` object that may be modified."""
@@ -308,11 +310,14 @@ class Explorer:
                 yield self._crash(world, node)
 
     def _arrive(self, world: World, packet: Packet, crash: bool = False) -> tuple[World, list[Packet]]:
-        world = world._replace(in_flight=world.in_flight - {packet})
         server = world.servers[packet.to - 1]
-        raft = server.clone()
-        raft.receive(0.0, packet.source, packet.message)
-        return self._perform_effects(world, raft, server.disk, crash)
+        if (packet, crash) not in server.results:
+            raft = server.clone()
+            raft.receive(0.0, packet.source, packet.message)
+            server.results[packet, crash] = self._perform_effects(raft, server.disk, crash)
+        successor, sent = server.results[packet, crash]
+        world = world._replace(in_flight=world.in_flight - {packet}, crashes=0 if crash else world.crashes)
+        return self._with_server(world, successor, sent), sent
 
     def _round_trip(self, world: World, packet: Packet) -> World:
         world, sent = self._arrive(world, packet)
@@ -322,6 +327,11 @@ class Explorer:
 
     def _start_election(self, world: World, node: int) -> World:
         server = world.servers[node - 1]
+        if "campaign" not in server.results:
+            server.results["campaign"] = self._campaign(server)
+        return self._with_server(world, *server.results["campaign"])
+
+    def _campaign(self, server: Server) -> tuple[Server, list[Packet]]:
         raft = server.clone()
         if raft.is_leader:
             raft.step_down(0.0)
@@ -331,20 +341,20 @@ class Explorer:
         raft.effects = []  # Replace the pre-vote round with one granted response.
         if raft.state is State.PRE_CANDIDATE:
             pre_vote = peer_messages.PreVoteResponse(0, raft.current_term + 1, True)
-            raft.receive(0.0, next(other for other in SERVERS if other != node), pre_vote)
-        return self._perform_effects(world, raft, server.disk)[0]
+            raft.receive(0.0, next(other for other in SERVERS if other != raft.node), pre_vote)
+        return self._perform_effects(raft, server.disk)
 
     def _write(self, world: World, node: int) -> World:
         server = world.servers[node - 1]
         raft = server.clone()
         raft.propose(0.0, entries.SystemEntry(f"w{world.writes}", "kind", "", b"", 1))
-        return self._perform_effects(world._replace(writes=world.writes - 1), raft, server.disk)[0]
+        return self._with_server(world._replace(writes=world.writes - 1), *self._perform_effects(raft, server.disk))
 
     def _crash(self, world: World, node: int) -> World:
         disk = world.servers[node - 1].disk
         return self._with_server(world._replace(crashes=world.crashes - 1), Server(disk.start(node), disk), [])
 
-    def _perform_effects(self, world: World, raft: Raft, disk: Disk, crash: bool = False) -> tuple[World, list[Packet]]:
+    def _perform_effects(self, raft: Raft, disk: Disk, crash: bool = False) -> tuple[Server, list[Packet]]:
         """Perform a step's effects. Its writes complete immediately, or never if the server crashes."""
         sent: list[Packet] = []
         number = 0
@@ -361,7 +371,7 @@ class Explorer:
                     writes.append(effect)
             raft.effects = []
             if crash:
-                return self._with_server(world._replace(crashes=0), Server(disk.start(raft.node), disk), sent), sent
+                return Server(disk.start(raft.node), disk), sent
             if not writes:
                 break
             for write in writes:
@@ -378,12 +388,12 @@ class Explorer:
             0.0,
             0,
         )
-        return self._with_server(world, Server(raft, disk), sent), sent
+        return Server(raft, disk), sent
 
     def _with_server(self, world: World, server: Server, sent: list[Packet]) -> World:
         """Return the state with this server replaced and its messages in flight."""
-        servers = tuple(server if item.raft.node == server.raft.node else item for item in world.servers)
         node = server.raft.node
+        servers = (*world.servers[: node - 1], server, *world.servers[node:])
         in_flight = {item for item in world.in_flight if item.to != node or not _is_obsolete(item, server.raft)}
         in_flight |= {item for item in sent if not _is_obsolete(item, servers[item.to - 1].raft)}
         if len(in_flight) > self.max_in_flight:  # The oldest messages are lost.
@@ -402,7 +412,7 @@ class Explorer:
                 assert position is not None
                 newly_committed.append((position.digest, raft.current_term))
             committed = (*committed, *newly_committed)
-        return world._replace(servers=servers, in_flight=frozenset(in_flight), leaders=leaders, committed=committed)
+        return World(servers, frozenset(in_flight), world.crashes, world.writes, leaders, committed)
 
     # --- invariants ---
 
