@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
 from ...errors import CoveyError
 from ..messages import SubnetRoute
-from .client import Client
+
+if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
+    from .client import Client
 
 Result = TypeVar("Result")
 

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from functools import partial
+from typing import TYPE_CHECKING
 
-from ...bus.rpc.client import Client
 from ...bus.rpc.large_results import fetch_complete
 from ...errors import CoveyError, Failed, Retry
 from ..api.base import Resource
 from ..schema.classes import from_wire
 from ..schema.code_values import attributes_for_code
+
+if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
+    from ...bus.rpc.client import Client
 
 READ_TIMEOUT_SECONDS = 4.0
 """The timeout of a listing, which is shorter than the default deadline of the `read` that may be waiting for it."""

@@ -10,7 +10,6 @@ import asyncio
 import resource
 from pathlib import Path
 
-from ...bus.rpc import client
 from ...bus.transport.trust import RateLimit
 from ...config.fields.quantities import format_bytes
 
@@ -31,6 +30,8 @@ MAX_MESSAGE_BURST = 10_000.0
 
 def limit_messages() -> None:
     """Make this process's bus clients raise `Overloaded` above the message rate."""
+    from ...bus.rpc import client  # Failover's workers import this module, and need not load ZeroMQ.
+
     client.quota = client.quota or RateLimit(MAX_MESSAGES_PER_SECOND, MAX_MESSAGE_BURST)
 
 

@@ -12,9 +12,8 @@ import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ...bus.rpc.client import Client
 from ...bus.rpc.component_context import ComponentContext, Local
 from ...config.known_secrets import scrub
 from ...errors import CoveyError, PluginError
@@ -31,6 +30,9 @@ from .lifecycle import is_single_threaded
 from .operations import Operations
 from .revision import compute_revision
 from .rpc import ControllerService
+
+if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
+    from ...bus.rpc.client import Client
 
 log = logging.getLogger(__name__)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import errno
 import struct
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -32,6 +34,13 @@ def test_only_public_names_of_covey_are_used() -> None:
             elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
                 assert node.value.id != "covey" or node.attr in public, where
                 assert node.value.id == "self" or not node.attr.startswith("_") or node.attr.endswith(("__", "_exit"))
+
+
+@pytest.mark.slow
+def test_a_worker_does_not_load_the_bus_client() -> None:
+    """Each service has a worker on each node, so its imports cost memory and delay the first probe."""
+    program = "import sys, covey.components.failover.worker; covey.StandaloneResources(); print('zmq' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-P", "-c", program], text=True) == "False\n"
 
 
 def test_the_watchdog_is_fed_only_while_the_reset_would_precede_the_expiry(tmp_path: Path) -> None:
