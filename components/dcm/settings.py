@@ -219,7 +219,7 @@ SERVER_CHANGE_TIMEOUT_SECONDS = 20.0
 """Timeout for a change of registry servers, including leadership transfer."""
 
 PROBE_TIMEOUT_SECONDS = 1.5
-"""Timeout for probing one address."""
+"""Timeout for probing one address. Two attempts fit in `DEFINE_PHASE_TIMEOUT_SECONDS`."""
 
 HEALTH_TIMEOUT_SECONDS = 5.0
 """Timeout for a health report; longer than its probes."""
