@@ -29,16 +29,19 @@ class PortReservation:
 
 
 def choose(nodes: Iterable[int], etcd: int = 0) -> PortReservation:
-    """Choose a port for these nodes: it and the next one (for joins) are free on all their addresses."""
+    """Choose a port for these nodes: it and the next two are free on all their addresses.
+
+    The second is the join port, and the third is for links between registry servers.
+    """
     hosts = [address for number in nodes for address in addresses(number)]
     hosts += [f"{ETCD_NETWORK}.{number}" for number in range(1, etcd + 1)]
     last_conflict = ""
     for _ in range(_MAX_ATTEMPTS):
-        port = random.randrange(_MIN_PORT, _MAX_PORT, 2)
+        port = random.randrange(_MIN_PORT, _MAX_PORT, 4)
         reservation = _reserve(port)
         if reservation is None:
             continue
-        problems = (_bind_problem(host, candidate) for host in hosts for candidate in (port, port + 1))
+        problems = (_bind_problem(host, candidate) for host in hosts for candidate in range(port, port + 3))
         conflict = next(filter(None, problems), "")
         if not conflict:
             return PortReservation(port, reservation)

@@ -121,6 +121,14 @@ def test_node_count_and_path_length_are_limited(tmp_path: Path) -> None:
         layout.check_size(tmp_path / ("x" * 100), 3)
 
 
+@pytest.fixture
+def _unshared_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use ports that no other worker chooses, which could otherwise take one as soon as it is released."""
+    monkeypatch.setattr(ports, "_MIN_PORT", 10_000)
+    monkeypatch.setattr(ports, "_MAX_PORT", 20_000)
+
+
+@pytest.mark.usefixtures("_unshared_ports")
 def test_a_chosen_port_is_held_and_released(monkeypatch: pytest.MonkeyPatch) -> None:
     choice = ports.choose([1, 2, 3])
     monkeypatch.setattr(ports, "_MIN_PORT", choice.port)
@@ -133,7 +141,8 @@ def test_a_chosen_port_is_held_and_released(monkeypatch: pytest.MonkeyPatch) -> 
     second_choice.release()
 
 
-@pytest.mark.parametrize("offset", [0, 1])
+@pytest.mark.usefixtures("_unshared_ports")
+@pytest.mark.parametrize("offset", [0, 1, 2])
 def test_a_port_taken_on_one_address_is_not_chosen(offset: int, monkeypatch: pytest.MonkeyPatch) -> None:
     choice = ports.choose([1, 2])
     choice.release()
