@@ -7,6 +7,8 @@ import socket
 from contextlib import suppress
 from typing import Any
 
+from support.nodes.with_fake_dcm import free_port
+
 
 class Proxy:
     """Forwards bytes from `port` to `target`.
@@ -17,7 +19,7 @@ class Proxy:
 
     def __init__(self, host: str, target: tuple[str, int]) -> None:
         self.host = host
-        self.port = 0
+        self.port = free_port()  # An ephemeral port could be taken while connections are refused.
         self.connections = 0
         self.rate = float("inf")  # Bytes per second in each direction.
         self._target = target

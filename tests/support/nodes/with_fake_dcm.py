@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import random
-import socket
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,25 +15,27 @@ from covey.bus.rpc.client import Client, connect
 from covey.bus.rpc.component_context import ComponentContext, Local
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
+from covey.cli.lab import ports
 from covey.components.registry import create
 
 CLUSTER = "c-1"
 Mains = dict[str, Callable[[ComponentContext], Coroutine[Any, Any, None]]]
 
+MAX_RESERVED_PORTS = 16
+"""More than one test uses."""
+
+_reservations: deque[ports.PortReservation] = deque()
+
 
 def free_port() -> int:
     """Return a port that is free, like the next two, on the loopback addresses that tests use.
 
-    It is below the kernel's ephemeral range, so it is not handed out in the meantime.
+    Neither the kernel nor another worker hands it out, even while the test's nodes are stopped.
     """
-    generator = random.SystemRandom()
-    while True:
-        port = generator.randrange(20000, 32000, 4)
-        with ExitStack() as stack, suppress(OSError):
-            for host in range(1, 10):
-                for candidate in range(port, port + 3):
-                    stack.enter_context(socket.socket()).bind((f"127.1.0.{host}", candidate))
-            return port
+    if len(_reservations) == MAX_RESERVED_PORTS:
+        _reservations.popleft().release()
+    _reservations.append(ports.choose(range(1, 10)))
+    return _reservations[-1].port
 
 
 class Node:
