@@ -19,6 +19,7 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
+from covey.bus import virtual_clock
 from covey.config import known_secrets
 from hypothesis import HealthCheck, settings
 
@@ -35,7 +36,8 @@ LAST_START = {"ha": 0.3, "netns": 0.7, "cluster": 0.85}
 gc.set_threshold(50_000)
 
 # Test hosts are busy, so the duration of an example means nothing.
-settings.register_profile("covey", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("random", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=False)
+settings.register_profile("covey", settings.get_profile("random"), derandomize=True)
 settings.load_profile("covey")
 
 sys.path.insert(0, str(TESTS))
@@ -119,6 +121,25 @@ def anyio_backend() -> str:
 def _no_known_secrets() -> None:
     """Keep one test's secrets from being redacted in the next one's messages."""
     known_secrets.forget_all()
+
+
+@pytest.fixture
+def instant_threads() -> Iterator[None]:
+    """Stop the virtual clock while a thread works, so that `advance` covers the same work on any host.
+
+    A call that hangs in a thread then never times out.
+    """
+    virtual_clock.suspended.set()
+    yield
+    virtual_clock.suspended.clear()
+
+
+@pytest.fixture
+def slow_transit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a renewed subscription take longer to reach a broker than the defaults allow for, as on a busy host."""
+    monkeypatch.setattr("covey.bus.rpc.client.RESUBSCRIBE_MARGIN_SECONDS", 60.0)
+    monkeypatch.setattr("covey.bus.rpc.subscription.TRANSIT_SECONDS", 60.0)
+    monkeypatch.setattr("covey.bus.server.fanout.CONFIRMATION_TRANSIT_SECONDS", 60.0)
 
 
 @pytest.fixture

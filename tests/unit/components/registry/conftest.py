@@ -19,10 +19,7 @@ from covey.components.registry.state.store import Store
 from covey.components.registry.storage.contents import Loaded
 from covey.components.registry.storage.layout import registry_directory
 from covey.components.registry.storage.write_ahead_log import Disk
-from hypothesis import settings as hypothesis_settings
 from support.registry.world import loaded_from
-
-hypothesis_settings.register_profile("registry", derandomize=True)
 
 CLUSTER = "c-1"
 NODE = {"number": 1, "name": "n1", "id": "id-1", "definition_id": "d-1", "addresses": ["127.1.0.1/16"], "port": 7400}

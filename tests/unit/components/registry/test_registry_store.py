@@ -174,7 +174,6 @@ class StoreModel(RuleBasedStateMachine):
 
 TestModel = StoreModel.TestCase
 TestModel.settings = settings(
-    derandomize=True,
     max_examples=60,
     stateful_step_count=30,
 )
