@@ -20,6 +20,8 @@ from covey.testing import HostedNode, clock, cluster, node
 
 __all__ = ["clock", "cluster", "node"]  # fixtures
 
+pytestmark = pytest.mark.usefixtures("instant_threads")
+
 
 def apply(node: HostedNode, directory: Path | str, **settings: Any) -> Any:
     text = json.dumps({"covey": 1, "backups": {"nightly": {"directory": str(directory), **settings}}})

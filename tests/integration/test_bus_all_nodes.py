@@ -17,6 +17,8 @@ from covey.bus.server.broker_service import run_broker
 from support.nodes.with_fake_dcm import free_port
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("slow_transit")
+
 
 class Brokers:
     """Brokers that start, stop and learn of each other on request."""

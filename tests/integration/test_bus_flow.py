@@ -18,7 +18,7 @@ from covey.bus.rpc.service import verb
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.transport import flow_control
-from support.bus.local_broker import delay_reconnect
+from support.bus.local_broker import hold_reconnect
 from support.waiting import wait_until
 
 
@@ -143,8 +143,8 @@ async def test_calls_beyond_the_concurrency_limit_fail_and_all_calls_complete(fo
 
         async with provider.serve("slow", {"wait": wait}):
             calls = [asyncio.ensure_future(bus.call("slow", "wait", timeout=60)) for _ in range(1500)]
-            completed, _ = await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
-            assert all(isinstance(call.exception(), errors.Overloaded) for call in completed)
+            await wait_until(lambda: sum(call.done() for call in calls) >= 500)
+            assert all(isinstance(call.exception(), errors.Overloaded) for call in calls if call.done())
             gate.set()
             results = await asyncio.gather(*calls, return_exceptions=True)
             assert results.count(True) == 1000
@@ -228,10 +228,11 @@ async def test_a_stopped_subscriber_affects_nobody_else_and_catches_up(folder: P
         try:
             assert await child.stdout.readline() == b"ready\n"
             os.kill(child.pid, signal.SIGSTOP)
-            total = 3 * flow_control.WINDOW_BYTES // 20_000
+            size = 500_000  # Each event takes a round trip, which is slow on a busy host.
+            total = 3 * flow_control.WINDOW_BYTES // size
             async with connect(folder) if leaves else nullcontext(bus) as source:
                 for number in range(1, total + 1):
-                    await source.publish("app.x", ["last" if number == total else "one", bytes(20_000)])
+                    await source.publish("app.x", ["last" if number == total else "one", bytes(size)])
                     assert (await anext(events)).missed == 0
             dropped = (await bus.call("bus", "status"))["counters"]["events_dropped"]
             assert dropped > total / 3
@@ -308,12 +309,14 @@ async def test_clients_keep_their_assigned_names_across_a_broker_restart(
             await (first_source if number < 6 else second_source).publish("app.x", number)
         assert [(await anext(events)).body for _ in range(9)] == list(range(9))
         names = first_source.name, second_source.name
-        delay_reconnect(first_source, 0.1)
+        reconnection = hold_reconnect(first_source)
         first.close()
         second = Broker(settings(folder))
         await second.start()
         async with connect(folder) as late, late.subscribe("app.x") as late_events:
-            assert sorted([(await anext(late_events)).body, (await anext(late_events)).body]) == [5, 8]
+            assert (await anext(late_events)).body == 8
+            reconnection.set()  # The clients return in the opposite order.
+            assert (await anext(late_events)).body == 5
             assert late.name not in names and (first_source.name, second_source.name) == names
         await subscriber.publish("app.new", "new")
         assert (await anext(events)).body == "new"

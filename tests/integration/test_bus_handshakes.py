@@ -167,7 +167,9 @@ async def test_a_link_exchanges_messages_with_a_plain_libzmq_router() -> None:
 
 
 async def test_concurrent_handshakes_are_each_decided_correctly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inbound_module, "OPEN_TIMEOUT_SECONDS", 60.0)  # 200 handshakes are slow on a busy machine.
+    # 200 handshakes are slow on a busy host, and the peers send no heartbeats while their messages wait to be read.
+    monkeypatch.setattr(inbound_module, "OPEN_TIMEOUT_SECONDS", 90.0)
+    monkeypatch.setattr("covey.bus.peers.session.PEER_TIMEOUT_SECONDS", 90.0)
     async with running_server() as listener, contextlib.AsyncExitStack() as stack:
         for number in range(200):
             keys = Keys.make() if number % 2 else make_trusted_keys(listener)
@@ -179,10 +181,13 @@ async def test_concurrent_handshakes_are_each_decided_correctly(monkeypatch: pyt
 
 async def test_silent_connections_do_not_lock_out_a_trusted_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections without a handshake are limited in number and closed after a timeout."""
-    monkeypatch.setattr(inbound_module, "OPEN_TIMEOUT_SECONDS", 0.3)
+    monkeypatch.setattr(inbound_module, "OPEN_TIMEOUT_SECONDS", 0.01)
     monkeypatch.setattr(inbound_module, "MAX_OPENING_CONNECTIONS", 250)
 
     async with running_server() as listener:
+        expired: list[bytes] = []  # The timeouts take effect only once the trusted peer is in.
+        time_out = listener.inbound._on_open_timeout
+        monkeypatch.setattr(listener.inbound, "_on_open_timeout", expired.append)
         raw: list[sockets.socket] = []
         try:
             for _ in range(300):
@@ -190,9 +195,12 @@ async def test_silent_connections_do_not_lock_out_a_trusted_peer(monkeypatch: py
                 connection.setblocking(False)
                 connection.connect_ex((HOST, int(listener.address.rpartition(":")[2])))
                 raw.append(connection)
-            await wait_until(lambda: listener.reasons().count("handshake") >= 40)
+            await wait_until(lambda: listener.reasons().count("handshake") == 50)
             assert listener.inbound.connection_count <= 250
             await check_trusted_peer_is_admitted(listener)
+            await wait_until(lambda: len(expired) > 300)
+            for name in expired:
+                time_out(name)
             await wait_until(lambda: listener.reasons().count("handshake") >= 300)
             await wait_until(lambda: listener.inbound.connection_count == 0)
         finally:

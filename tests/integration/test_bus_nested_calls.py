@@ -182,12 +182,21 @@ async def test_a_blocking_handler_makes_no_call_for_a_caller_that_gave_up(folder
     async with cluster(folder, 1) as (bus,), serve_blocking(folder / "1", "outer", handlers, shared=shared):
         calls = [asyncio.create_task(bus.call("outer", "run", name=name, timeout=None)) for name in ("a", "b")]
         await wait_until(lambda: events)
+
+        async def count_requests() -> int:
+            status = await bus.call("bus", "status")
+            return int(status["waiting"] + sum(pool["queued"] for pool in status["pools"]))
+
+        async def has_dropped_the_late_call() -> bool:
+            return await count_requests() == before
+
+        before = await count_requests()
         with pytest.raises(errors.Timeout):
             await bus.call("outer", "run", name="late", timeout=0.05)
+        await wait_until(has_dropped_the_late_call)
         for call in calls:
             call.cancel()
         await asyncio.wait(calls)
-        await asyncio.sleep(0.1)  # The provider's deadline for the late call follows the caller's.
         await bus.call("outer", "ping")
         gate.set()
         await bus.call("outer", "run", name="c")

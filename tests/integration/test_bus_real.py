@@ -410,6 +410,8 @@ async def test_a_node_of_another_cluster_is_rejected_and_counted(folder: Path) -
             with pytest.raises(errors.WrongCluster):
                 await bus.call("shop", "pay", cluster="c9")
             assert first.router.counters["error registry.wrong_cluster"] == 2
+            assert second._sweeper
+            second._sweeper.cancel()  # A sweep would repeat the subscription while its rejection is in transit.
             events = other.subscribe("app.*", node=1)
             with pytest.raises(errors.WrongCluster):
                 await events.ready()

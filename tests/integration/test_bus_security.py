@@ -153,7 +153,7 @@ async def test_an_unknown_key_is_refused_counted_and_reported(folder: Path) -> N
         third.set_peers(first, second)
         assert third.keys
         await refused_call(third.bus, 1, match="does not trust")
-        assert first.count("unknown_key") >= 1
+        await wait_until(lambda: first.count("unknown_key") >= 1)
         await wait_until(lambda: bool(first.refused))
         assert first.refused[0] == {
             "reason": "unknown_key",
@@ -169,7 +169,7 @@ async def test_the_key_of_a_node_that_was_undefined_is_refused(folder: Path) -> 
     async with pair(folder) as (first, second, service):
         first.set_peers()
         await refused_call(second.bus, 1, match="does not trust")
-        assert first.count("revoked") >= 1
+        await wait_until(lambda: first.count("revoked") >= 1)
         assert first.count("unknown_key") == 0
         assert service.calls == []
 
@@ -180,7 +180,8 @@ async def test_a_key_revoked_before_the_broker_started_is_counted_as_revoked(fol
         first.broker.authorizer.trust.add_revoked([third.keys.public, second.keys.public])
         third.set_peers(first, second)
         await refused_call(third.bus, 1, match="does not trust")
-        assert (first.count("revoked") >= 1, first.count("unknown_key")) == (True, 0)
+        await wait_until(lambda: first.count("revoked") >= 1)
+        assert first.count("unknown_key") == 0
         await second.bus.call("door", "knock", node=1)  # This node has been defined again since.
 
 
@@ -189,7 +190,7 @@ async def test_a_valid_key_with_the_number_of_another_node_is_refused(folder: Pa
         first.set_peers(second, third)
         second.set_peers(first, number=3)
         await refused_call(second.bus, 1)
-        assert first.count("wrong_node") >= 1
+        await wait_until(lambda: first.count("wrong_node") >= 1)
         await wait_until(lambda: any(refusal["reason"] == "wrong_node" for refusal in first.refused))
         assert service.calls == []
         second.set_peers(first)
@@ -206,7 +207,7 @@ async def test_a_node_cannot_change_its_number_on_an_open_connection(folder: Pat
         with pytest.raises(errors.Unreachable):
             await hang
         await refused_call(second.bus, 1)
-        assert first.count("wrong_node") >= 1
+        await wait_until(lambda: first.count("wrong_node") >= 1)
         assert service.words() == ["mine", "hang"]
 
 
@@ -358,7 +359,7 @@ async def test_an_unconfigured_broker_admits_nobody(folder: Path) -> None:
     async with node(folder, 1, port, Keys.make()) as first, node(folder, 2, port, Keys.make()) as second:
         second.set_peers(first)
         await refused_call(second.bus, 1)
-        assert first.count("not_ready") >= 1
+        await wait_until(lambda: first.count("not_ready") >= 1)
         first.set_peers(second)
         with pytest.raises(errors.NoService):
             await second.bus.call("door", "knock", node=1)
@@ -382,7 +383,7 @@ async def test_a_join_caller_reaches_only_the_join_methods_and_is_anonymous(fold
                 await third.bus.call("door", method, node=first.join_address(), timeout=0.1)
         with pytest.raises(errors.Timeout):
             await third.bus.call("bus", "status", node=first.join_address(), timeout=0.1)
-        assert first.count("join_topic") == 4
+        await wait_until(lambda: first.count("join_topic") == 4)
         assert service.words() == ["", ""]
         await wait_until(lambda: bool(first.refused))
         assert first.refused[0]["reason"] == "join_topic"
@@ -423,6 +424,7 @@ async def test_a_join_caller_over_the_rate_limit_is_ignored_and_others_are_not(f
         responses = await asyncio.gather(*flood, return_exceptions=True)
         assert sum(isinstance(response, errors.Timeout) for response in responses) > 50
         assert 5 <= len(service.calls) < 50
+        await wait_until(lambda: first.refused)
         assert {refusal["reason"] for refusal in first.refused} == {"join_rate"}
 
 

@@ -55,7 +55,7 @@ classes:
 
 
 @pytest.fixture
-def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HostedNode]:
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, instant_threads: None) -> Iterator[HostedNode]:
     files = {"permits/__init__.py": CODE, "permits/permits.yaml": DESCRIPTION}
     put_package(tmp_path, "covey-permits", files, {"permits": "permits:Permits"})
     monkeypatch.syspath_prepend(tmp_path)

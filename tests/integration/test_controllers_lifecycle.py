@@ -14,6 +14,7 @@ from covey.controllers.api.base import MAX_RESOURCES
 from covey.controllers.api.reporter import Reports
 from covey.testing import HostedNode, check_controller
 from support.nodes.box_controller import Boxes, Start, rows, stack, start
+from support.waiting import block_until
 
 __all__ = ["stack", "start"]  # fixtures
 
@@ -93,6 +94,7 @@ def test_hung_reads_are_not_repeated_and_the_controller_keeps_working(start: Sta
 
     stack.callback(release.set)
     node = start(Hanging)
+    block_until(lambda: node.clock.advance(0.1) or len(started) >= 6, "the reads to hang")
     node.clock.advance(30)
     assert weights(node, fresh=True) == {"a": 1, **dict.fromkeys("bcdefg")} and sorted(started) == list("bcdefg")
     assert "has not returned yet" in rows(node)["b"]["reason"]

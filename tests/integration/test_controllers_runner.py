@@ -16,10 +16,13 @@ import pytest
 from covey.bus.rpc.client import Client, connect
 from covey.bus.rpc.component_context import ComponentContext, Local
 from covey.bus.server.broker_service import BrokerSettings, run_broker
+from covey.bus.virtual_clock import run_in_real_time
 from covey.controllers.runtime import runner
+from covey.controllers.runtime.executor import Executor
 from covey.controllers.runtime.runner import list_builtin_controllers, run_controllers, serve_controllers
 from covey.errors import PluginError, Timeout
 from covey.plugins.manager import PluginManager
+from support.waiting import once_hung
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "controller-loadavg"
 
@@ -88,7 +91,7 @@ def run_with_bus(work: Callable[[Client, Client], Any]) -> Any:
             ):
                 return await work(bus, client)
 
-    return asyncio.run(main())
+    return run_in_real_time(main())  # A pause of this process does not count towards a timeout.
 
 
 def test_failed_controllers_report_their_reason_and_the_others_work(site: Path) -> None:
@@ -126,8 +129,15 @@ def test_failed_controllers_report_their_reason_and_the_others_work(site: Path) 
 
 
 def test_hanging_import_fails_its_controller(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "LOAD_TIMEOUT_SECONDS", 0.5)
-    install(site, "slow", "import threading\n\nthreading.Event().wait()\n")
+    class ImpatientWithSlow(Executor):
+        async def call(self, *arguments: Any, deadline: float) -> Any:
+            if self._name != "slow":
+                return await super().call(*arguments, deadline=deadline)
+            call = super().call(*arguments, deadline=0.5)
+            return await once_hung(call, lambda: hasattr(sys.modules.get("made_slow"), "event"))
+
+    monkeypatch.setattr(runner, "Executor", ImpatientWithSlow)
+    install(site, "slow", "import threading\n\n(event := threading.Event()).wait()\n")
     importlib.invalidate_caches()
 
     async def work(bus: Client, client: Client) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 import yaml
+from covey.bus import virtual_clock
 from covey.bus.messages import Role
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.rpc.reload import ReloadHandlers
@@ -26,6 +27,8 @@ from support.nodes.fake_packages import put_package
 from support.waiting import wait_until
 
 __all__ = ["clock", "cluster"]  # fixtures
+
+pytestmark = pytest.mark.usefixtures("instant_threads")
 
 CODE = """\
 import asyncio
@@ -222,6 +225,7 @@ def test_a_renamed_node_follows_the_declarations_for_its_new_name(node: HostedNo
 
 def test_many_changes_do_not_keep_a_discovery_repeating(node: HostedNode, world: Any) -> None:
     world.faults.add("slow")
+    virtual_clock.suspended.clear()  # The test acts while the controller's thread is at work.
     text = file_text({f"user{index}": account(Name=f"user{index}")["ann"] for index in range(80)})
 
     async def discover_during_the_changes() -> None:

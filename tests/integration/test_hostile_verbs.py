@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +41,7 @@ from covey.bus.server import broker_service
 from covey.bus.server.broker import Broker
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from support.nodes.in_process import define_cluster, running
+from support.nodes.in_process import define_cluster, retry_until, running
 from support.nodes.with_fake_dcm import free_port
 
 pytestmark = pytest.mark.xdist_group("hostile-verbs")
@@ -172,6 +173,8 @@ async def running_node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[NodeUnd
             brokers.append(self)
 
     monkeypatch.setattr(broker_service, "Broker", RecordedBroker)
+    # The broker drops a response that is later than this, because the caller has timed out. A raw client never does.
+    monkeypatch.setattr("covey.bus.server.requests.EXPIRY_GRACE_SECONDS", 2 * WAIT_SECONDS)
     with tempfile.TemporaryDirectory(prefix="cv") as name:
         async with running(Path(name), 1, free_port()) as bus:
             await define_cluster(bus)
@@ -393,13 +396,8 @@ def test_a_denied_request_is_audited(runner: tuple[asyncio.Runner, NodeUnderTest
         raw = await target.connect_raw(Role.LOOK, 77)  # Audit entries are rate-limited per user, so use a new one.
         refused = [("dcm.node_undefine", [codec.encode_item({"number": 1})] * 3, False)]
         assert {code for _, code in await raw.call_all(refused)} == {"bus.denied"}
-        for _ in range(100):
-            found = await target.bus.call(
-                "dcm", "log_audit", select=f'outcome == "bus.denied" && who == "{raw.name}@1"'
-            )
-            if found["entries"]:
-                break
-            await asyncio.sleep(0.02)
+        select = f'outcome == "bus.denied" && who == "{raw.name}@1"'
+        found = await retry_until(lambda: target.bus.call("dcm", "log_audit", select=select), itemgetter("entries"))
         return list(found["entries"])
 
     (entry,) = loop.run(main())

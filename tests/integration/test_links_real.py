@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from covey.bus.messages import Kind, Peer
-from covey.bus.peers import dialer, session
+from covey.bus.peers import acceptor, dialer, session
 from covey.bus.peers.dialer import IDLE_TIMEOUT_SECONDS
 from covey.bus.peers.inbound import InboundLinks
 from covey.bus.peers.outbound import MAX_ADDRESS_LINKS, Links
@@ -29,12 +29,19 @@ HOST = "127.1.0.1"
 
 
 @pytest.fixture(autouse=True)
-def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the timeouts."""
+def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a busy host from failing a connection or a session."""
     monkeypatch.setattr(session, "HEARTBEAT_SECONDS", 0.4)
-    monkeypatch.setattr(session, "PEER_TIMEOUT_SECONDS", 2.0)
-    monkeypatch.setattr(dialer, "PEER_TIMEOUT_SECONDS", 2.0)
-    monkeypatch.setattr(dialer, "CONNECT_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(session, "PEER_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(session, "TIMEOUT_AFTER_SEND_SECONDS", 60.0)
+    monkeypatch.setattr(dialer, "PEER_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(dialer, "CONNECT_TIMEOUT_SECONDS", 10.0)
+
+
+@pytest.fixture
+def _short_peer_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (session, dialer, acceptor):
+        monkeypatch.setattr(module, "PEER_TIMEOUT_SECONDS", 2.0)
 
 
 class Side:
@@ -114,12 +121,7 @@ def names(prefix: str, count: int) -> list[bytes]:
     return [f"{prefix}{number}".encode() for number in range(count)]
 
 
-async def test_repeated_disconnects_lose_and_duplicate_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    # The session must outlast each reconnection, however busy the host is.
-    monkeypatch.setattr(session, "PEER_TIMEOUT_SECONDS", 60.0)
-    monkeypatch.setattr(session, "TIMEOUT_AFTER_SEND_SECONDS", 60.0)
-    monkeypatch.setattr(dialer, "PEER_TIMEOUT_SECONDS", 60.0)
-    monkeypatch.setattr(dialer, "CONNECT_TIMEOUT_SECONDS", 10.0)
+async def test_repeated_disconnects_lose_and_duplicate_nothing() -> None:
     async with linked_sides() as (first, second, proxy):
         first.send("a0")
         await wait_until(lambda: second.keys)
@@ -144,6 +146,7 @@ async def test_repeated_disconnects_lose_and_duplicate_nothing(monkeypatch: pyte
         assert 1 <= state["resumed"] < proxy.connections and state["up"]
 
 
+@pytest.mark.usefixtures("_short_peer_timeout")
 async def test_a_stalled_slow_link_fails_when_vouching_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -162,6 +165,7 @@ async def test_a_stalled_slow_link_fails_when_vouching_ends(
         assert "no response" in first.downs[0][1]
 
 
+@pytest.mark.usefixtures("_short_peer_timeout")
 @pytest.mark.parametrize("directions", [("up", "down"), ("up",), ("down",)])
 async def test_a_stall_is_reported_on_both_sides_and_traffic_resumes(directions: tuple[str, ...]) -> None:
     async with linked_sides() as (first, second, proxy):
@@ -400,6 +404,7 @@ async def test_a_peer_without_a_known_key_is_not_connected() -> None:
         assert not second.received
 
 
+@pytest.mark.usefixtures("_short_peer_timeout")
 @pytest.mark.parametrize("dials", [True, False])
 async def test_a_slow_transfer_of_a_large_message_is_not_a_timeout(dials: bool) -> None:
     """A timeout would restart the transfer, which could then never finish."""

@@ -101,13 +101,15 @@ async def test_reads_are_batched_until_a_peer_is_suspected_or_the_socket_is_floo
         first.probes.send_key(2)
         second.probes.store_peer_key(1, first.keys[2])
         second.probes.set_read_mode(immediate=False)
-        await asyncio.sleep(0.01)  # The first batch is read immediately.
+        delay, second.probes._batch_delay = second.probes._batch_delay, 60.0
+        await asyncio.sleep(0.01)  # The first batch is read immediately, and the next one not during this test.
         first.probes.send(2, Heartbeat("b1", (1, 1), 2, network=NET))
         await asyncio.sleep(0.01)
         assert second.received.empty()
         second.probes.set_read_mode(immediate=True)  # Queued datagrams are now read at once.
         assert (await second.received.get())[1].sequence == 2
         assert second.queue_delay >= 0.01
+        second.probes._batch_delay = delay
 
         second.probes.set_read_mode(immediate=False)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:

@@ -18,6 +18,8 @@ from support.nodes.fake_components import SERVE, put_component, source, states
 
 __all__ = ["clock", "cluster"]  # fixtures
 
+pytestmark = pytest.mark.usefixtures("instant_threads")
+
 Put = Callable[..., None]
 Start = Callable[..., HostedNode]
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from functools import partial
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,6 @@ from covey.bus.peers.direct_links import READY_SECONDS, DirectLinks
 from covey.bus.transport.keys import Keys
 from covey.components.registry.messages import Leading
 from covey.components.registry.raft.leader import IDLE_HEARTBEAT_FACTOR
-from covey.components.registry.runtime import server
 from covey.components.registry.settings import Settings
 from support.faults.tcp_proxy import Proxy
 from support.registry.real_nodes import Node, Servers, three_nodes, write_key_file
@@ -86,12 +84,14 @@ async def proxy_direct_links(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[d
 
 
 @pytest.mark.parametrize("curve", [False, True])
-async def test_replication_bypasses_the_brokers(folder: Path, curve: bool) -> None:
+async def test_replication_bypasses_the_brokers(folder: Path, curve: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A pause of this process would make the links look silent, and the brokers would take over for a moment.
+    monkeypatch.setattr("covey.bus.peers.direct_links.READY_SECONDS", 60.0)
     async with three_nodes(folder, curve) as servers:
         await servers.start_all()
         await wait_for_direct_links(servers)
         counters = [BrokerCounter(node) for node in servers.nodes]
-        while True:  # A pause of this process makes the links look silent, and the brokers take over for a moment.
+        while True:  # Messages from before the links were up may still be in the brokers.
             before, brokered = await link_status(servers, 1), [counter.count for counter in counters]
             for number in range(50):
                 await put(servers, 1 + number % 3, number)
@@ -108,10 +108,9 @@ async def test_replication_bypasses_the_brokers(folder: Path, curve: bool) -> No
 async def test_a_failed_direct_link_falls_back_to_the_brokers_and_is_restored(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A pause of this process silences the links too. It must not cause an election, but the fallback must prevent one.
+    # With the default settings, the fallback must come before an election.
     defaults = Settings()
     assert READY_SECONDS + IDLE_HEARTBEAT_FACTOR * defaults.heartbeat_seconds < defaults.min_election_seconds
-    monkeypatch.setattr(server, "Settings", partial(Settings, min_election_seconds=20.0, max_election_seconds=30.0))
     async with proxy_direct_links(monkeypatch) as proxies, three_nodes(folder) as servers:
         await servers.start_all()
         await wait_for_direct_links(servers)
@@ -157,7 +156,7 @@ async def test_a_restarted_server_uses_direct_links_again(folder: Path) -> None:
         for number in (3, 2):
             await servers[number].stop()
             await put(servers, 1, number)
-            assert not (await link_status(servers, 1))[number]["up"]
+            await servers.wait_for_status(1, lambda status, number=number: not status["direct"][number - 2]["up"])
             local = (1, 2, 3)
             await (await servers[number].start(servers=local)).wait_for("registry.writes")
             await wait_for_direct_links(servers)
@@ -216,7 +215,10 @@ async def test_a_stopped_server_leaks_no_threads_or_files(folder: Path, monkeypa
 
 def _count_threads_and_files() -> int:
     """Return the number of ZeroMQ threads and open files. The event loop's own threads are ignored."""
-    names = [(task / "comm").read_text() for task in Path("/proc/self/task").iterdir()]
+    names = []
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):  # The thread has just ended.
+            names.append((task / "comm").read_text())
     return sum(name.startswith("ZMQ") for name in names) + len(list(Path("/proc/self/fd").iterdir()))
 
 

@@ -21,6 +21,13 @@ from support.registry.real_nodes import node_definitions
 from support.waiting import wait_until
 
 
+@pytest.fixture(autouse=True)
+def _long_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a pause of this process from sending messages through the brokers, or from repeating an announcement."""
+    monkeypatch.setattr("covey.bus.peers.direct_links.READY_SECONDS", 60.0)
+    monkeypatch.setattr(peer_transport, "ANNOUNCE_INTERVAL_SECONDS", 60.0)
+
+
 class FakeBus:
     """Records what is sent through the broker. Its taps are always off."""
 
@@ -100,7 +107,7 @@ async def test_messages_use_the_brokers_until_the_listening_side_has_announced_i
             second.send(pre_vote(number))
         await wait_until(lambda: len(first.bus.sent) == 5 and len(second.bus.sent) == 6)
         assert set(first.bus.message_types()) == {"prevoteasked"}
-        assert second.bus.message_types().count("reach") == 1, "once a second is enough"
+        assert second.bus.message_types().count("reach") == 1, "once in an interval is enough"
         assert first.link_state()["by_brokers"] == second.link_state()["by_brokers"] == 5
 
 

@@ -12,6 +12,7 @@ import pytest
 from covey import errors
 from covey.components.registry.storage.layout import registry_directory
 from support.registry.real_nodes import CLUSTER, Servers, three_nodes
+from support.waiting import wait_until
 
 
 def replica_directory_of(servers: Servers, number: int) -> Path:
@@ -35,7 +36,7 @@ async def test_nodes_become_servers_without_a_restart_and_any_node_serves_any_ca
             (2, "follower"),
             (3, "follower"),
         ]
-        assert servers.groups.joined == ["sys.registry"] * 3
+        await wait_until(lambda: servers.groups.joined == ["sys.registry"] * 3)
         for by in (1, 2, 3):
             assert (await put(servers, by, f"/app/{by}", by))["succeeded"]
             for node_number in (1, 2, 3):
@@ -55,10 +56,10 @@ async def test_acknowledged_writes_survive_the_loss_of_the_primary(folder: Path)
     async with three_nodes(folder) as servers:
         await servers.start_all()
         acknowledged: list[int] = []
-        progress = asyncio.Event()
+        progress, restarted = asyncio.Event(), asyncio.Event()
 
         async def write() -> None:
-            for number in range(90):
+            while (number := len(acknowledged)) < 90 or not restarted.is_set():
                 assert (await put(servers, 2, f"/app/{number}", number, if_revision=0))["succeeded"]
                 acknowledged.append(number)
                 progress.set()
@@ -71,11 +72,12 @@ async def test_acknowledged_writes_survive_the_loss_of_the_primary(folder: Path)
             await servers.wait_for_voters(2, by=2)
             servers[number].context = await servers[number].start(servers=(1, 2, 3))
             await servers[number].context.wait_for("registry.writes")
+        restarted.set()
         await writing
         await servers.wait_for_voters(1, 2, 3, by=2)
         for node_number in (1, 2, 3):
             listed = await servers[node_number].bus.call("registry", "ls", prefix="/app/")
-            assert sorted(item["value"] for item in listed["items"]) == acknowledged == list(range(90))
+            assert sorted(item["value"] for item in listed["items"]) == acknowledged
         steps = servers[1].context.steps  # type: ignore[union-attr]
         assert [(number, outcome) for number, _, outcome in steps] == [(5, "done"), (15, "done"), (16, "done")]
         assert "at primary" in steps[0][1]
@@ -96,7 +98,8 @@ async def test_a_removed_server_becomes_a_client_and_its_replica_is_archived(fol
             await servers.change_servers("undefine_server", 2)
         await servers.change_servers("define_server", 1)
         status = await servers.wait_for_voters(1, 2)
-        assert status["primary"] == 2 and servers.groups.joined.count("sys.registry") >= 2
+        assert status["primary"] == 2
+        await wait_until(lambda: servers.groups.joined.count("sys.registry") >= 2)
         handed = await servers[3].bus.call("registry", "hand_over", timeout=9.0)
         assert handed["primary"] == 1 and handed["epoch"] > status["epoch"]
 

@@ -94,7 +94,9 @@ async def test_a_retry_is_applied_once_and_deletes_work(folder: Path) -> None:
         assert moved == {"revision": 4, "succeeded": True}
 
 
-async def test_watches_are_long_polls_on_both_nodes(folder: Path) -> None:
+async def test_watches_are_long_polls_on_both_nodes(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A watch ends this long before its timeout, which leaves a busy host enough time for the response.
+    monkeypatch.setattr("covey.components.registry.service.TIMEOUT_MARGIN_SECONDS", 29.9)
     async with server_and_client(folder) as (server_node, client_node, _):
         await (await server_node.start()).wait_for("registry.writes")
         await (await client_node.start()).wait_for("registry.writes")
@@ -102,7 +104,7 @@ async def test_watches_are_long_polls_on_both_nodes(folder: Path) -> None:
             start = await client.call("registry", "watch", prefix="/app/", wait=5.0)
             assert start["events"] == []
             waiting = asyncio.create_task(
-                client.call("registry", "watch", prefix="/app/", from_revision=start["to"] + 1, wait=5.0)
+                client.call("registry", "watch", prefix="/app/", from_revision=start["to"] + 1, wait=30.0, timeout=60.0)
             )
             # This follows the watch on the same connection, so the watch has arrived.
             await client.call("registry", "status")
@@ -111,7 +113,7 @@ async def test_watches_are_long_polls_on_both_nodes(folder: Path) -> None:
             batch = await waiting
             assert (batch["from"], batch["to"]) == (written["revision"], written["revision"])
             assert [event["key"] for event in batch["events"]] == ["/app/w"]
-            empty = await client.call("registry", "watch", prefix="/none", from_revision=1, wait=9.0, timeout=0.4)
+            empty = await client.call("registry", "watch", prefix="/none", from_revision=1, wait=60.0, timeout=30.0)
             assert empty == {"from": 1, "to": written["revision"], "events": []}
 
 
@@ -169,10 +171,10 @@ async def test_a_restart_of_the_server_under_load_loses_nothing_acknowledged(fol
         await (await server_node.start()).wait_for("registry.writes")
         await (await client_node.start()).wait_for("registry.writes")
         acknowledged: list[int] = []
-        progress = asyncio.Event()
+        progress, restarted = asyncio.Event(), asyncio.Event()
 
         async def write() -> None:
-            for number in range(60):
+            while (number := len(acknowledged)) < 60 or not restarted.is_set():
                 while number not in acknowledged:
                     with suppress(errors.ReadOnly):  # The restarted server has not enabled writes yet.
                         response = await client_node.bus.call(
@@ -188,11 +190,11 @@ async def test_a_restart_of_the_server_under_load_loses_nothing_acknowledged(fol
             await progress.wait()
             await server_node.stop()
             await (await server_node.start()).wait_for("registry.writes")
+        restarted.set()
         await writing
         listed = await client_node.bus.call("registry", "ls", prefix="/app/")
-        connection = {item["value"] for item in listed["items"]}
-        assert connection == set(acknowledged) == set(range(60))
-        assert listed["revision"] == 61, "nothing was applied twice"
+        assert sorted(item["value"] for item in listed["items"]) == acknowledged
+        assert listed["revision"] == 1 + len(acknowledged), "nothing was applied twice"
         status = await client_node.bus.call("registry", "status")
         assert status["epoch"] == 5 and status["incarnation"][1] == 5
 

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import psutil
 from covey.bus.capture import capture_file
 from covey.bus.codec import encode_item
 from covey.bus.messages import NodeInfo
@@ -85,11 +86,16 @@ async def test_a_tap_whose_lease_expired_reattaches_and_reports_the_stall(folder
             await wait_for_tap(bus)
             await flood(bus, "app.before", 10)
             lines = [await asyncio.to_thread(tap.stdout.readline) for _ in range(10)]
+            tap.send_signal(signal.SIGSTOP)  # It must not reattach before the next events have passed.
+            await wait_until(lambda: psutil.Process(tap.pid).status() == psutil.STATUS_STOPPED)
             broker.taps.sweep(float("inf"))
             broker.announce_taps()
             await flood(bus, "app.meanwhile", 10)
+            await bus.call("bus", "ping")
+            tap.send_signal(signal.SIGCONT)
             await wait_for_tap(bus)
             await flood(bus, "app.after", 5)
+            lines += [await asyncio.to_thread(tap.stdout.readline) for _ in range(5)]
             tap.send_signal(signal.SIGINT)
             stdout, problems = await asyncio.to_thread(tap.communicate, timeout=60)
         finally:
@@ -103,7 +109,7 @@ async def test_a_tap_whose_lease_expired_reattaches_and_reports_the_stall(folder
 
 
 async def test_a_recording_counts_its_losses_and_replays_identically(folder: Path) -> None:
-    async with run_broker(BrokerSettings(f"{folder}/run")), connect(folder) as bus:
+    async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _), connect(folder) as bus:
         words = ["--topic", "app.*", "-o", "json", "--write", str(folder / "x.pcapng"), "--segment", "300kB"]
         words += ["--buffer", "2MB"]
         tap = start_covey(folder, "tap", *words)
@@ -113,6 +119,7 @@ async def test_a_recording_counts_its_losses_and_replays_identically(folder: Pat
             await flood(bus, "app.first", 20_000)
             tap.send_signal(signal.SIGCONT)
             await flood(bus, "app.second", 5_000)
+            await wait_until(lambda: count_fetches(broker), "a fetch, by which time it handles SIGINT")
             tap.send_signal(signal.SIGINT)
             stdout, _ = await asyncio.to_thread(tap.communicate, timeout=60)
         finally:

@@ -53,6 +53,7 @@ def delivery_findings(node: HostedNode) -> list[str]:
     return [entry["message"] for entry in node.call("resources", "findings") if entry["code"] == "doctor.delivery"]
 
 
+@pytest.mark.usefixtures("instant_threads")
 def test_an_alert_reaches_a_receiver_that_was_down_and_the_failure_shows_meanwhile(
     cluster: Start, receiver: Receiver, tmp_path: Path
 ) -> None:

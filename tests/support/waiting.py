@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 TIMEOUT_SECONDS = 90.0
@@ -37,6 +37,14 @@ def block_until(condition: Callable[[], Any], what: str = "the condition", timeo
     while not (result := condition()):
         time.sleep(next(delays))
     return result
+
+
+async def once_hung(call: Awaitable[Any], is_hung: Callable[[], Any]) -> Any:
+    """Await a call that starts work in a thread, and block the loop so that it cannot time out before `is_hung`."""
+    task = asyncio.ensure_future(call)
+    await asyncio.sleep(0)
+    block_until(is_hung, "the call to hang")
+    return await task
 
 
 def _poll_delays(clock: Callable[[], float], what: str, timeout: float) -> Iterator[float]:

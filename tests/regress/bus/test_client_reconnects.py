@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import time
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ def settings(folder: Path) -> BrokerSettings:
 async def retained_bodies(bus: Client, node: int | None = None) -> list[Any]:
     """Return the retained bodies that a new subscriber gets."""
     async with bus.subscribe("app.mode", node=node) as events:
-        await asyncio.sleep(0.1)
+        await bus.call("bus", "ping", node=node)  # Its response follows the retained events.
         return [
             event.body
             for event in [await anext(events) for _ in range(sum(header.count for header, _, _ in events._queue))]
@@ -124,7 +124,8 @@ async def test_an_assigned_name_cannot_be_claimed_without_its_proof(folder: Path
                 assert (honest.name, thief.name) == (name, "client-2.1")
 
 
-async def test_a_rejected_reconnection_is_retried_until_it_succeeds(folder: Path) -> None:
+async def test_a_rejected_reconnection_is_retried_until_it_succeeds(folder: Path, monkeypatch) -> None:
+    monkeypatch.setattr("covey.bus.rpc.registrar.RESTORE_RETRY_SECONDS", 0.2)
     first_broker = run_broker(settings(folder))
     await first_broker.__aenter__()
     async with connect(folder) as old, old.serve("store", {"get": lambda: "old"}), old.subscribe("app.x"):
@@ -133,9 +134,9 @@ async def test_a_rejected_reconnection_is_retried_until_it_succeeds(folder: Path
         async with run_broker(settings(folder)) as (broker, _), connect(folder) as new:
             async with new.serve("store", {"get": lambda: "new"}):
                 reconnection.set()
-                await wait_until(lambda: broker.router.counters["hello_refused"])
-                await asyncio.sleep(0.8)
-                assert 1 <= broker.router.counters["hello_refused"] <= 2, "retries are spaced out"
+                started_at = time.monotonic()
+                await wait_until(lambda: broker.router.counters["hello_refused"] >= 4)
+                assert time.monotonic() - started_at > 0.2, "retries are spaced out"
             await new.wait_for_service("store")
             assert await new.call("store", "get") == "old"
 

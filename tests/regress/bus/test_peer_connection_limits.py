@@ -22,7 +22,7 @@ HOST = "127.0.0.1"
 
 
 async def test_silent_authenticated_connections_do_not_lock_out_a_newcomer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inbound, "OPEN_TIMEOUT_SECONDS", 1.0)
+    monkeypatch.setattr(inbound, "OPEN_TIMEOUT_SECONDS", 0.01)
 
     keys, refused = Keys.make(), Counter[str]()
     received: list[bytes] = []
@@ -35,6 +35,9 @@ async def test_silent_authenticated_connections_do_not_lock_out_a_newcomer(monke
         ),
         limits=LIMITS._replace(connections=10),
     )
+    expired: list[bytes] = []  # The timeouts take effect only once the newcomer is in.
+    time_out = port._on_open_timeout
+    monkeypatch.setattr(port, "_on_open_timeout", expired.append)
     (address,) = port.listen([f"{HOST}:0"])
     silent = [RawPeer(address, Keys.make(), keys.public, RECONNECT_IVL=-1) for _ in range(10)]
     newcomer = None
@@ -44,7 +47,10 @@ async def test_silent_authenticated_connections_do_not_lock_out_a_newcomer(monke
         newcomer.send([encode_frame(OPEN, 7, 1)])
         newcomer.send([encode_frame(DATA, 7, 1), b"let me in", b""])
         await wait_until(lambda: received)
+        await wait_until(lambda: refused and len(expired) == 11)
         assert refused == {"join_full": 1}
+        for name in expired:
+            time_out(name)
         await wait_until(lambda: port.connection_count == 1)  # Connections that open no session are closed.
     finally:
         for item in (*silent, *([newcomer] if newcomer else [])):

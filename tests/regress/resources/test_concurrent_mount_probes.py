@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from covey.controllers.builtin.filesystem import usage
+from support.waiting import block_until
 
 
 def test_concurrent_probes_of_one_mount_both_get_its_usage(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,9 +27,10 @@ def test_concurrent_probes_of_one_mount_both_get_its_usage(monkeypatch: pytest.M
         first = pool.submit(prober.probe, [b"/"])
         assert probe_started.wait(30)
         second = pool.submit(prober.probe, [b"/", b"/nowhere-at-all"])
+        block_until(lambda: b"/nowhere-at-all" in calls, "the second call to join the first probe")
         may_finish.set()
         assert isinstance(first.result()[b"/"], usage.Usage)
         results = second.result()
     assert results[b"/"] == first.result()[b"/"]
     assert isinstance(results[b"/nowhere-at-all"], FileNotFoundError)
-    assert 1 <= len(calls) <= 2
+    assert calls == [b"/", b"/nowhere-at-all"]

@@ -54,12 +54,6 @@ async def local(folder):
         broker.router.check_invariants()
 
 
-def delay_reconnect(client, seconds):
-    connection = client._outbox.connection
-    connect = connection._connect
-    connection._connect = lambda: asyncio.get_running_loop().call_later(seconds, connect)
-
-
 def hold_reconnect(client):
     """Return an event without which the client does not reconnect."""
     connection, released, attempts = client._outbox.connection, asyncio.Event(), []

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import zmq
@@ -11,15 +11,15 @@ from covey.bus.transport.keys import Keys
 
 
 class RawPeer:
-    """Connects to `address` (`host:port`) on the running loop. With `keys`, it uses CURVE with the server key `server`.
+    """Connects to `address` (`host:port`). With `keys`, it uses CURVE with the server key `server`.
 
-    `received` collects the frames of each message. Other options are libzmq socket options.
+    Other options are libzmq socket options.
     """
 
     def __init__(self, address: str, keys: Keys | None = None, server: str = "", **options: Any) -> None:
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.socket = self.context.socket(zmq.DEALER)
-        self.received: list[list[bytes]] = []
+        self._received: list[list[bytes]] = []
         self.socket.setsockopt(zmq.LINGER, 0)
         if keys:
             self.socket.setsockopt(zmq.CURVE_SERVERKEY, bytes.fromhex(server))
@@ -28,7 +28,14 @@ class RawPeer:
         for name, value in options.items():
             self.socket.setsockopt(getattr(zmq, name), value)
         self.socket.connect(f"tcp://{address}")
-        self._reading = asyncio.ensure_future(self._read())
+
+    @property
+    def received(self) -> list[list[bytes]]:
+        """The frames of each message that has arrived."""
+        with suppress(zmq.Again):
+            while not self.socket.closed:
+                self._received.append(self.socket.recv_multipart(zmq.NOBLOCK))
+        return self._received
 
     def send(self, frames: Sequence[bytes]) -> None:
         """Send a message; raises zmq.Again if the queue is full."""
@@ -36,12 +43,4 @@ class RawPeer:
 
     def close(self) -> None:
         """Close the socket."""
-        self._reading.cancel()
         self.context.destroy(0)
-
-    async def _read(self) -> None:
-        while True:
-            try:
-                self.received.append(self.socket.recv_multipart(zmq.NOBLOCK))
-            except zmq.Again:
-                await asyncio.sleep(0.002)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 from covey.bus.messages import NodeInfo, Peer
@@ -17,6 +19,7 @@ from covey.bus.server.broker_service import run_broker
 from covey.bus.transport.keys import Keys
 from covey.components.registry import administration, create
 from covey.components.registry.service import main
+from covey.components.registry.settings import Settings
 from covey.errors import CoveyError
 
 from support.nodes.with_fake_dcm import free_port
@@ -253,6 +256,9 @@ async def three_nodes(
     bootstrap_arguments = {"cluster_id": CLUSTER, "cluster_name": "blue", "node": NODE, "others": {}}
     await asyncio.to_thread(administration.create, directory / "n1" / CLUSTER, registry, **bootstrap_arguments)
     async with AsyncExitStack() as stack:
+        # A pause of this process silences the primary too, which must not cause an election.
+        patient_settings = partial(Settings, min_election_seconds=6.0, max_election_seconds=8.0)
+        stack.enter_context(patch("covey.components.registry.runtime.server.Settings", patient_settings))
         nodes = []
         for number in (1, 2, 3):
             node = await stack.enter_async_context(running_node(directory, number, port, 3, keys))

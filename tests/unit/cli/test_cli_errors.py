@@ -140,8 +140,11 @@ def test_interrupts_are_quiet(raised: BaseException, code: int, covey, bus) -> N
 
 
 def test_closed_pipe_exits_quietly() -> None:
-    command = f"{{ sleep 0.2; {sys.executable} -P -m covey.cli explain; }} | head -c 0; exit ${{PIPESTATUS[0]}}"
-    run = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=False)
+    reading, writing = os.pipe()
+    os.close(reading)
+    command = [sys.executable, "-P", "-m", "covey.cli", "explain"]
+    with os.fdopen(writing, "wb") as pipe:
+        run = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, text=True, check=False)
     assert (run.returncode, run.stderr) == (141, "")
 
 

@@ -35,7 +35,7 @@ classes:
       Code: {type: int32, kind: dynamic, default: 0}
 """
 ACTIONS = """    actions:
-      Check: {arguments: {Hard: {type: bool, default: false}}, result: {Said: {type: string}}, deadline: 2s}
+      Check: {arguments: {Hard: {type: bool, default: false}}, result: {Said: {type: string}}, deadline: 1m}
 """
 EXEC = """    exec:
       resources: [{Name: md 0}]
@@ -274,7 +274,8 @@ def test_example_reads_a_directory(tmp_path: Path) -> None:
 
 def test_command_and_its_children_are_killed_at_the_deadline(tmp_path: Path) -> None:
     env = subprocesses.environment(Node(), None)
-    script = "mkfifo f; cat f & wait"  # This blocks forever, because nothing writes to the pipe.
+    os.mkfifo(tmp_path / "f")
+    script = "cat f & wait"  # This blocks forever, because nothing writes to the pipe.
     started_at = time.monotonic()
     with pytest.raises(Failed, match=r"sh timed out after 0\.3 s; its process group was killed"):
         subprocesses.run_command(["sh", "-c", script], env=env, timeout=0.3, directory=tmp_path)

@@ -14,6 +14,7 @@ from covey.controllers.runtime import executor as executor_module
 from covey.controllers.runtime.executor import MAX_ABANDONED_CALLS, Executor
 from covey.errors import Failed, Overloaded, PluginError, Retry, Timeout
 from covey.plugins.tracebacks import PluginRoot
+from support.waiting import once_hung
 
 THIS_FILE = Path(__file__)
 PLUGIN_ROOT = PluginRoot(THIS_FILE.name, (THIS_FILE,), (THIS_FILE,))
@@ -149,18 +150,21 @@ async def test_reported_line_is_the_one_that_raised(executor: Executor) -> None:
 
 
 async def test_hung_sync_method_times_out(release: threading.Event, executor: Executor) -> None:
+    hung = threading.Event()
+
     def hang() -> None:
-        release.wait()  # hangs here
+        hung.set() or release.wait()  # hangs here
 
     with pytest.raises(Timeout) as caught:
-        await executor.call(hang, deadline=SHORT_DEADLINE_SECONDS)
+        await once_hung(executor.call(hang, deadline=SHORT_DEADLINE_SECONDS), hung.is_set)
     assert caught.value.message == f"hang: timed out after 0.2 s (at {THIS_FILE.name}:{line_of('hangs here')})"
 
 
 async def test_coroutine_that_waits_forever_is_cancelled(executor: Executor) -> None:
-    cancelled = threading.Event()
+    hung, cancelled = threading.Event(), threading.Event()
 
     async def inner() -> None:
+        asyncio.get_running_loop().call_soon(hung.set)
         try:
             await asyncio.Event().wait()  # waits here
         finally:
@@ -171,18 +175,20 @@ async def test_coroutine_that_waits_forever_is_cancelled(executor: Executor) -> 
         await inner()
 
     with pytest.raises(Timeout) as caught:
-        await executor.call(discover, deadline=SHORT_DEADLINE_SECONDS)
+        await once_hung(executor.call(discover, deadline=SHORT_DEADLINE_SECONDS), hung.is_set)
     assert caught.value.message == f"discover: timed out after 0.2 s (at {THIS_FILE.name}:{line_of('waits here')})"
     assert await executor.call(coroutine, 1, deadline=LONG_DEADLINE_SECONDS) == 1, "the loop still runs other calls"
     assert await asyncio.to_thread(cancelled.wait, LONG_DEADLINE_SECONDS)
 
 
 async def test_coroutine_that_blocks_its_loop_times_out(release: threading.Event, executor: Executor) -> None:
+    hung = threading.Event()
+
     async def discover() -> None:
-        release.wait()  # blocks here
+        hung.set() or release.wait()  # blocks here
 
     with pytest.raises(Timeout) as caught:
-        await executor.call(discover, deadline=SHORT_DEADLINE_SECONDS)
+        await once_hung(executor.call(discover, deadline=SHORT_DEADLINE_SECONDS), hung.is_set)
     assert f"(its event loop is blocked at {THIS_FILE.name}:{line_of('blocks here')})" in caught.value.message
     with pytest.raises(Timeout) as caught:
         await executor.call(coroutine, 1, deadline=SHORT_DEADLINE_SECONDS)
@@ -197,12 +203,14 @@ async def test_coroutine_that_blocks_its_loop_times_out(release: threading.Event
 async def test_too_many_hung_calls_block_only_their_method_until_one_returns(
     release: threading.Event, executor: Executor
 ) -> None:
+    entered = threading.Semaphore(0)
+
     def hang() -> None:
-        release.wait()
+        entered.release() or release.wait()
 
     for _ in range(MAX_ABANDONED_CALLS):
         with pytest.raises(Timeout):
-            await executor.call(hang, deadline=SHORT_DEADLINE_SECONDS)
+            await once_hung(executor.call(hang, deadline=0.01), lambda: entered.acquire(blocking=False))
     with pytest.raises(Failed, match="4 calls to the controller gpu are hung, the oldest is hang") as caught:
         await executor.call(hang, deadline=LONG_DEADLINE_SECONDS)
     assert await executor.call(plain, 1, deadline=LONG_DEADLINE_SECONDS) == 1
@@ -278,9 +286,11 @@ async def test_busy_loop_is_distinguished_from_a_blocked_call(
         release.wait()
 
     stop_events: list[threading.Event] = []
+    entered = threading.Semaphore(0)
 
     def spins() -> None:
         stop = stop_events[-1]
+        entered.release()
         while not (release.is_set() or stop.is_set()):
             pass  # spinning
 
@@ -297,10 +307,10 @@ async def test_busy_loop_is_distinguished_from_a_blocked_call(
         stop_events.append(threading.Event())
         other = Executor("gpu", PLUGIN_ROOT)
         with pytest.raises(Timeout):
-            await other.call(method, deadline=0.05)
+            await once_hung(other.call(method, deadline=0.05), lambda: entered.acquire(blocking=False))
         if method is spins:  # Several busy threads share one CPU.
             with pytest.raises(Timeout):
-                await other.call(method, deadline=0.05)
+                await once_hung(other.call(method, deadline=0.05), lambda: entered.acquire(blocking=False))
         reason = await asyncio.wait_for(other.wait_until_broken(), 20)
         assert reason.startswith(f"{method.__name__} is stuck in a busy loop") and THIS_FILE.name in reason
         stop_events[-1].set()  # They would take CPU time from the next round.
@@ -318,7 +328,8 @@ async def test_a_blocked_event_loop_needs_a_restart_only_after_the_deadline_of_i
         release.wait()  # blocks the loop
 
     call = asyncio.ensure_future(executor.call(blocks, deadline=1.0))
-    await asyncio.to_thread(blocked.wait)
+    await asyncio.sleep(0)
+    assert blocked.wait(LONG_DEADLINE_SECONDS)  # A call that timed out first would never begin.
     reason = await executor.wait_until_broken()
     assert call.done() and isinstance(call.exception(), Timeout)
     assert "event loop has been blocked" in reason and f":{line_of('blocks the loop')})" in reason

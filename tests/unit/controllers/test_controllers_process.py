@@ -37,10 +37,13 @@ def start() -> Iterator[Start]:
     with ExitStack() as stack:
 
         def start_process(*arguments: str, own_group: bool = True) -> psutil.Process:
-            command = [sys.executable, "-S", "-c", "import sys; sys.stdin.read()", "sleeper", *arguments, MARKER]
-            result = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=own_group)
+            command = [sys.executable, "-S", "-c", "input('ready')", "sleeper", *arguments, MARKER]
+            result = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=own_group
+            )
             stack.enter_context(result)
             stack.callback(result.kill)
+            assert result.stdout is not None and result.stdout.read(1)  # Until then, it may have no command line.
             return psutil.Process(result.pid)
 
         yield start_process

@@ -21,6 +21,7 @@ from covey.controllers.schema.classes import from_wire, resource_id
 from covey.controllers.schema.description import load_description
 from covey.errors import BadAttribute, CoveyError, Failed, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
 from covey.plugins.tracebacks import PluginRoot
+from support.waiting import once_hung
 
 THIS_FILE = Path(__file__)
 REQUEST = Request("resources", 3, Role.COMPONENT)
@@ -40,7 +41,7 @@ classes:
       Pin: {type: uint32, kind: persistent, sensitive: true}
       Seen: {type: timestamp, kind: dynamic}
     actions:
-      Reset: {arguments: {Hard: {type: bool, default: false}}, result: {Took: {type: duration}}, deadline: 200ms}
+      Reset: {arguments: {Hard: {type: bool, default: false}}, result: {Took: {type: duration}}, deadline: DEADLINE}
 """
 
 
@@ -71,6 +72,7 @@ class Gpu(Controller):
     async def reset(self, resource: Resource, *, Hard: bool) -> Any:
         self.calls.append((resource, Hard))
         if self.response == "hang":
+            asyncio.get_running_loop().call_soon(self.calls.append, "hung")
             await asyncio.Event().wait()
         return self.response
 
@@ -81,10 +83,16 @@ def gpu() -> Gpu:
 
 
 @pytest.fixture
-async def service(tmp_path: Path, gpu: Gpu) -> AsyncIterator[ControllerService]:
+def deadline() -> str:
+    """The deadline of the action."""
+    return "1m"
+
+
+@pytest.fixture
+async def service(tmp_path: Path, gpu: Gpu, deadline: str) -> AsyncIterator[ControllerService]:
     """The RPC service of the `gpu` controller on node 3."""
     path = tmp_path / "gpu.yaml"
-    path.write_text(YAML)
+    path.write_text(YAML.replace("DEADLINE", deadline))
     root = PluginRoot(THIS_FILE.name, (THIS_FILE,), (THIS_FILE,))
     bound = BoundController("gpu", Gpu, load_description(path), {("Gpu", "Reset"): "reset"})
     with closing(Executor("gpu", root)) as executor:
@@ -239,9 +247,13 @@ async def test_actions_run_and_return_their_results(service: ControllerService, 
     gpu.response = {"Took": 2}
     assert (await service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset"))["findings"] == []
     assert [hard for _, hard in gpu.calls] == [True, False]
+
+
+@pytest.mark.parametrize("deadline", ["200ms"])
+async def test_an_action_times_out_at_its_deadline(service: ControllerService, gpu: Gpu) -> None:
     gpu.response = "hang"
     with pytest.raises(Timeout, match=rf"reset: timed out after 0.2 s \(at {Path(__file__).name}"):
-        await service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset")
+        await once_hung(service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset"), lambda: "hung" in gpu.calls)
 
 
 async def test_response_arrives_before_the_callers_timeout(service: ControllerService, gpu: Gpu) -> None:

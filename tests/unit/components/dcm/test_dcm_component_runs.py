@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
+from covey.bus.virtual_clock import VirtualClockLoop
 from covey.components.dcm.lifecycle.component_runs import ComponentRuns
 from covey.components.dcm.node.spawner import Exit
 from covey.errors import CoveyError
@@ -78,16 +79,20 @@ async def test_a_process_is_reused_between_runs_and_stopped_if_it_does_not_compl
     assert spawner.calls[-1] == "start resources"
 
 
-async def test_a_process_that_stops_polling_is_reported_as_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_process_that_stops_polling_is_reported_as_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("covey.components.dcm.lifecycle.component_runs.POLL_SECONDS", 0.02)
     monkeypatch.setattr("covey.components.dcm.lifecycle.component_runs.POLL_GRACE_SECONDS", 0.2)
 
-    runs = ComponentRuns(Spawner())
-    for name in ("hangs", "goes on", "is gone"):
-        await runs.begin(name, "one")
-        assert await runs.poll(name, "one") == "one"
-    follower = asyncio.ensure_future(follow_runs(runs, "goes on", []))
-    runs.forget("is gone")
-    assert await asyncio.wait_for(runs.silent.get(), 10) == "hangs"
-    assert runs.silent.empty()
-    follower.cancel()
+    async def scenario() -> None:
+        runs = ComponentRuns(Spawner())
+        for name in ("hangs", "goes on", "is gone"):
+            await runs.begin(name, "one")
+            assert await runs.poll(name, "one") == "one"
+        follower = asyncio.ensure_future(follow_runs(runs, "goes on", []))
+        runs.forget("is gone")
+        assert await asyncio.wait_for(runs.silent.get(), 10) == "hangs"
+        assert runs.silent.empty()
+        follower.cancel()
+
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        runner.run(scenario())

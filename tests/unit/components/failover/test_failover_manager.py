@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -14,31 +15,36 @@ from covey.components.failover import manager
 from covey.components.failover.guard_link import GuardLink
 from covey.components.failover.messages import Definition, Member, ResourceRef, Status
 from covey.components.failover.mirror import Mirror
+from covey.testing import Clock
 
 WEB = Definition((ResourceRef("A", "address"),))
 
 
-async def test_a_node_that_cannot_probe_does_not_hold_up_the_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.usefixtures("instant_threads")
+def test_a_node_that_cannot_probe_does_not_hold_up_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manager, "SILENCE", 0.05)
     monkeypatch.setattr(manager, "REFRESH", 0.01)
     monkeypatch.setattr(GuardLink, "run", lambda _: asyncio.Event().wait())  # a guard that never reports
-    reports: asyncio.Queue[Any] = asyncio.Queue()
-    context = Mock(refresh=AsyncMock(side_effect=covey.Timeout("no response")))
-    context.bus.call = AsyncMock(return_value={"items": []})
-    context.bus.registry = AsyncMock(ls=AsyncMock(return_value=[]))
-    context.local.state_dir, context.local.node_name = str(tmp_path), "n2"
-    context.bus.lease.return_value = AsyncMock(when_lost=Mock(), put=lambda _, value: reports.put(value))
-    mirror = Mirror(context.bus)
-    mirror.definitions["web"] = WEB
-    mirror.members["n1"] = Member({"web": Status("stopped", WEB.fingerprint)})
-    running = asyncio.create_task(manager.Manager(context, mirror).run())
-    try:
-        for obstacle in ("n2 is still probing it", ""):
-            mirror.members["n2"] = msgspec.convert(await asyncio.wait_for(reports.get(), 60), Member)
-            assert mirror.situation("web").obstacle("n1") == obstacle
-        assert mirror.situation("web").ranking == ["n1"]
-    finally:
-        running.cancel()
-        await asyncio.wait([running])
+
+    async def scenario() -> None:
+        reports: asyncio.Queue[Any] = asyncio.Queue()
+        context = Mock(refresh=AsyncMock(side_effect=covey.Timeout("no response")))
+        context.bus.call = AsyncMock(return_value={"items": []})
+        context.bus.registry = AsyncMock(ls=AsyncMock(return_value=[]))
+        context.local.state_dir, context.local.node_name = str(tmp_path), "n2"
+        context.bus.lease.return_value = AsyncMock(when_lost=Mock(), put=lambda _, value: reports.put(value))
+        mirror = Mirror(context.bus)
+        mirror.definitions["web"] = WEB
+        mirror.members["n1"] = Member({"web": Status("stopped", WEB.fingerprint)})
+        running = asyncio.create_task(manager.Manager(context, mirror).run())
+        try:
+            for obstacle in ("n2 is still probing it", ""):
+                mirror.members["n2"] = msgspec.convert(await asyncio.wait_for(reports.get(), 60), Member)
+                assert mirror.situation("web").obstacle("n1") == obstacle
+            assert mirror.situation("web").ranking == ["n1"]
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+
+    with closing(Clock()) as clock:
+        clock.run(scenario())
