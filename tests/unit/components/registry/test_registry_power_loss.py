@@ -29,7 +29,7 @@ from support.faults.power_loss import Killed, Power
 
 CLUSTER = "c-1"
 SMALL_SEGMENTS = Settings(segment_bytes=300)
-registry = settings(settings.get_profile("registry"), max_examples=12)
+registry = settings(max_examples=12)
 
 
 @dataclass(frozen=True)

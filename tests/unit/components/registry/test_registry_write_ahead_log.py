@@ -33,7 +33,7 @@ SECOND = (
     "0ae82a53ab308a9b116bc2287566b8"
 )
 Replay = Callable[[Loaded], Store]
-registry = settings(settings.get_profile("registry"), max_examples=100)
+registry = settings(max_examples=100)
 
 
 def _modified_replica(source: Path, modify: Callable[[Path], None]) -> tuple[Loaded, Path]:
