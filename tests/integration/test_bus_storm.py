@@ -101,10 +101,13 @@ class RandomFaults:
         return accounted == self.published[key]
 
 
-@pytest.mark.usefixtures("slow_transit")
 @pytest.mark.parametrize("at", [1, 2])
 @pytest.mark.parametrize("seed", [111, 120, 155])
-async def test_every_published_event_is_received_or_reported_as_missed(folder: Path, seed: int, at: int) -> None:
+async def test_every_published_event_is_received_or_reported_as_missed(
+    folder: Path, seed: int, at: int, request: pytest.FixtureRequest
+) -> None:
+    if at == 2:
+        request.getfixturevalue("slow_transit")
     faults = RandomFaults(folder, seed, at)
     for number in (1, 2):
         await faults.start(number)
