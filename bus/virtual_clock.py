@@ -2,7 +2,7 @@
 
 Time stands still while any callback is ready, then jumps to the next timer. It runs at real speed while the loop waits
 for a thread, so timeouts keep their meaning, unless the clock is `suspended`. Tests that wait for other processes
-must set `fastest`.
+or for ZeroMQ's threads must set `fastest`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ import selectors
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, TypeVar
 
 from .threads import ThreadPolicy, thread_policy
@@ -25,8 +26,21 @@ POLL_INTERVAL_ITERATIONS = 8
 MAX_REAL_WAIT_SECONDS = 0.1
 """The most that one wait for a thread adds to the clock, so that a stop of the whole process does not count."""
 
+MAX_UNCHECKED_SKIP_SECONDS = 0.1
+"""With `fastest`, the time that may be skipped between two checks that ZeroMQ's threads are idle."""
+
 suspended = threading.Event()
 """While this is set, waiting for a thread does not advance any clock. Set it while a debugger holds a thread."""
+
+
+def _is_zeromq_busy() -> bool:
+    """Whether one of libzmq's threads is running or waiting for a CPU."""
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # The thread has just ended.
+            name, _, fields = (task / "stat").read_bytes().rpartition(b") ")
+            if b"(ZMQbg/" in name and fields.startswith(b"R"):
+                return True
+    return False
 
 
 class _Selector(selectors.DefaultSelector):
@@ -34,6 +48,7 @@ class _Selector(selectors.DefaultSelector):
 
     loop: VirtualClockLoop
     iteration = 0
+    checked_at = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         """Poll for I/O, and advance the virtual clock by `timeout` instead of waiting, where that is possible.
@@ -49,6 +64,10 @@ class _Selector(selectors.DefaultSelector):
             return ready
         if self.loop.fastest and timeout is not None and not self.loop.awaited_threads:
             ready = super().select(timeout / self.loop.fastest)
+            if not ready and self.loop.now + timeout > self.checked_at + MAX_UNCHECKED_SKIP_SECONDS:
+                if _is_zeromq_busy():
+                    return []  # On a loaded host, the wait for a CPU would count `fastest` times as network delay.
+                ready, self.checked_at = super().select(0), self.loop.now
             if ready:
                 return ready
         elif timeout is None or self.loop.awaited_threads:
