@@ -110,6 +110,9 @@ DEFINE_RESEND_SECONDS = 0.5
 DEFINE_PHASE_TIMEOUT_SECONDS = 6.0
 """Timeout of each phase of a define."""
 
+DEFINE_PROBE_RETRY_SECONDS = 3.5
+"""Seconds for which a new node that reaches no member is asked again. One more probe fits in the phase."""
+
 MAX_DEFINE_ATTEMPTS = 6
 """Attempts before a define gives up on write conflicts."""
 
@@ -219,7 +222,7 @@ SERVER_CHANGE_TIMEOUT_SECONDS = 20.0
 """Timeout for a change of registry servers, including leadership transfer."""
 
 PROBE_TIMEOUT_SECONDS = 1.5
-"""Timeout for probing one address. Two attempts fit in `DEFINE_PHASE_TIMEOUT_SECONDS`."""
+"""Timeout for probing one address."""
 
 HEALTH_TIMEOUT_SECONDS = 5.0
 """Timeout for a health report; longer than its probes."""

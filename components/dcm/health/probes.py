@@ -102,19 +102,11 @@ async def find_linked_nodes(bus: Client, report: NodeReport) -> tuple[int, ...]:
 # --- before a define ------------------------------------------------------------------------------------------
 
 
-async def probe_members(bus: Client, pending: PendingDefine) -> NodeReport:
-    """Probe the members that can resolve this define if its coordinator fails, and return this node's report.
-
-    The define is refused if none responds. A busy host can miss one timeout, so that result is confirmed first.
-    """
+def probe_members(bus: Client, pending: PendingDefine) -> list[Coroutine[Any, Any, ProbeResult]]:
+    """Return probes of the members that can resolve this define if its coordinator fails."""
     arguments = {"cluster_id": pending.cluster.id, "definition_id": pending.definition_id}
-
-    async def probe_all() -> NodeReport:
-        # All have the node number 0, so they count as one peer and reaching any member is enough.
-        return await node_report(probe_endpoint(bus, 0, target, "verdict", **arguments) for target in pending.resolvers)
-
-    report = await probe_all()
-    return await probe_all() if all(probe.problem for probe in report.probes) else report
+    # All have the node number 0, so they count as one peer and reaching any member is enough.
+    return [probe_endpoint(bus, 0, target, "verdict", **arguments) for target in pending.resolvers]
 
 
 def probe_new_node(

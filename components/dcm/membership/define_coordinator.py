@@ -26,6 +26,7 @@ from ..model.join_token import Transcript, make_proof, verify_proof
 from ..model.node_transactions import NodeEntry
 from ..settings import (
     DEFINE_PHASE_TIMEOUT_SECONDS,
+    DEFINE_PROBE_RETRY_SECONDS,
     DEFINE_RESEND_SECONDS,
     MAX_COMMIT_ADDRESSES,
     MAX_COMMIT_BYTES,
@@ -195,6 +196,7 @@ class DefineCoordinator:
         self._write_in_doubt = False  # whether a write with an unknown outcome may have been applied
         self._retry_at: float | None = None
         self._phase_deadline: float = 0.0
+        self._retry_probes_until = 0.0
         self._history: list[str] = []
 
     @property
@@ -245,9 +247,14 @@ class DefineCoordinator:
     def _on_begin_recorded(self, now: float, input: BeginRecorded) -> list[Effect]:
         self._begin_revision = input.revision
         self._enter_phase("preparing", now)
+        self._retry_probes_until = now + DEFINE_PROBE_RETRY_SECONDS
         return [StepReached("d2"), Send(self._prepare)]
 
     def _on_prepared(self, now: float, message: Prepared) -> list[Effect]:
+        probes = message.report.probes
+        if probes and all(probe.problem for probe in probes) and now < self._retry_probes_until:
+            # A busy host can miss one timeout. The new node probes the members again for each resent `Prepare`.
+            return []
         self._prepared = message
         self._enter_phase("reading", now)
         return [StepReached("d4"), StepReached("d5"), self._read_effect()]

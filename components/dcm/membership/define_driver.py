@@ -400,7 +400,8 @@ class DefineDriver:
         message = effect.message
         pending = self._local_node.clusters.pending.get(getattr(message, "transaction", ""))
         if isinstance(message, Prepared) and pending is not None:
-            message = msgspec.structs.replace(message, report=await probes.probe_members(self._local_node.bus, pending))
+            path_probes = probes.probe_members(self._local_node.bus, pending)
+            message = msgspec.structs.replace(message, report=await probes.node_report(path_probes))
         future = self._responses.get(effect.request_id)
         if future is not None and not future.done():
             future.set_result(msgspec.msgpack.encode(message))

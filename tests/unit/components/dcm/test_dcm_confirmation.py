@@ -1,14 +1,13 @@
-"""A failure to respond is reported only if it repeats, and as an error only if nothing contradicts it."""
+"""`covey doctor` reports a failure to respond only if it repeats, and an error only if nothing contradicts it."""
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from covey.components.dcm.health.checks import Health, Survey, run_doctor
 from covey.components.dcm.health.confirmation import confirm_failures
-from covey.components.dcm.health.probes import find_linked_nodes, probe_members
+from covey.components.dcm.health.probes import find_linked_nodes
 from covey.components.dcm.messages import NodeReport, ProbeResult
 from covey.errors import Timeout
 
@@ -73,18 +72,3 @@ async def test_only_nodes_that_failed_every_probe_are_tried_over_their_links() -
     bus: Any = Bus()
     probes = (ProbeResult(2, "a:1"), *(ProbeResult(node, f"b:{node}", "timeout") for node in (2, 3, 4)))
     assert await find_linked_nodes(bus, NodeReport(probes=probes)) == (3,)
-
-
-@pytest.mark.parametrize(("timeouts", "calls", "reached"), [(0, 2, 2), (1, 2, 1), (2, 4, 2), (4, 4, 0)])
-async def test_a_new_node_probes_again_if_no_member_responds(timeouts: int, calls: int, reached: int) -> None:
-    targets = []
-
-    async def call(service: str, method: str, node: str, **_: Any) -> None:
-        targets.append(node)
-        if len(targets) <= timeouts:
-            raise Timeout("no response")
-
-    bus: Any = SimpleNamespace(call=call)
-    pending: Any = SimpleNamespace(cluster=SimpleNamespace(id="c"), definition_id="d", resolvers=("a:1", "b:1"))
-    report = await probe_members(bus, pending)
-    assert (len(targets), sum(not probe.problem for probe in report.probes)) == (calls, reached)

@@ -18,10 +18,20 @@ from covey.components.dcm.health.checks import Finding
 from covey.components.dcm.membership import define_coordinator as member
 from covey.components.dcm.membership import define_participant
 from covey.components.dcm.membership.define_validation import DefineRequest, RegistryState
-from covey.components.dcm.messages import Abort, Aborted, Commit, Committed, Declined, Prepare, Prepared
+from covey.components.dcm.messages import (
+    Abort,
+    Aborted,
+    Commit,
+    Committed,
+    Declined,
+    NodeReport,
+    Prepare,
+    Prepared,
+    ProbeResult,
+)
 from covey.components.dcm.model import node_transactions
 from covey.components.dcm.model.node_transactions import NodeEntry
-from covey.components.dcm.settings import MAX_CACHED_OUTCOMES
+from covey.components.dcm.settings import DEFINE_PROBE_RETRY_SECONDS, MAX_CACHED_OUTCOMES
 from covey.errors import (
     AlreadyDefined,
     CoveyError,
@@ -76,6 +86,25 @@ def test_the_commit_carries_the_cluster_servers_and_nodes() -> None:
     assert replica.cluster == CLUSTER
     assert replica.servers == ServerList((1,), 1, 4)
     assert replica.nodes == NodeTable({1: node(1), 2: node(2, definition_id="d" * 32)}, 5)
+
+
+@pytest.mark.parametrize(
+    ("now", "problems", "state"),
+    [
+        (1.5, ("timeout", "timeout"), "preparing"),
+        (1.5, ("timeout", ""), "reading"),
+        (DEFINE_PROBE_RETRY_SECONDS, ("timeout", "timeout"), "reading"),
+    ],
+)
+def test_a_new_node_that_reaches_no_member_is_asked_again(now: float, problems: tuple[str, ...], state: str) -> None:
+    machine = member.DefineCoordinator(
+        DefineRequest(ADDRESS), transaction="t", definition_id="d" * 32, cluster=CLUSTER, resolvers=()
+    )
+    machine.step(0.0, member.Requested())
+    machine.step(0.0, member.BeginRecorded(3))
+    report = NodeReport(probes=tuple(ProbeResult(0, "127.1.0.1:7400", problem) for problem in problems))
+    machine.step(now, member.ResponseReceived(Prepared("t", "machine-2", "n2", (), 7400, report=report)))
+    assert machine.state == state
 
 
 # --- refusals, which change nothing ---------------------------------------------------------------------------
