@@ -6,7 +6,6 @@ hooks. The server must not start a thread or create a ZeroMQ context.
 
 from __future__ import annotations
 
-import atexit
 import gc
 import json
 import os
@@ -235,23 +234,9 @@ def _set_command_line(argv: Sequence[str]) -> None:
             memory.write(text.ljust(end - start, b"\0"))
 
 
-def _skip_teardown(exit_codes: list[int]) -> None:
-    """Exit with a command's code, if it has one, without freeing the modules that it shares with the server.
-
-    Freeing them copies their pages, which takes as long as a short command. A plugin may rely on it to close a file.
-    """
-    if exit_codes and "covey.plugins.manager" not in sys.modules:
-        with suppress(OSError, ValueError):  # The interpreter reports a failed flush.
-            sys.stdout.flush()
-            sys.stderr.flush()
-            os._exit(exit_codes[0])
-
-
 def _main() -> None:
     _, descriptor, lifetime, children, main, *prepared = sys.argv
     module, _, function = main.partition(":")
-    exit_codes: list[int] = []
-    atexit.register(_skip_teardown, exit_codes)  # It is registered first so that it runs last.
     gc.disable()  # Importing leaves little garbage.
     for name in (module, *prepared):
         import_module(name)
@@ -267,12 +252,7 @@ def _main() -> None:
         return
     sys.argv = argv
     _set_command_line(argv)
-    try:
-        getattr(import_module(module), function)()
-    except SystemExit as error:
-        if isinstance(error.code, int):
-            exit_codes.append(error.code)
-        raise
+    getattr(import_module(module), function)()
 
 
 if __name__ == "__main__":
