@@ -26,7 +26,7 @@ POLL_INTERVAL_ITERATIONS = 8
 MAX_REAL_WAIT_SECONDS = 0.1
 """The most that one wait for a thread adds to the clock, so that a stop of the whole process does not count."""
 
-MAX_UNCHECKED_SKIP_SECONDS = 0.1
+MAX_UNCHECKED_SKIP_SECONDS = 0.25
 """With `fastest`, the time that may be skipped between two checks that ZeroMQ's threads are idle."""
 
 suspended = threading.Event()
