@@ -105,7 +105,7 @@ async def test_a_removed_server_becomes_a_client_and_its_replica_is_archived(fol
 
 
 async def test_a_stopped_server_keeps_its_replica(folder: Path) -> None:
-    async with three_nodes(folder) as servers:
+    async with three_nodes(folder, election_seconds=1.0) as servers:
         await servers.start_all()
         assert (await servers.change_servers("server_offline", 3))["stopped"] == [3]
         for by in (1, 2):  # It is reported at once, before the primary misses it.
@@ -166,7 +166,7 @@ async def test_a_minority_explains_its_failure_and_serves_stale_reads(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("covey.components.registry.runtime.forwarding.NO_PRIMARY_GRACE_SECONDS", 0.5)
-    async with three_nodes(folder) as servers:
+    async with three_nodes(folder, election_seconds=1.0) as servers:
         await servers.start_all()
         await put(servers, 3, "/app/a", "old")
         call = servers[3].bus.call

@@ -248,17 +248,19 @@ class Servers:
 
 @asynccontextmanager
 async def three_nodes(
-    directory: Path, curve: bool = False, registry: dict[str, Any] | None = None
+    directory: Path, curve: bool = False, registry: dict[str, Any] | None = None, election_seconds: float = 6.0
 ) -> AsyncIterator[Servers]:
-    """Yield three nodes with fake groups. `start_all` starts their registries."""
+    """Yield three nodes with fake groups. `start_all` starts their registries.
+
+    The election timeout is long, because a pause of this process silences the primary too.
+    """
     port, groups = free_port(), FakeGroups()
     keys = {number: Keys.make() for number in (1, 2, 3)} if curve else None
     bootstrap_arguments = {"cluster_id": CLUSTER, "cluster_name": "blue", "node": NODE, "others": {}}
     await asyncio.to_thread(administration.create, directory / "n1" / CLUSTER, registry, **bootstrap_arguments)
     async with AsyncExitStack() as stack:
-        # A pause of this process silences the primary too, which must not cause an election.
-        patient_settings = partial(Settings, min_election_seconds=6.0, max_election_seconds=8.0)
-        stack.enter_context(patch("covey.components.registry.runtime.server.Settings", patient_settings))
+        settings = partial(Settings, min_election_seconds=election_seconds, max_election_seconds=election_seconds + 1)
+        stack.enter_context(patch("covey.components.registry.runtime.server.Settings", settings))
         nodes = []
         for number in (1, 2, 3):
             node = await stack.enter_async_context(running_node(directory, number, port, 3, keys))
