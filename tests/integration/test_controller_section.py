@@ -22,6 +22,8 @@ from support.nodes.fake_packages import put_package
 
 __all__ = ["clock", "cluster"]  # fixtures
 
+pytestmark = pytest.mark.usefixtures("instant_threads")
+
 Start = Callable[..., HostedCluster]
 ENABLED: dict[str, Any] = {"ocf": {}, "exec": {}}
 

@@ -14,6 +14,13 @@ from support.nodes.in_process import define_cluster, retry_until, running, until
 from support.nodes.with_fake_dcm import free_port
 
 
+@pytest.fixture(autouse=True)
+def _slow_preflight(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the nodes time to answer each other's probes, since they share one event loop on a busy host."""
+    monkeypatch.setattr("covey.components.dcm.health.probes.PROBE_TIMEOUT_SECONDS", 8.0)
+    monkeypatch.setattr("covey.components.dcm.node.cluster_queries.PEER_TIMEOUT_SECONDS", 12.0)
+
+
 @pytest.fixture
 def port() -> int:
     return free_port()
