@@ -318,7 +318,7 @@ def _check_old_servers(config: Any, host: Any, plan: Any, *, only_warn: bool) ->
 
     servers = asyncio.run(probe_old_servers(config, host, plan))
     danger = "two clusters, and each may run the same failover services"
-    if running := ", ".join(server.name for server in servers if server.state == "running"):
+    if running := ", ".join(sorted(server.name for server in servers if server.state == "running")):
         message = f"{plan.replica.cluster.name} is still running on {running}. A restore would make {danger}"
         if not only_warn:
             raise Refused(
