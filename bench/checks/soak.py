@@ -84,10 +84,10 @@ class Soak:
         self.publishers = [start("publisher", topic=topic, slots=slots_by_topic[topic], size=size) for topic in TOPICS]
         self.watcher = start("watcher")
         start("status")
-        self.top = subprocess.Popen(
-            [sys.executable, "-m", "covey.cli", "--state", str(directory), "top", "-o", "json"],
-            stdout=subprocess.DEVNULL,
-        )
+        self._top_output = directory / "top.ndjson"
+        top = ["--state", str(directory), "top", "-o", "json", "--timeout", "5m"]  # The broker is saturated.
+        with self._top_output.open("w") as output:
+            self.top = subprocess.Popen([sys.executable, "-m", "covey.cli", *top], stdout=output)
         stack.callback(self.top.wait)
         stack.callback(self.top.kill)
 
@@ -114,7 +114,8 @@ class Soak:
             for topic, publisher in zip(TOPICS, self.publishers, strict=True):
                 self.sent[topic] = publisher.receive(300)["sent"]
             pss, rss = read_memory(self.broker.pid)
-            self._check(self.top.poll() is None, "`covey top` exited")
+            if self.top.poll() is not None:
+                raise WorkerError(f"`covey top` exited: {self._top_output.read_text().splitlines()[-1:]}")
             self.samples.append((progress, pss, read_memory(self.top.pid)[0]))
             if step % max(1, steps // 20) == 0 or step == steps - 1:
                 messages = 2 * self.requests + sum(self.sent.values())

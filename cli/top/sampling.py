@@ -14,7 +14,7 @@ from ..tap.brokers import subtract_histograms
 from ..tap.latency import latency_rows
 
 REQUEST_TIMEOUT_SECONDS = 5.0
-"""Request timeout in seconds."""
+"""The timeout of each request, unless --timeout is given."""
 
 NODE_FIELDS = ("number", "name", "state", "health")
 
@@ -30,6 +30,7 @@ class LiveSampler:
 
     def __init__(self, session: Session) -> None:
         self._session = session
+        self._timeout = session.settings.timeout_or(REQUEST_TIMEOUT_SECONDS)
         self._histograms: Mapping[str, Any] = {}
         self._values: dict[str, Mapping[str, Any]] = {}
         self._sampled_at = 0.0
@@ -40,7 +41,7 @@ class LiveSampler:
 
         now, status = asyncio.get_running_loop().time(), await self._call("dcm", "cluster_status")
         histograms = await self._call("bus", "latencies")
-        nodes = await add_node_health(self._session, status, REQUEST_TIMEOUT_SECONDS)
+        nodes = await add_node_health(self._session, status, self._timeout)
         cluster = self._session.bus.node.cluster_name
         sample = {
             "at": timestamp(),
@@ -55,7 +56,7 @@ class LiveSampler:
         return sample
 
     async def _call(self, service: str, method: str, **arguments: Any) -> Any:
-        return await self._session.call_with_timeout(service, method, REQUEST_TIMEOUT_SECONDS, **arguments)
+        return await self._session.call_with_timeout(service, method, self._timeout, **arguments)
 
     async def _resources(self) -> list[dict[str, Any]]:
         """Return this node's resources, changed ones first."""
