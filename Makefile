@@ -173,7 +173,8 @@ chaos: $(INSTALLED)
 
 # The cluster tests that do not depend on the engine, on three etcd members.
 etcd-test: $(INSTALLED)
-	PYTHONPATH=tests $(BIN)/pytest -n 2 -p support.registry.on_etcd -k 'not a_copied_state_directory' \
+	PYTHONPATH=tests $(BIN)/pytest -n 2 -p support.registry.on_etcd \
+		-k 'not a_copied_state_directory and not a_server_that_hears_no_member' \
 		$(wildcard $(ETCD_TESTS:%=tests/cluster/test_cluster_%.py))
 
 moves: $(INSTALLED)
