@@ -6,7 +6,6 @@ Nodes are identified by name. Deadlines are seconds on `covey.lease_clock()`, an
 from __future__ import annotations
 
 import hashlib
-from functools import cached_property
 from typing import Any, Literal
 
 import msgspec
@@ -55,7 +54,7 @@ class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.cls, f"{self.key}.service" if short else self.key
 
 
-class Definition(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
+class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     """A service as stored, with durations in seconds. See `definition.ServiceEntry` for the fields.
 
     `resources` are those that covey starts and stops, and `checks` those that it only monitors. The condition of each
@@ -106,7 +105,7 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         """The lease and the stop time, which cannot change while a lock is held."""
         return self.ttl, self.stop_timeout
 
-    @cached_property
+    @property
     def fingerprint(self) -> str:
         """Identifies the list of resources."""
         return hashlib.sha256(msgspec.json.encode(self.resources)).hexdigest()[:16]

@@ -15,6 +15,7 @@ from mmap import mmap
 from typing import Any
 
 from ...bus.machine import Asked, Effect, Message, Persisted, Received, Reply, Send
+from ...bus.rpc.deadlines import clamp_wait
 from ...errors import (
     CoveyError,
     NoQuorum,
@@ -514,7 +515,7 @@ class RegistryMachine:
         start = request.from_revision or self.store.revision + 1
         if start < 0:
             raise UsageError(f"invalid revision {start}", "use 0 to watch from the current revision")
-        wait = min(max(0.0, request.wait), self.settings.max_watch_seconds) if request.from_revision else 0.0
+        wait = clamp_wait(request.wait, self.settings.max_watch_seconds) if request.from_revision else 0.0
         assert waiter.request_number is not None
         watch = PendingWatch(waiter.request_number, prefixes, start, self._now + wait, waiter.cause)
         batch = self.store.changes(prefixes, start, self.settings.watch_batch_bytes)

@@ -7,6 +7,7 @@ import contextlib
 import itertools
 from typing import Any
 
+from ....bus.rpc.deadlines import clamp_wait
 from ....bus.rpc.retry_delay import RetryDelay
 from ....errors import Compacted, Overloaded, UsageError
 from ..keys import check_prefixes
@@ -43,7 +44,7 @@ class Watches:
         if start < mirror.history_start:
             return queries.watch_result(await self._read_etcd_history(prefixes, start), start)
         batch = mirror.changes(prefixes, start, self._settings.watch_batch_bytes)
-        wait = min(max(0.0, request.wait), self._settings.max_watch_seconds) if request.from_revision else 0.0
+        wait = clamp_wait(request.wait, self._settings.max_watch_seconds) if request.from_revision else 0.0
         if batch.events and batch.events[0][0] < mirror.revision and not await self._retains(batch.events[0][0]):
             batch = await self._read_etcd_history(prefixes, start)
         elif not batch.events and wait:
