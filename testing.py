@@ -540,7 +540,8 @@ def _place(nodes: int) -> tuple[list[list[str]], int]:
     """Choose two random loopback networks, and two adjacent ports that are free on all their addresses."""
     rng = random.SystemRandom()
     for _ in range(100):
-        first, second, port = rng.randint(3, 250), rng.randrange(0, 254, 2), rng.randrange(20000, 32000, 2)
+        # Each part has a fixed number of digits, so that column widths and message sizes are the same in every run.
+        first, second, port = rng.randint(100, 250), rng.randrange(100, 254, 2), rng.randrange(20000, 32000, 2)
         hosts = [[f"127.{first}.{second + network}.{number}" for network in (0, 1)] for number in range(1, nodes + 1)]
         if all(_is_free(host, candidate) for pair in hosts for host in pair for candidate in (port, port + 1)):
             return [[f"{host}/24" for host in pair] for pair in hosts], port

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import pytest
@@ -18,8 +17,23 @@ from covey.testing import HostedCluster, HostedNode, clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-SMALL, LARGE = 6, LARGE_TABLE_NODES + 2
-PERIODIC = {"dcm.ping"}
+SIZE = LARGE_TABLE_NODES + 2
+TABLE_METHODS = ("dcm.local", "bus.update_peers")
+MAX_CALL_BYTES = 2500
+"""A table of all nodes does not fit."""
+
+
+class Call(NamedTuple):
+    method: str
+    arguments: dict[str, Any]
+    result: Any
+
+    @property
+    def nodes(self) -> list[int]:
+        """The numbers of the nodes whose definitions were sent."""
+        if self.method == "dcm.local":
+            return [*self.result["nodes"], *self.result.get("changed_nodes", ())]
+        return list(self.arguments["peers"]) if self.method == "bus.update_peers" else []
 
 
 def define(cluster: HostedCluster, node: HostedNode, address: str) -> None:
@@ -42,49 +56,50 @@ def undefine(cluster: HostedCluster, node: HostedNode) -> str:
     return f"{own['addresses'][0].partition('/')[0]}:{own['port']}"
 
 
-def cost(cluster: HostedCluster, size: int, patch: pytest.MonkeyPatch) -> tuple[Counter[str], Counter[str]]:
-    """Redefine the last node. Return the calls and their bytes on a node that takes no part in the define."""
-    address = undefine(cluster, cluster[size])
-    calls, sizes, call = Counter[str](), Counter[str](), Client.call
+def calls_during_a_join(cluster: HostedCluster, patch: pytest.MonkeyPatch) -> list[Call]:
+    """Redefine the last node, and return the calls of a node that takes no part in the define."""
+    address = undefine(cluster, cluster[SIZE])
+    calls, call = list[Call](), Client.call
 
-    async def counted(self: Client, service: str, verb: str, /, **arguments: Any) -> Any:
+    async def recorded(self: Client, service: str, verb: str, /, **arguments: Any) -> Any:
         result = await call(self, service, verb, **arguments)
-        if self.node.number == size - 1 and (method := f"{service}.{verb}") not in PERIODIC:
-            calls[method] += 1
-            sizes[method] += len(msgspec.msgpack.encode([arguments, result]))
+        if self.node.number == SIZE - 1:
+            calls.append(Call(f"{service}.{verb}", arguments, result))
         return result
 
-    with patch.context() as counting:
-        counting.setattr(Client, "call", counted)
-        define(cluster, cluster[size], address)
+    with patch.context() as recording:
+        recording.setattr(Client, "call", recorded)
+        define(cluster, cluster[SIZE], address)
+        until(cluster[SIZE - 1], lambda: {call.method for call in calls if call.nodes} == set(TABLE_METHODS))
         cluster[1].clock.advance(1)
-    return calls, sizes
+    return calls
 
 
-def test_a_join_costs_each_other_node_the_same_in_a_larger_cluster(
+def test_a_join_tells_each_other_node_only_about_the_new_one(
     cluster: Callable[..., HostedCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a busy host, messages would otherwise seem to take seconds.
     monkeypatch.setattr(test_harness, "MAX_CLOCK_SPEEDUP", 4.0)
-    few, few_bytes = cost(cluster(SMALL), SMALL, monkeypatch)
-    large = cluster(LARGE)
-    many, many_bytes = cost(large, LARGE, monkeypatch)
-    for method in ("dcm.local", "bus.update_peers"):
-        assert many_bytes[method] / many[method] < 1.1 * few_bytes[method] / few[method], method
-    assert not {"registry.ls", "bus.configure"} & set(many), "a whole table was read or sent"
-    assert many_bytes.total() < 1.5 * few_bytes.total(), (few_bytes, many_bytes)
+    large = cluster(SIZE)
+    calls = calls_during_a_join(large, monkeypatch)
+    assert not {"registry.ls", "bus.configure"} & {call.method for call in calls}, "a whole table was read or sent"
+    for method in TABLE_METHODS:
+        assert {number for call in calls if call.method == method for number in call.nodes} == {SIZE}, method
+    for call in calls:
+        assert len(msgspec.msgpack.encode(call)) < MAX_CALL_BYTES, call
 
-    bystander = large[LARGE - 1]
+    bystander = large[SIZE - 1]
     local = bystander.call("dcm", "local")
-    assert sorted(local["nodes"]) == list(range(1, LARGE + 1))
-    assert {row["node"] for row in bystander.call("dcm", "address_ls", number=LARGE)} == {LARGE}
-    assert bystander.call("dcm", "ping", node=LARGE), "its broker knows the new peer"
+    assert len(msgspec.msgpack.encode(local["nodes"])) > MAX_CALL_BYTES
+    assert sorted(local["nodes"]) == list(range(1, SIZE + 1))
+    assert {row["node"] for row in bystander.call("dcm", "address_ls", number=SIZE)} == {SIZE}
+    assert bystander.call("dcm", "ping", node=SIZE), "its broker knows the new peer"
 
     def stored(node: HostedNode) -> bool:
-        return LARGE in Store(Layout(Path(node.state))).nodes(local["cluster_id"]).nodes
+        return SIZE in Store(Layout(Path(node.state))).nodes(local["cluster_id"]).nodes
 
     until(bystander, lambda: stored(bystander))
-    undefine(large, large[LARGE])
+    undefine(large, large[SIZE])
     until(bystander, lambda: not stored(bystander))
 
 
