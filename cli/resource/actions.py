@@ -114,7 +114,7 @@ async def run_attached(session: Session, timeout: float, arguments: Mapping[str,
     finally:
         following.cancel()
     with suppress(CoveyError, TimeoutError):
-        async with asyncio.timeout(min(1.0, session.remaining_seconds / 2)):
+        async with asyncio.timeout(min(RESPONSE_MARGIN_SECONDS, session.remaining_seconds / 2)):
             await follower.update(0.0)
     result.pop("secret_fields", None)
     return result
