@@ -428,6 +428,7 @@ def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
             [stack.enter_context(lock_stopped_node(directory)) for directory in directories], settings().cluster
         )
         data = survey.to_dict()
+        _warn_about_running_servers(survey)
         if check:
             return print_local_result(data, _render_survey)
         if not yes:
@@ -438,6 +439,19 @@ def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
     return print_local_result(
         data, _render_forced if not yes else lambda data: [*_render_survey(data), *_render_forced(data)]
     )
+
+
+def _warn_about_running_servers(survey: Any) -> None:
+    """This is no refusal, because a server whose replica is damaged may keep running during the recovery."""
+    import asyncio
+
+    from ...components.dcm.recovery.old_servers import find_listening
+
+    if listening := ", ".join(asyncio.run(find_listening(survey.other_servers()))):
+        print_warning(
+            f"covey seems to be running on {listening}, where the peer port accepts connections. Check `covey registry "
+            "status` there first: if those replicas are intact, forcing may discard writes that can still be saved"
+        )
 
 
 def _confirm_by_name(name: str) -> None:

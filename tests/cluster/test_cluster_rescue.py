@@ -183,7 +183,8 @@ def test_the_doctor_recommends_a_forced_recovery_if_most_replicas_are_corrupt(cl
         hints = block_until(partial(hints_of, node), "the doctor to reach node 3")
         assert len(hints) == 2 and all("`covey registry force` on node 3" in hint for hint in hints), hints
     assert three.stop() == 0
-    assert three.covey("registry", "force", "--yes").code == 0
+    forced = three.covey("registry", "force", "--yes")
+    assert forced.code == 0 and "covey seems to be running on n1, n2," in forced.err, forced.err
     three.start()
     for node in (three, client, one, two):
         node.wait("writes", is_writable, ask=("registry", "status"))
@@ -217,7 +218,7 @@ def test_a_forced_recovery_continues_after_a_permanent_loss_of_quorum(cluster: A
     assert one.covey("registry", "force").code == 2
     result = one.covey("registry", "force", "--yes")
     assert result.code == 0, result.err
-    assert "lost: any entries after" in result.out
+    assert "lost: any entries after" in result.out and "seems to be running" not in result.err
     one.start()
     status = one.wait("writes", is_writable, ask=("registry", "status"))
     generation = status["incarnation"][0]

@@ -25,7 +25,7 @@ from ...registry.administration import (
 )
 from ...registry.keys import unpack_value
 from ..definitions import ClusterDefinition, NodeDefinition, ServerList
-from ..model.node_transactions import node_key
+from ..model.node_transactions import node_key, parse_entry
 from ..storage.layout import Layout
 from ..storage.store import Store
 from .stopped_node import StoppedNode
@@ -55,6 +55,11 @@ class Survey(msgspec.Struct, frozen=True):
         """Return the servers for which no intact replica was found."""
         intact = {replica.node.number for replica in self.replicas if replica.copy.is_intact}
         return [number for number in self.servers if number not in intact]
+
+    def other_servers(self) -> list[NodeDefinition]:
+        """Return the definitions of the servers that the recovery removes."""
+        others = (number for number in self.servers if number != self.best.node.number)
+        return [node for number in others if (node := _stored_definition(self.best.copy, number))]
 
     def to_dict(self) -> dict[str, Any]:
         """Return the survey as plain data. The keys are released, so they keep their names.
@@ -144,11 +149,17 @@ def _inspect_replica(directory: StoppedNode, cluster_id: str) -> FoundReplica | 
     return FoundReplica(directory, node, inspect_replica(directory.layout.cluster(cluster_id).directory, cluster_id))
 
 
+def _stored_definition(copy: InspectedReplica, number: int) -> NodeDefinition | None:
+    key = node_key(number)
+    item = copy.store.get(key)
+    entry = parse_entry(key, unpack_value(item.value), item.mod_revision) if item else None
+    return entry.definition if entry else None
+
+
 def _check_defined(replica: FoundReplica) -> None:
     """Raise Refused if the replica's own node was undefined, since that node is to become the only server."""
-    item = replica.copy.store.get(node_key(replica.node.number))
-    value = unpack_value(item.value) if item else None
-    if not isinstance(value, dict) or value.get("definition_id") != replica.node.definition_id:
+    stored = _stored_definition(replica.copy, replica.node.number)
+    if stored is None or stored.definition_id != replica.node.definition_id:
         raise Refused(
             f"the best replica does not list its own node {replica.node.number}: it was undefined",
             "recover from a backup with `covey registry restore FILE`",

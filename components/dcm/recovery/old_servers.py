@@ -1,6 +1,7 @@
-"""Asks the registry servers of a backed-up cluster whether they still run it, before a restore starts a second one.
+"""Checks whether a cluster's registry servers still run, before a recovery starts a second copy of it.
 
-It uses the `Hello` of enrolment, which needs the cluster's secret but no node key that the servers know.
+The `Hello` of enrolment needs the cluster's secret, but no node key that the servers know. Without the secret, the only
+sign of a running daemon is that its peer port accepts connections.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Any, Literal, NamedTuple
 from ....config.cluster import Server
 from ....config.cluster_secret import read_secrets
 from ....errors import SecretFileError
+from ..definitions import NodeDefinition
 from ..enrolment.addressing import LocalHost
 from ..enrolment.datagrams import Contact, contact_server
 from ..network.resolver import lookup_host
@@ -21,6 +23,7 @@ from ..settings import MAX_HELLO_ADDRESSES
 from .restore_backup import HostIdentity, RestorePlan
 
 LOOKUP_TIMEOUT_SECONDS = 3.0
+CONNECT_TIMEOUT_SECONDS = 2.0
 
 
 class OldServer(NamedTuple):
@@ -38,9 +41,9 @@ async def probe_old_servers(config: Any, host: HostIdentity, plan: RestorePlan) 
     """
     local_host, section = LocalHost(socket.gethostname(), host.addresses, host.port), config.cluster
     targets = {
-        node.name: [Server(address, node.port) for address in node.hosts()]
+        node.name: _peer_ports(node)
         for node in plan.old_servers
-        if not any(local_host.is_server(Server(address, node.port), [address]) for address in node.hosts())
+        if not any(local_host.is_server(each, [each.host]) for each in _peer_ports(node))
     }
     secrets: Sequence[str] = ()
     problem = "was not asked, because the node file has no `cluster.secret`"
@@ -58,7 +61,8 @@ async def probe_old_servers(config: Any, host: HostIdentity, plan: RestorePlan) 
 
     async def probe(name: str, addresses: list[Server]) -> OldServer:
         if not secrets:
-            return OldServer(name, "unknown", problem)
+            sign = "accepts connections on its peer port, but " if await _accepts_connections(addresses) else ""
+            return OldServer(name, "unknown", sign + problem)
         if not addresses:
             return OldServer(name, "unknown", "could not be resolved")
         # A node listens for datagrams on its peer port + 1. The key is only a label in a `Hello`.
@@ -69,6 +73,29 @@ async def probe_old_servers(config: Any, host: HostIdentity, plan: RestorePlan) 
         return _classify(name, await asyncio.gather(*contacts), plan.replica.cluster.id)
 
     return await asyncio.gather(*(probe(name, addresses) for name, addresses in targets.items()))
+
+
+async def find_listening(nodes: Sequence[NodeDefinition]) -> list[str]:
+    """Return the names of the nodes whose peer port accepts connections."""
+    results = await asyncio.gather(*(_accepts_connections(_peer_ports(node)) for node in nodes))
+    return [node.name for node, accepts in zip(nodes, results, strict=True) if accepts]
+
+
+def _peer_ports(node: NodeDefinition) -> list[Server]:
+    return [Server(address, node.port) for address in node.hosts()]
+
+
+async def _accepts_connections(addresses: Sequence[Server]) -> bool:
+    async def connect(address: Server) -> bool:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+                _, writer = await asyncio.open_connection(address.host, address.port)
+        except OSError:  # This includes TimeoutError.
+            return False
+        writer.close()
+        return True
+
+    return any(await asyncio.gather(*map(connect, addresses)))
 
 
 async def _resolve(server: Server) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import sys
 from pathlib import Path
 from typing import Any
@@ -29,14 +30,18 @@ CLUSTER = "c" * 32
 
 @pytest.fixture
 def backup_file(tmp_path: Path) -> Path:
+    return write_backup(tmp_path)
+
+
+def write_backup(tmp_path: Path, port: int = 7400) -> Path:
     """Return the backup file of a cluster with nodes 1 and 2."""
     keys: dict[str, Any] = {"/cluster/definition": to_builtins(ClusterDefinition("lab", CLUSTER)), "/app/a": 1}
     keys["/cluster/servers"] = {"servers": [1], "primary": 1}
     for number in (1, 2):
-        node = NodeDefinition(number, f"old{number}", f"id-{number}", f"{number}" * 32, (f"127.9.0.{number}/16",), 7400)
+        node = NodeDefinition(number, f"old{number}", f"id-{number}", f"{number}" * 32, (f"127.9.0.{number}/16",), port)
         keys |= {f"/nodes/{number}": to_builtins(node), f"/index/node-name/old{number}": {"number": number}}
         keys |= {f"/index/node-id/id-{number}": {"number": number}}
-        keys |= {f"/index/node-address/127.9.0.{number}:7400": {"number": number}}
+        keys |= {f"/index/node-address/127.9.0.{number}:{port}": {"number": number}}
     store = Store()
     then = tuple((key, pack_value(key, value)) for key, value in sorted(keys.items()))
     store.apply(entries.Entry(1, 1, 0, entries.Bootstrap(CLUSTER, 0, then)))
@@ -72,13 +77,21 @@ def test_restore_requires_confirmation_and_creates_the_node(covey, backup_file, 
     result = covey(*words, "--number", "2", "--yes")
     assert result.exit_code == 0, result.stderr
     assert "next: covey node start" in result.stderr
-    assert "old1 was not asked, because the node file has no `cluster.secret`" in result.stderr
+    assert "was not asked, because the node file has no `cluster.secret`" in result.stderr
     local = LocalStore(Layout(tmp_path / "n"))
     node = local.node(CLUSTER)
     assert node is not None and (node.number, node.name) == (2, "fresh")
     assert node.id == json.loads((tmp_path / "n" / "dcm" / "identity.json").read_text())["content"]["id"]
     repeated = covey(*words, "--yes")
     assert (repeated.exit_code, "already contains a cluster" in repeated.stderr) == (5, True)
+
+
+def test_restore_without_a_secret_names_the_servers_that_listen(covey, node_file, tmp_path) -> None:
+    with socket.create_server(("127.9.0.1", 0)) as listener:
+        file = write_backup(tmp_path, port=listener.getsockname()[1])
+        result = covey("registry", "restore", str(file), "--node", str(node_file), "--check")
+    assert result.exit_code == 0, result.stderr
+    assert "old1 accepts connections on its peer port, but was not asked" in result.stderr
 
 
 def test_restore_generates_the_key_that_a_cluster_section_leaves_out(covey, backup_file, answers, tmp_path) -> None:
