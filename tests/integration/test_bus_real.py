@@ -22,6 +22,7 @@ from covey.bus.rpc.subscription import Subscription
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from support.bus import raw_zmtp
+from support.faults.tcp_proxy import Proxy
 from support.nodes.with_fake_dcm import free_port
 from support.waiting import wait_until
 
@@ -372,23 +373,11 @@ async def test_a_recorded_session_cannot_be_replayed_in_open_mode(folder: Path) 
     port, recording = free_port(), bytearray()
     received: list[str] = []
 
-    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        upstream = await asyncio.open_connection("127.1.0.1", port)
-
-        async def copy(source: asyncio.StreamReader, to: asyncio.StreamWriter, recorded: bytearray) -> None:
-            while data := await source.read(65536):
-                recorded.extend(data)
-                to.write(data)
-            to.close()
-
-        await asyncio.gather(copy(reader, upstream[1], recording), copy(upstream[0], writer, bytearray()))
-
-    async with (
-        await asyncio.start_server(relay, "127.1.0.9", 0) as proxy,
-        node(folder, 2, free_port()) as (_, second),
-    ):
+    async with Proxy("127.1.0.9", ("127.1.0.1", port)) as proxy, node(folder, 2, free_port()) as (_, second):
+        proxy.recording = recording
         async with node(folder, 1, port) as (_, first), first.serve("shop", {"pay": lambda: received.append("pay")}):
-            await second.call("shop", "pay", node=f"127.1.0.9:{proxy.sockets[0].getsockname()[1]}")
+            await second.call("shop", "pay", node=f"{proxy.host}:{proxy.port}")
+        proxy.refuse()
         async with (
             node(folder, 1, port) as (broker, first),
             first.serve("shop", {"pay": lambda: received.append("pay")}),
