@@ -301,7 +301,10 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
 
     @verb()
     async def select_local(self, *, cls: str, select: str, fresh: bool = False, wait: Seconds = 2.0) -> dict[str, Any]:
-        """Return this node's resources that match an expression, as `{items, reasons}`."""
+        """Return this node's resources that match an expression, as `{items, reasons}`.
+
+        With `undiscovered` or `partial`, the registry may have further resources from before a restart.
+        """
         result: dict[str, Any] = await self._runner.request(SelectLocal(cls, select, fresh, wait))
         return self._large_results.return_or_store(result)
 

@@ -48,14 +48,17 @@ async def _list_resources(bus: Client, class_name: str) -> list[Resource]:
     try:
         async with asyncio.timeout(READ_TIMEOUT_SECONDS):
             description = from_wire(await call("class", cls=class_name, here=True))
-            listing = await fetch_complete(call("ls", cls=class_name, of_node=bus.node.number), call)
-            controllers = [] if listing["items"] else await call("controllers")
+            # The registry lags behind a discovery, so the Resource Manager's own list comes first.
+            local = await fetch_complete(call("select_local", cls=class_name, select="true"), call)
+            rows = {row["id"]: row for row in local["items"]}
+            if incomplete := local.get("undiscovered") or local.get("partial"):
+                stored = await fetch_complete(call("ls", cls=class_name, of_node=bus.node.number), call)
+                rows = {row["id"]: row for row in stored["items"]} | rows
     except (CoveyError, TimeoutError) as error:
         raise Retry(f"cannot read {class_name}: {getattr(error, 'message', 'timed out')}") from None
     # After a failed discovery, an empty list would make the caller mark its own resources as gone.
-    for controller in controllers:
-        if class_name in controller["classes"] and controller["state"] != "running":
-            raise Retry(f"cannot read {class_name}: its controller is {controller['state']}")
+    if incomplete and not rows:
+        raise Retry(f"cannot read {class_name}: {'; '.join(local['reasons']) or 'its discovery has not finished'}")
     return [
         Resource(
             class_name,
@@ -63,5 +66,5 @@ async def _list_resources(bus: Client, class_name: str) -> list[Resource]:
             row["id"],
             attributes_for_code(description, row["attributes"]),
         )
-        for row in listing["items"]
+        for row in rows.values()
     ]

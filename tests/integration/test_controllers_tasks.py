@@ -10,6 +10,8 @@ from typing import Any
 
 import covey
 import pytest
+from covey.components.resources.local.registry_writer import RegistryWriter
+from covey.controllers.runtime.dependencies import Dependencies
 from covey.testing import HostedNode, check_controller
 from support.nodes.box_controller import Boxes, Start, rows, stack, start
 from support.waiting import block_until
@@ -217,3 +219,47 @@ def test_a_controller_reads_only_the_classes_that_it_depends_on(start: Start) ->
     assert list(rows(node)) == [host["key"]["Name"]]
     with pytest.raises(covey.Failed, match="cannot read Adapter: it is not a dependency"):
         node.call("resources", "run", cls="Box", key=host["key"]["Name"], action="Tell")
+
+
+def list_as_a_dependent(node: HostedNode) -> list[str]:
+    async def read() -> list[covey.Resource]:
+        dependencies = Dependencies(node.bus)
+        dependencies.classes = ["Box"]
+        return await asyncio.to_thread(dependencies, "Box")
+
+    return sorted(box.key["Name"] for box in node.run(read()))
+
+
+def test_a_dependent_sees_a_discovery_before_it_is_stored(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Replaced(Boxes): ...
+
+    node = start(Replaced)
+    monkeypatch.setattr(RegistryWriter, "write_backlog", lambda *_: [])
+    Replaced.names = ("b",)
+    node.call("resources", "refresh", wait=1.0)
+    wait(node, lambda: status(node)["state"] == "running", "the discovery")
+    assert list(rows(node)) == ["a"]
+    assert list_as_a_dependent(node) == ["b"]
+
+
+def test_a_dependent_sees_the_stored_resources_of_a_part_that_is_down_since_a_restart(start: Start) -> None:
+    found = [covey.Found("Box", key={"Name": name}) for name in "ab"]
+
+    class Partial(Boxes):
+        def discover(self) -> Any:
+            return found
+
+    node = start(Partial)
+    found[1:] = [covey.Undiscovered("Box", "b is down", key={"Name": "b"})]
+
+    async def restart() -> None:
+        async with node.bus.subscribe("dcm.state") as states:
+            for state in ("offline", "online"):
+                await node.bus.call("dcm", f"node_{state}")
+                while (await anext(states)).body["state"] != state:
+                    pass
+
+    node.run(restart())
+    wait(node, lambda: status(node)["reason"] == "b is down", "the partial discovery")
+    assert status(node)["resources"] == 1
+    assert list_as_a_dependent(node) == ["a", "b"]

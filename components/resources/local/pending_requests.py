@@ -215,7 +215,8 @@ def build_response(
         if predicate(attributes, owner.poller.resources[path].unreadable):
             row = {"class": resource.cls, "id": resource.id, "key": resource.key, "node": node}
             items.append(row | {"attributes": attributes, "age_s": values["age_s"]} | optional_fields(values))
-    return {"items": sort_rows(items), "reasons": sorted(reasons - {""})[:MAX_REASONS]}
+    response: dict[str, Any] = {"items": sort_rows(items), "reasons": sorted(reasons - {""})[:MAX_REASONS]}
+    return response | {"partial": True} if query.cls in owner.undiscovered else response
 
 
 def _resource_values(now: float, owner: ControllerSupervisor | None, path: str, late: bool) -> dict[str, Any]:
