@@ -84,7 +84,9 @@ def test_the_values_of_a_failed_task_are_unknown_until_it_pushes_them_again(star
     assert events == ["cancelled", "released"]
 
 
-def test_a_task_that_returns_is_restarted_with_backoff(start: Start) -> None:
+def test_a_task_that_returns_is_restarted_with_backoff(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The virtual clock does not wait for a task's thread, so a short run could otherwise seem to be a recovery.
+    monkeypatch.setattr("covey.controllers.runtime.tasks.STABLE_SECONDS", 3600.0)
     runs: list[None] = []
 
     class Returning(Boxes):
