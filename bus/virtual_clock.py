@@ -29,6 +29,13 @@ MAX_REAL_WAIT_SECONDS = 0.1
 MAX_UNCHECKED_SKIP_SECONDS = 0.25
 """With `fastest`, the time that may be skipped between two checks that ZeroMQ's threads are idle."""
 
+MAX_ITERATIONS_PER_INSTANT = 10_000
+NUDGE_SECONDS = 1e-9
+"""After that many iterations at one instant, the clock advances by this much.
+
+Rounding can leave a remainder of a timeout that is too small to add to the time. A loop that waits for it would spin.
+"""
+
 suspended = threading.Event()
 """While this is set, waiting for a thread does not advance any clock. Set it while a debugger holds a thread."""
 
@@ -49,12 +56,15 @@ class _Selector(selectors.DefaultSelector):
     loop: VirtualClockLoop
     iteration = 0
     checked_at = 0.0
+    instant = 0.0
+    iterations_at_instant = 0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         """Poll for I/O, and advance the virtual clock by `timeout` instead of waiting, where that is possible.
 
         The wait is real if no timer is set or a thread is awaited. `fastest` limits the speed-up over real time.
         """
+        self._nudge_if_stuck()
         if timeout is not None and timeout <= 0:
             self.iteration = (self.iteration + 1) % POLL_INTERVAL_ITERATIONS
             if self.iteration:
@@ -76,6 +86,13 @@ class _Selector(selectors.DefaultSelector):
             timeout = 0.0 if suspended.is_set() else min(time.monotonic() - started_at, MAX_REAL_WAIT_SECONDS)
         self.loop.now += timeout
         return ready
+
+    def _nudge_if_stuck(self) -> None:
+        if self.instant != self.loop.now:
+            self.instant, self.iterations_at_instant = self.loop.now, 0
+        self.iterations_at_instant += 1
+        if self.iterations_at_instant > MAX_ITERATIONS_PER_INSTANT:
+            self.loop.now += NUDGE_SECONDS
 
 
 class VirtualClockLoop(asyncio.SelectorEventLoop):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -35,3 +36,20 @@ def test_a_running_thread_counts_if_it_is_named_like_those_of_libzmq() -> None:
     thread.start()
     thread.join()
     assert seen == [True]
+
+
+def test_a_remainder_too_small_for_the_clock_does_not_spin_forever() -> None:
+    async def wait_two_seconds() -> float:
+        now = asyncio.get_running_loop().time
+        await asyncio.sleep(14.729657895259772)  # Adding 2 to this rounds down.
+        started_at = now()
+        for _ in range(100_000):
+            if (waited := now() - started_at) >= 2:
+                break
+            with suppress(TimeoutError):
+                async with asyncio.timeout(2 - waited):
+                    await asyncio.Event().wait()
+        return waited
+
+    with asyncio.Runner(loop_factory=virtual_clock.VirtualClockLoop) as runner:
+        assert 2 <= runner.run(wait_two_seconds()) < 2.001
