@@ -127,6 +127,12 @@ class CrashTest:
         expected = step in COMMITTED_DEFINE_STEPS
         if expected:
             self.subject.wait_online(RECOVERY_TIMEOUT_SECONDS)
+        else:
+            self.subject.wait(
+                "the define's files to be deleted",
+                lambda _: not self.count_cluster_directories(),
+                RECOVERY_TIMEOUT_SECONDS,
+            )
         assert (self.is_subject_listed(), self.count_cluster_directories()) == (expected, int(expected)), (
             f"{step}: {self.is_subject_listed()}, {self.count_cluster_directories()}"
         )
