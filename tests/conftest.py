@@ -1,7 +1,7 @@
 """Shared test setup.
 
-`tests/support/` is importable, `--rewrite` updates the expected scenario output, and anyio's plugin runs each `async
-def` test and its fixtures on a new asyncio event loop.
+`tests/support/` is importable, `--suite` selects one of the two suites, `--rewrite` updates the expected scenario
+output, and anyio's plugin runs each `async def` test and its fixtures on a new asyncio event loop.
 """
 
 from __future__ import annotations
@@ -29,6 +29,10 @@ TESTS = Path(__file__).parent
 MEMORY = Path("/dev/shm")
 MIN_FREE_MEMORY_BYTES = 2 * 2**30
 
+SYSTEM_DIRECTORIES = [TESTS / name for name in ("cluster", "ha", "netns", "web")]
+SUITE_MARKERS = {"fast": "smoke", "system": "system"}
+"""For each suite, the marker that moves a test into it from a directory of the other suite."""
+
 LAST_START = {"ha": 0.3, "netns": 0.7, "cluster": 0.85}
 """For directories with long tests, the fraction of a parallel run by which their last test starts."""
 
@@ -50,22 +54,60 @@ for _number, _handler in ((signal.SIGINT, signal.default_int_handler), (signal.S
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update the expected output in scenario files")
+    parser.addoption("--suite", choices=list(SUITE_MARKERS), help="run only this suite; each test is in exactly one")
+
+
+def default_suite(path: Path) -> str:
+    return "system" if any(map(path.is_relative_to, SYSTEM_DIRECTORIES)) else "fast"
+
+
+@functools.cache
+def possible_suites(file: Path) -> set[str]:
+    """Return the suites that may have tests in `file`, without importing it."""
+    source = file.read_text()
+    marked = {suite for suite, marker in SUITE_MARKERS.items() if f"mark.{marker}" in source}
+    return marked | {default_suite(file)}
+
+
+def suite_of(item: pytest.Item) -> str:
+    default = default_suite(item.path)
+    for suite in possible_suites(item.path) - {default}:
+        if item.get_closest_marker(SUITE_MARKERS[suite]):
+            return suite
+    return default
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import the files and directories that have no test of the selected suite."""
+    suite = config.getoption("suite")
+    if suite is None:
+        return None
+    files = collection_path.rglob("test_*.py") if collection_path.is_dir() else [collection_path]
+    if any(file.suffix == ".py" and suite in possible_suites(file) for file in files):
+        return None
+    return True
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
-    """Use more workers than CPUs, because tests of real daemons spend most of their time waiting."""
-    return len(os.sched_getaffinity(0)) + 5
+    """One spare worker fills the time that tests spend waiting. With more, the product's own timers expire."""
+    return len(os.sched_getaffinity(0)) + 1
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if suite := config.getoption("suite"):
+        config.hook.pytest_deselected(items=[item for item in items if suite_of(item) != suite])
+        items[:] = [item for item in items if suite_of(item) == suite]
+    if hasattr(config, "workerinput"):
+        spread_directories(items)
+
+
+def spread_directories(items: list[pytest.Item]) -> None:
     """Spread each directory over a parallel run, so that tests that wait overlap with tests that compute.
 
     The quick unit tests come last. They are short, so they keep the CPUs busy while the long tests end.
     """
-    if not hasattr(config, "workerinput"):
-        return
     directories = defaultdict(list)
     for item in items:
         directory = item.nodeid.removeprefix("tests/").partition("/")[0]

@@ -41,6 +41,7 @@ ROLES = {
 }
 
 
+@pytest.mark.system
 def test_a_node_serves_exactly_these_methods() -> None:
     with running_cluster() as cluster:
         served = {method["verb"]: method["role"] for method in cluster[1].call("dcm", "describe")}
@@ -50,6 +51,7 @@ def test_a_node_serves_exactly_these_methods() -> None:
     assert {served[name] for name in on_join_port} == {"look"}
 
 
+@pytest.mark.system
 def test_no_method_of_the_read_only_role_shows_a_password_in_the_node_file() -> None:
     async def call_all(state: Path) -> dict[str, str]:
         responses = {}

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from covey.testing import Cluster
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.system
 
 
 def receive_until_stopping(manager: socket.socket) -> None:

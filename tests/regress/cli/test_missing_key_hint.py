@@ -7,8 +7,11 @@ import shlex
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from covey.bus.transport.keys import load_keys
 from covey.testing import Cluster, Node
+
+pytestmark = pytest.mark.system
 
 
 def quoted_commands(hint: str) -> list[list[str]]:

@@ -7,7 +7,10 @@ from __future__ import annotations
 import json
 from contextlib import closing
 
+import pytest
 from covey.testing import Answer, Cluster
+
+pytestmark = pytest.mark.system
 
 POOLS = "covey: 1\npools: {{p: {{nodes: [n3, n4], clusters: {{lab: 0, {}: 1}}}}}}\n"
 

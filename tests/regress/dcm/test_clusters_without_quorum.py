@@ -8,6 +8,8 @@ import pytest
 from covey import errors
 from covey.testing import Cluster
 
+pytestmark = pytest.mark.system
+
 
 def test_a_cluster_cannot_be_forgotten_while_other_nodes_are_online_in_it() -> None:
     with closing(Cluster(2, isolation="inline")) as cluster:

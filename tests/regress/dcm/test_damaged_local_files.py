@@ -10,7 +10,7 @@ import pytest
 from covey.errors import Busy, LocalDamaged
 from covey.testing import Node, running_cluster
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.system
 
 CLUSTERS = "dcm/configuration/clusters.json"
 

@@ -10,6 +10,8 @@ from covey import errors
 from covey.bus.rpc.client import connect
 from covey.testing import Cluster, Node
 
+pytestmark = pytest.mark.system
+
 
 async def forget_decision(node: Node, definition: str) -> None:
     """Delete the decision key, which clusters from earlier versions lack."""

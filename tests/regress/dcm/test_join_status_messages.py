@@ -10,7 +10,7 @@ import pytest
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node, running_cluster
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.system
 
 
 @pytest.fixture

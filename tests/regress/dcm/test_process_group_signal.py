@@ -9,7 +9,7 @@ import pytest
 from covey.testing import Cluster
 
 
-@pytest.mark.cluster
+@pytest.mark.system
 def test_a_signal_to_the_process_group_stops_the_node_gracefully() -> None:
     lab = Cluster(1, fresh=True)
     try:

@@ -114,7 +114,7 @@ def test_a_replica_that_lost_only_unacknowledged_entries_is_intact() -> None:
     assert not sim.raft(3).damage_reason
 
 
-@pytest.mark.cluster
+@pytest.mark.system
 def test_a_server_whose_files_are_removed_exits_and_is_rebuilt() -> None:
     with running_cluster(3, servers=3) as cluster:
         primary, removed, replaced = primary_and_followers(cluster)
@@ -137,7 +137,7 @@ def test_a_server_whose_files_are_removed_exits_and_is_rebuilt() -> None:
             cluster.wait_voting(1, 2, 3)
 
 
-@pytest.mark.cluster
+@pytest.mark.system
 def test_a_rolled_back_replica_is_still_distrusted_after_a_restart() -> None:
     with running_cluster(3, servers=3) as cluster:
         primary, node, other = primary_and_followers(cluster)

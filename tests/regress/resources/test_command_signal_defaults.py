@@ -36,7 +36,7 @@ classes:
 """
 
 
-@pytest.mark.cluster
+@pytest.mark.system
 @pytest.mark.parametrize("isolation", ["process", "inline"])
 def test_an_action_has_no_ignored_or_blocked_signals(tmp_path: Path, isolation: str) -> None:
     launcher = tmp_path / "python"

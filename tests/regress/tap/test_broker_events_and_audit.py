@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from covey.bus.rpc.client import connect
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
@@ -19,6 +20,7 @@ async def test_a_tap_shows_what_the_broker_itself_publishes(folder: Path) -> Non
         assert [(record["kind"], record["topic"]) for record in records] == [("event", "bus.party")]
 
 
+@pytest.mark.system
 def test_taking_another_node_offline_is_audited_on_the_node_that_got_the_request() -> None:
     with closing(Cluster(2, isolation="inline")) as cluster:
         cluster.up()
