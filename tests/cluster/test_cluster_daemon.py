@@ -52,7 +52,7 @@ def test_a_port_in_use_is_reported(cluster: ClusterFactory, nodes: ClusterFactor
 # --- shutdown --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("isolation", ["process", "inline"])
+@pytest.mark.parametrize("isolation", ["process", pytest.param("inline", marks=pytest.mark.smoke)])
 def test_sigterm_leaves_the_view_gracefully(reusable: ReusableCluster, isolation: str) -> None:
     lab = reusable(2, isolation)
     first, second = lab

@@ -94,6 +94,7 @@ def obstacles(node: Node) -> list[str]:
     return [item["hint"] for item in node.call("resources", "declared", fresh=True, wait=30, timeout=60)["items"]]
 
 
+@pytest.mark.smoke
 def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster: Cluster) -> None:
     first, second = cluster
     assert apply(cluster, lamps(desk="red", hall="red")).code == 0

@@ -51,6 +51,7 @@ def node_numbers(node: Node) -> list[int]:
 # --- define ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_the_cli_defines_a_node_and_refuses_to_define_it_again(nodes: ClusterFactory) -> None:
     first, second = start_and_bootstrap(nodes(2))
     defined = first.covey("-o", "json", "node", "define", *second.joining(), "--name", "two", "--number", "7", "--wait")

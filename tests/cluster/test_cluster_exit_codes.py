@@ -66,6 +66,7 @@ def test_text_errors_go_to_stderr(shared: Cluster) -> None:
     assert text.out == ""
 
 
+@pytest.mark.smoke
 def test_failed_comparison_exits_with_3(shared: Cluster) -> None:
     node = shared[3]
     assert node.covey("registry", "put", "/app/compared", "1").code == 0

@@ -47,6 +47,7 @@ def test_host_attributes_match_proc_and_uname(shared: Cluster, via_node: int) ->
         assert attributes["Load1"] >= 0
 
 
+@pytest.mark.smoke
 def test_every_node_reports_the_same_hosts(shared: Cluster) -> None:
     def static_attributes(via_node: int) -> list[Any]:
         wanted = ("Name", "OsName", "OsVersion", "Kernel", "MemoryTotal", "CpusLogical", "BootTime")

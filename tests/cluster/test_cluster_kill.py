@@ -38,7 +38,7 @@ def boot_id_of(number: int, status: Any) -> str:
     return next(str(row["boot_id"]) for row in status["nodes"] if row["number"] == number)
 
 
-@pytest.mark.parametrize("isolation", ["process", "inline"])
+@pytest.mark.parametrize("isolation", ["process", pytest.param("inline", marks=pytest.mark.smoke)])
 def test_a_killed_node_is_removed_from_the_view_and_rejoins(
     reusable: ReusableCluster, isolation: str, record_property: Callable[[str, object], None]
 ) -> None:

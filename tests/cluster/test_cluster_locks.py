@@ -75,6 +75,7 @@ def test_the_exit_code_is_returned_and_leftover_processes_are_ended(shared: Clus
     assert node.covey("registry", "locks", "codes", "-o", "json").data == []
 
 
+@pytest.mark.smoke
 def test_signals_are_forwarded_and_contenders_are_refused(shared: Cluster, start: Start) -> None:
     holder = start(
         shared[1], *LOCK, "busy", "--ttl", "5m", "--", "sh", "-c", "echo $COVEY_FENCING_TOKEN; exec sleep 600"

@@ -79,6 +79,7 @@ def test_failing_handlers_leave_the_connection_usable(bus: Bus) -> None:
                 bus.call("faulty", verb)
 
 
+@pytest.mark.smoke
 def test_a_timeout_loses_no_event(pair: Cluster, bus: Bus) -> None:
     with covey.connect_sync(pair[2].state) as two, bus.subscribe("sync.*", node="n2") as events:
         with pytest.raises(errors.Timeout):
@@ -218,6 +219,7 @@ def test_a_forked_child_reconnects_or_fails_at_once_and_leaves_its_parent_alone(
     assert run_program(pair[1], FORKING) == "from the child\n0 {'service': 'bus'}\n"
 
 
+@pytest.mark.smoke
 def test_call_parses_arguments_and_prints_the_result(pair: Cluster, bus: Bus) -> None:
     with bus.serve("echo", {"all": lambda **all: all, "text": lambda text: text}):
         pairs = ["timeout=2", "node=a=b", "l=[true]", 'v="1.10"', "e=", "n=NaN", "z=007"]
