@@ -37,6 +37,7 @@ from .components.connection import Connection, connect
 from .components.dcm.process.fork_server import ForkedProcess, ForkServer
 from .components.dcm.process.test_harness import SHIPPED, Clock, HostedCluster, HostedNode, hosted_cluster, with_timeout
 from .components.failover.hosted import hosted_guards
+from .components.readiness import ALL_CONTROLLERS_REPORTED_STEP, wait_until_ready
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
 from .controllers.kit.harness import check_controller
@@ -85,8 +86,6 @@ _LAZY_IMPORTS = {
     **dict.fromkeys(("NotLinearizable", "Read", "Register", "Transaction"), "sim.linearizability"),
     **dict.fromkeys(("check_registers", "check_transactions", "check_watch"), "sim.linearizability"),
 }
-
-_CONTROLLERS_READY_STEP = 24
 
 PATIENCE = 60.0
 """Default timeout in seconds, generous because test hosts are busy."""
@@ -407,9 +406,32 @@ class Node:
         """Wait until each controller has stored its resources or failed. A node can be online before that."""
 
         def reported(steps: Any) -> bool:
-            return any(step["step"] == _CONTROLLERS_READY_STEP and step["how"] in ("done", "failed") for step in steps)
+            return ALL_CONTROLLERS_REPORTED_STEP in [
+                step["step"] for step in steps if step["how"] in ("done", "failed")
+            ]
 
         self.wait("its controllers to report", reported, seconds, ask=("dcm", "node_boot_log"))
+
+    def wait_ready(self, seconds: float = PATIENCE, *, allow_failed: bool = False) -> None:
+        """Wait until this node is ready, as `covey cluster wait-for ready` defines it. Other nodes may be down.
+
+        With `allow_failed`, a plugin that has failed is not waited for. Raises AssertionError after `seconds`.
+        """
+        self._wait_ready(seconds, allow_failed=allow_failed, all_nodes=False)
+
+    def _wait_ready(self, seconds: float, *, allow_failed: bool, all_nodes: bool) -> None:
+        deadline = time.monotonic() + seconds
+        self.wait_online(seconds)
+
+        async def wait() -> None:
+            async with self.connect() as bus:
+                numbers = None if all_nodes else [bus.node.number]
+                await wait_until_ready(bus, deadline - time.monotonic(), numbers, allow_failed=allow_failed)
+
+        try:
+            asyncio.run(wait())
+        except CoveyError as error:
+            raise AssertionError(f"{self.name}: {error.message}; {self.last_words()}") from None
 
 
 class Cluster:
@@ -446,7 +468,7 @@ class Cluster:
         return self._nodes[number - 1]
 
     def up(self) -> None:
-        """Start all nodes, form the cluster `lab`, and wait for nodes, registry servers and the first discovery."""
+        """Start all nodes, form the cluster `lab`, and wait until they are ready, except for plugins that fail."""
         for node in self:
             node.start()
         for node in self:
@@ -467,9 +489,8 @@ class Cluster:
                 number=number,
             )
             self.wait_voting(number)
-        with suppress(AssertionError):  # A test may involve a controller that never reports.
-            for node in self:
-                node.wait_discovered()
+        with suppress(AssertionError):  # A test may involve a plugin that neither reports nor fails.
+            self.wait_ready(allow_failed=True)
 
     def wait_voting(self, *numbers: int, ask: int = 1, seconds: float = PATIENCE) -> Any:
         """Wait until these nodes' registry servers vote, as the node `ask` sees it; return that `registry status`."""
@@ -489,6 +510,10 @@ class Cluster:
 
         for node in self:
             node.wait("all nodes to be online", all_online, seconds)
+
+    def wait_ready(self, seconds: float = PATIENCE, *, allow_failed: bool = False) -> None:
+        """Wait like `covey cluster wait-for ready` on the first node. The arguments are those of `Node.wait_ready`."""
+        self[1]._wait_ready(seconds, allow_failed=allow_failed, all_nodes=True)
 
     def show(self) -> None:
         """Print the end of each daemon's log, which pytest shows if the test fails."""
@@ -518,7 +543,7 @@ def running_cluster(
     servers: int = 1,
     hardware: bool = False,
 ) -> Iterator[Cluster]:
-    """Yield a cluster with all nodes online. On exit, print the end of each log and remove the cluster."""
+    """Yield a cluster with all nodes ready. On exit, print the end of each log and remove the cluster."""
     created = Cluster(
         nodes, isolation=isolation, environment=environment, mode=mode, servers=servers, hardware=hardware
     )

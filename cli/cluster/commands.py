@@ -329,8 +329,15 @@ def _count_working_servers(data: dict[str, Any]) -> int:
     return sum(server.get("voter", True) and server["state"] in ("primary", "follower") for server in servers)
 
 
+READY = "ready"
+"""The only condition of `wait-for` that the cluster status does not decide."""
+
+
 class ClusterPredicate(Converter):
-    """Parses `online`, `quorate`, `writable`, `members=N` or `servers=N` into a predicate on the cluster status."""
+    """Parses `online`, `quorate`, `writable`, `members=N` or `servers=N` into a predicate on the cluster status.
+
+    `ready` is passed through.
+    """
 
     name = "predicate"
     simple: dict[str, Callable[[dict[str, Any]], bool]] = {
@@ -344,13 +351,13 @@ class ClusterPredicate(Converter):
     }
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if callable(value):
+        if callable(value) or value == READY:
             return value
         if value in self.simple:
             return _with_name(value, self.simple[value])
         match = re.fullmatch(r"(members|servers)=(\d+)", value)
         if match is None:
-            self.fail(f"{value!r} is not one of {', '.join(self.simple)}, members=N, servers=N", param, ctx)
+            self.fail(f"{value!r} is not one of {READY}, {', '.join(self.simple)}, members=N, servers=N", param, ctx)
         count, number = self.counts[match[1]], int(match[2])
         return _with_name(value, lambda data: data["quorate"] and count(data) == number)
 
@@ -364,30 +371,43 @@ def _with_name(name: str, test: Callable[[dict[str, Any]], bool]) -> Any:
 
 
 def _complete_predicate(_: click.Context, __: click.Parameter, prefix: str) -> list[str]:
-    return [word for word in ("online", "quorate", "writable", "members=", "servers=") if word.startswith(prefix)]
+    words = (READY, "online", "quorate", "writable", "members=", "servers=")
+    return [word for word in words if word.startswith(prefix)]
 
 
 @command.subcommand(
-    "wait-for", examples=["covey cluster wait-for online --timeout 30s", "covey cluster wait-for members=3"]
+    "wait-for",
+    examples=[
+        "covey cluster wait-for ready",
+        "covey cluster wait-for online --timeout 30s",
+        "covey cluster wait-for members=3",
+    ],
 )
 @click.argument(
     "predicate",
     type=ClusterPredicate(),
-    metavar="online|quorate|writable|members=N|servers=N",
+    metavar="ready|online|quorate|writable|members=N|servers=N",
     shell_complete=_complete_predicate,
 )
-def wait_for(predicate: Callable[[dict[str, Any]], bool]) -> int:
+def wait_for(predicate: Callable[[dict[str, Any]], bool] | str) -> int:
     """Wait for the cluster to reach a state, then print its status.
 
     \b
+    ready      every defined node is online and can be used (see below)
     online     every defined node is online (requires a quorum)
     quorate    this node is in contact with a quorum
     writable   the registry accepts writes
     members=N  the view has exactly N members (requires a quorum)
     servers=N  exactly N registry servers vote and work (requires a quorum)
 
-    Exits with code 7 after --timeout (default: 60s).
+    A node is ready when the registry is writable, its registry server (if any) votes, its plugins run with the
+    cluster's settings, its resources are stored, it knows the classes of all nodes, and it has probed every failover
+    service. A node with a failed controller or component is not ready, unless that plugin is blocked or disabled.
+
+    Exits with code 7 after --timeout (default: 60s), and says what it was waiting for.
     """
+    if isinstance(predicate, str):
+        return run_query(_wait_for_ready, render_status, timeout=60)
 
     def describe(data: dict[str, Any]) -> str:
         if not data["nodes"] and (reason := _enrolment_wait(data)):
@@ -403,3 +423,10 @@ def wait_for(predicate: Callable[[dict[str, Any]], bool]) -> int:
         )
 
     return run_query(request, render_status, timeout=60)
+
+
+async def _wait_for_ready(session: Session) -> Any:
+    with permanent_imports():
+        from .readiness import poll_until_ready
+
+    return (await poll_until_ready(session)).status

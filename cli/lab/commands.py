@@ -78,10 +78,11 @@ def up(
     etcd_members: int | None,
     detach: bool,
 ) -> int:
-    """Start a cluster on this host and wait until all nodes are online.
+    """Start a cluster on this host and wait until all nodes are ready.
 
     Generates configuration files and keys, starts the daemons and forms a cluster named lab, with the first nodes as
     registry servers. For an existing lab, starts any stopped nodes; a higher --nodes or --servers expands it.
+    It waits like `covey cluster wait-for ready`, but only reports a plugin that has failed.
 
     With --engine etcd, the lab also runs etcd, with its data in the lab directory. The commands kill, stop, start,
     pause and resume accept its members as etcd1, etcd2 and so on.

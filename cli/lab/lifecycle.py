@@ -9,6 +9,7 @@ from typing import Any
 from ...components.dcm.health.probes import lock_holder
 from ...components.dcm.storage.layout import Layout
 from ...errors import LabFailed, NoDaemon, Refused, Timeout
+from ..cluster.readiness import poll_until_ready
 from ..core.options import Settings
 from ..core.session import Session, open_session
 from ..core.waiting import poll_until
@@ -34,7 +35,7 @@ EXIT_CODE_WAIT_SECONDS = 2.0
 
 
 async def bring_up(lab: Lab, progress: Progress, report: Report, started: list[Daemon]) -> None:
-    """Start and define any missing nodes, then wait until all are online.
+    """Start and define any missing nodes, then wait until all are ready.
 
     Each new daemon is appended to `started` immediately, so the caller can clean up after an interruption.
     """
@@ -57,6 +58,7 @@ async def bring_up(lab: Lab, progress: Progress, report: Report, started: list[D
         await define_nodes(lab, await _undefined_nodes(lab, session, report), session, progress, report)
         await _wait_all_online(lab, session, progress, report)
         await _define_servers(lab, session, progress, report)
+        await _wait_all_ready(session, progress, report)
 
 
 async def _start_etcd(lab: Lab, deadline: float, report: Report) -> None:
@@ -185,6 +187,14 @@ async def _define_servers(lab: Lab, session: Session, progress: Progress, report
             f"registry server {number} to vote",
             report,
         )
+
+
+async def _wait_all_ready(session: Session, progress: Progress, report: Report) -> None:
+    """Report failed plugins instead of waiting for them, since a lab is the place to try those out."""
+    progress.stage("waiting for plugins", 1)
+    readiness = await poll_until_ready(session, report, allow_failed=True)
+    report(readiness.describe())
+    progress.step()
 
 
 def _describe_states(data: dict[str, Any]) -> str:

@@ -52,6 +52,7 @@ from .rpc.modify import ModifyHandlers
 from .rpc.networks import NetworkHandlers
 from .rpc.nodes import NodeHandlers
 from .rpc.plugins import PluginHandlers
+from .rpc.readiness import ReadinessHandlers
 from .rpc.registry_servers import ServerHandlers
 from .rpc.reload import ReloadHandlers
 from .rpc.trust import TrustHandlers
@@ -132,6 +133,7 @@ async def main(context: DcmContext) -> None:
         DoctorHandlers(rpc, plugins, nodes.cluster_status, networks.network_measure, host, drift.findings),
         LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
+        ReadinessHandlers(rpc, plugins, host, shared),
         ServerHandlers(rpc),
         SponsorHandlers(rpc, enrolment, definer, watcher),
         TrustHandlers(rpc, definer, undefiner, enrolment),

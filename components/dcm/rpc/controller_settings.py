@@ -140,6 +140,13 @@ class ControllerSettingsHandlers:
         entry, _ = await read_value(self._local_node.bus, CONTROLLERS_PREFIX + name)
         return not self._switching and entry == self._local_node.cluster_controllers.get(name)
 
+    async def pending_reason(self) -> str:
+        """Return why this node does not run the settings that the registry has now, or ""."""
+        stored = Stored(CONTROLLERS_PREFIX, await read_all(self._local_node.bus, CONTROLLERS_PREFIX)).values
+        if not self._switching and stored == self._local_node.cluster_controllers:
+            return ""
+        return self._obstacle or "the node is switching to them"
+
     async def try_entry(self, name: str, entry: dict[str, Any], file: ClusterFile | None = None) -> NodeTrial:
         """Try a controller's entry of the cluster's section. With `file`, validate it there with the options model."""
         local_node, daemon = self._local_node, self._daemon

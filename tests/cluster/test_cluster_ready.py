@@ -1,0 +1,41 @@
+"""`covey cluster wait-for ready` and its counterparts in `covey.testing`, with real daemons."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from covey.testing import running_cluster
+from support.nodes import output_schema  # noqa: F401  (validates all `run_covey` output against its schema)
+from support.nodes.fake_packages import put_controller
+
+pytestmark = pytest.mark.cluster
+
+DISCOVER = """\
+while os.path.exists({gate!r}):
+    time.sleep(0.02)
+yield covey.Found("Slow", key={{"Index": 2 if os.path.exists({gate!r} + ".opened") else 1}})
+"""
+
+
+def test_the_wait_ends_only_when_a_slow_controller_has_reported(tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    put_controller(tmp_path / "site", "slow", DISCOVER.format(gate=str(gate)))
+    with running_cluster(2, environment={"PYTHONPATH": str(tmp_path / "site")}) as cluster:
+        first, second = cluster
+        second.stop()
+        gate.touch()
+        second.start()
+        cluster.wait_online()
+
+        early = first.covey("-o", "json", "cluster", "wait-for", "ready", "--timeout", "3s")
+        assert (early.code, early.error["code"]) == (7, "core.timeout")
+        assert "n2: controller slow" in early.error["message"]
+        with pytest.raises(AssertionError, match="n2: controller slow"):
+            second.wait_ready(0.5)
+        first.wait_ready()
+
+        gate.rename(tmp_path / "gate.opened")
+        assert first.covey("-o", "json", "cluster", "wait-for", "ready").data["quorate"]
+        rows = first.call("resources", "ls", cls="Slow", of_node=2)["items"]
+        assert [row["key"] for row in rows] == [{"Index": 2}]

@@ -1,0 +1,85 @@
+"""`covey cluster wait-for ready` names the node that is not ready, and the reason."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from covey.errors import Timeout
+
+SERVERS = [{"number": 1, "state": "primary", "voter": True}]
+STATUS = {
+    "quorate": True,
+    "nodes": [{"number": number, "name": f"n{number}", "state": "online"} for number in (1, 2)],
+    "registry": {"writable": True, "phase": "writes", "servers": SERVERS},
+}
+CLASSES = {"items": [{"class": "Host", "nodes": [1, 2]}], "told": [1, 2]}
+READY = {
+    ("dcm", "cluster_status"): STATUS,
+    ("dcm", "readiness"): [],
+    ("resources", "classes"): CLASSES,
+    ("registry", "ls"): {"items": [], "more": False},
+}
+
+
+def with_registry(**fields: Any) -> dict[str, Any]:
+    return STATUS | {"registry": STATUS["registry"] | fields}
+
+
+def on_node(bus: Any, number: int, response: Any, otherwise: Any) -> Callable[[], Any]:
+    return lambda: response if bus.options[-1]["node"] == number else otherwise
+
+
+def test_a_ready_cluster_prints_its_status(covey, bus) -> None:
+    bus.responses.update(READY)
+    result = covey("cluster", "wait-for", "ready", "-o", "json")
+    assert (result.exit_code, json.loads(result.stdout)["data"]) == (0, STATUS)
+
+
+@pytest.mark.parametrize(
+    ("number", "method", "response", "reason"),
+    [
+        (2, "dcm.cluster_status", STATUS | {"quorate": False}, "it has no quorum"),
+        (2, "dcm.cluster_status", STATUS | {"nodes": STATUS["nodes"][1:]}, "it does not see n1 online"),
+        (2, "dcm.cluster_status", with_registry(writable=False, phase="reads"), "the registry is not writable (reads)"),
+        (
+            2,
+            "dcm.cluster_status",
+            with_registry(servers=[*SERVERS, {"number": 2, "state": "learner", "voter": False}]),
+            "its registry server does not vote yet",
+        ),
+        (2, "dcm.readiness", Timeout("no response"), "it cannot be checked: no response"),
+        (2, "dcm.readiness", [{"reason": "controller a failed:\nb", "failed": True}], "controller a failed: b"),
+        (1, "resources.classes", CLASSES | {"told": [1]}, "it has not received the classes of n2"),
+        (
+            1,
+            "resources.classes",
+            CLASSES | {"items": [{"class": "Host", "nodes": [1]}]},
+            "it has not received the classes of n2",
+        ),
+    ],
+)
+def test_a_timeout_names_the_node_and_the_reason(
+    number: int, method: str, response: Any, reason: str, covey, bus, monkeypatch
+) -> None:
+    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)  # No second poll fits the timeout.
+    key = tuple(method.split("."))
+    bus.responses.update(READY | {key: on_node(bus, number, response, READY[key])})
+    result = covey("cluster", "wait-for", "ready", "-o", "json")
+    assert result.exit_code == 7
+    assert json.loads(result.stdout)["error"]["message"].endswith(f"ready; last state: n{number}: {reason}")
+
+
+def test_a_timeout_during_a_check_reports_the_previous_check(covey, bus, monkeypatch) -> None:
+    async def respond_once(*_: Any, **__: Any) -> Any:
+        if bus.calls:
+            await asyncio.Event().wait()
+        bus.calls.append("cluster_status")
+        return STATUS | {"nodes": [], "reason": ""}
+
+    monkeypatch.setattr(bus, "call", respond_once)
+    result = covey("cluster", "wait-for", "ready", "--timeout", "500ms", "-o", "json")
+    assert json.loads(result.stdout)["error"]["message"].endswith("n1: it is not in a cluster")
