@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
-from covey.testing import running_cluster
+from covey.testing import run_covey, running_cluster
 from support.nodes import output_schema  # noqa: F401  (validates all `run_covey` output against its schema)
 from support.nodes.fake_packages import put_controller
 
@@ -39,3 +40,16 @@ def test_the_wait_ends_only_when_a_slow_controller_has_reported(tmp_path: Path) 
         assert first.covey("-o", "json", "cluster", "wait-for", "ready").data["quorate"]
         rows = first.call("resources", "ls", cls="Slow", of_node=2)["items"]
         assert [row["key"] for row in rows] == [{"Index": 2}]
+
+
+def test_a_lab_comes_up_and_reports_a_controller_that_has_failed(tmp_path: Path) -> None:
+    put_controller(tmp_path / "site", "broken", 'raise covey.Failed("no such device")')
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path / "site")}
+    lab = ["--dir", str(tmp_path / "lab")]
+    try:
+        up = run_covey(["lab", "up", "--nodes", "1", "--isolation", "inline", "--detach", *lab], environment)
+    finally:
+        run_covey(["lab", "down", *lab], environment)
+    assert up.code == 0, up.err
+    assert up.err.splitlines()[-1].startswith("lab: n1: controller broken failed: ")
+    assert "no such device" in up.err

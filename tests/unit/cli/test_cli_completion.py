@@ -32,6 +32,7 @@ def complete(covey, shell: str, line: str) -> set[str]:
         ("covey --state lab/n1 node mo", {"move", "modify"}),
         ("covey config check ", {"<file>"}),
         ("covey tap r", {"read"}),
+        ("covey cluster wait-for r", {"ready"}),
     ],
 )
 def test_matching_completions_are_offered(shell: str, line: str, expected: set[str], covey) -> None:
