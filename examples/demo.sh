@@ -71,7 +71,6 @@ resources:
   shopping: {class: Note, values: {Name: shopping, Text: milk}}
 END
 run cat "$dir/cluster.yaml"
-await covey resource class Note
 run covey cluster apply "$dir/cluster.yaml"
 await notes_say milk n1 n2 n3
 run covey resource ls Note
@@ -101,8 +100,7 @@ run covey cluster apply "$dir/cluster.yaml"
 
 say "Restart node 3: it rejoins, rediscovers its resources and gets the new text"
 run covey lab start 3 "${lab[@]}"
-run covey cluster wait-for members=3
-run covey cluster wait-for online
+run covey cluster wait-for ready
 run covey node ls
 run covey --state "$dir/n3" node boot-log
 await notes_say bread n1 n2 n3
