@@ -61,16 +61,24 @@ class Link:
 
 @dataclass
 class Disk:
-    """The storage of one state machine. `synced` holds the writes that survive a crash, in order."""
+    """The storage of one state machine. `synced` holds the writes that survive a crash, in order.
+
+    Each sync takes between `low` and `high` seconds. The disk writes one batch at a time, and the writes that arrive
+    meanwhile form the next.
+    """
 
     low: float = 0.0002
     high: float = 0.002
     synced: list[Any] = field(default_factory=list)
     pending: list[tuple[int, Any]] = field(default_factory=list)
-    ready_at: float = 0.0
+    busy: bool = False
+
+    def next_batch(self) -> tuple[int, int]:
+        """Return the number of the last pending write of the next batch, and how many syncs that batch takes."""
+        return self.pending[-1][0], 1
 
     def sync(self, number: int) -> Any:
-        """Make the writes up to `number` durable. Return the input for the state machine, or None."""
+        """Make the writes up to `number` durable. Return the input for the state machine."""
         self.synced += [data for write_number, data in self.pending if write_number <= number]
         self.pending = [(write_number, data) for write_number, data in self.pending if write_number > number]
         return Persisted(number)
@@ -448,6 +456,7 @@ class World:
         node.retained = {key: body for key, body in node.retained.items() if key[0] != service}
         node.births[service] += 1  # Inputs that are still on their way to the stopped machine are discarded.
         node.disks[service].crash(self.random)
+        node.disks[service].busy = False
         self._timers.pop((node.number, service), None)
         for operation in list(self._open_operations.values()):
             if (operation.node, operation.service) == (node.number, service):
@@ -532,9 +541,9 @@ class World:
             assert effect.number > self._persisted.get(key, -1), "Persist numbers must rise"
             self._persisted[key] = effect.number
             disk.pending.append((effect.number, effect.data))
-            disk.ready_at = max(disk.ready_at, self.now + self.random.uniform(disk.low, disk.high))
-            birth = node.births[service]
-            self._schedule(disk.ready_at - self.now, lambda: self._sync(node, service, birth, effect.number))
+            if not disk.busy:  # The batch starts after this step, so that it includes the step's other writes.
+                disk.busy, birth = True, node.births[service]
+                self._schedule(0.0, lambda: self._start_batch(node, service, birth))
         elif isinstance(effect, Publish):
             self.published.append(Occurrence(self.now, number, service, effect.topic, effect.body))
             if isinstance(effect.body, Message):
@@ -547,15 +556,28 @@ class World:
             for observer in self.on_notify:  # Observers run after the step, because they may stop this machine.
                 self.after(0.0, lambda h=observer: h(occurrence))  # type: ignore[misc]
 
-    def _sync(self, node: Node, service: str, birth: int, number: int) -> None:
+    def _start_batch(self, node: Node, service: str, birth: int) -> None:
         if node.births[service] != birth:
             return
-        if node.paused:
-            self._schedule(0.01, lambda: self._sync(node, service, birth, number))
+        disk = node.disks[service]
+        disk.busy = bool(disk.pending)
+        if disk.busy:
+            self._continue_batch(node, service, birth, *disk.next_batch())
+
+    def _continue_batch(self, node: Node, service: str, birth: int, number: int, syncs_left: int) -> None:
+        """Start the next sync of the batch that ends with write `number`, or report that batch after its last sync."""
+        if node.births[service] != birth:
             return
-        persisted = node.disks[service].sync(number)
-        if persisted is not None:
-            self._step(node, service, persisted)
+        disk = node.disks[service]
+        if node.paused:
+            self._schedule(0.01, lambda: self._continue_batch(node, service, birth, number, syncs_left))
+        elif syncs_left:
+            seconds = self.random.uniform(disk.low, disk.high)
+            self._schedule(seconds, lambda: self._continue_batch(node, service, birth, number, syncs_left - 1))
+        else:
+            result = disk.sync(number)
+            self._start_batch(node, service, birth)  # A writer thread does not wait for its state machine.
+            self._step(node, service, result)
 
     def _send(self, node: Node, source: Address, effect: Send) -> None:
         """Deliver a message: at once within a node, or else with the link's loss, duplication, delay and reordering."""

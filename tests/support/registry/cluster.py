@@ -28,7 +28,7 @@ from covey.errors import CoveyError, RequestExpired
 from support.registry.clients import SERVICE, Call, Clients, registers, transactions
 from support.registry.invariants import InvariantChecker
 from support.registry.reference_model import ReferenceModel
-from support.registry.simulated_disk import CORRUPT_LOG, SERVERS_KEY, ReplicaDisk
+from support.registry.simulated_disk import CORRUPT_LOG, LOCAL_SNAPSHOT_SYNCS, SERVERS_KEY, ReplicaDisk
 
 CLIENT_NODES = (21, 22)
 SETTINGS = Settings(
@@ -155,7 +155,8 @@ class RegistryCluster:
                 result = messages.SnapshotWritten(index)
             self.world.feed(node.number, SERVICE, result)
 
-        self.world.after(self.random.uniform(0.001, 0.05), finish_write)
+        sync_seconds = LOCAL_SNAPSHOT_SYNCS * self.random.uniform(disk.low, disk.high)
+        self.world.after(self.random.uniform(0.001, 0.05) + sync_seconds, finish_write)
 
     # --- faults ---
 
@@ -222,16 +223,22 @@ class RegistryCluster:
         """Let a server's disk be full for a while."""
         self._disk_fault(number, f"full disk {number}", seconds, full=True)
 
-    def slow_disk(self, number: int, low: float, high: float, seconds: float) -> None:
-        """Let a server's disk be slow for a while."""
-        self._disk_fault(number, f"slow disk {number}", seconds, low=low, high=high)
+    def slow_disk(self, number: int, low: float, high: float, seconds: float | None = None) -> None:
+        """Let each sync of a server's disk take between `low` and `high` seconds, for a while or until `heal`."""
+        self._disk_fault(number, f"slow disk {number}: {low:g} to {high:g} s per sync", seconds, low=low, high=high)
 
-    def _disk_fault(self, number: int, description: str, seconds: float, **overrides: Any) -> None:
+    def slow_disks(self, low: float, high: float, seconds: float | None = None) -> None:
+        """Slow all disks at once, as shared storage does."""
+        for number in self.disks:
+            self.slow_disk(number, low, high, seconds)
+
+    def _disk_fault(self, number: int, description: str, seconds: float | None, **overrides: Any) -> None:
         disk = self.disks[number]
         self.world.faults.append((self.world.now, description))
         defaults = {name: {"full": False, "low": 0.0002, "high": 0.002}[name] for name in overrides}
         disk.__dict__.update(overrides)
-        self.world.after(seconds, lambda: disk.__dict__.update(defaults))
+        if seconds is not None:
+            self.world.after(seconds, lambda: disk.__dict__.update(defaults))
 
     def possible_voter_sets(self) -> list[set[int]]:
         """Return every set of voters that is committed or in effect in some log, also with each learner added.

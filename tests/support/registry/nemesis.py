@@ -30,6 +30,7 @@ HOST_FAULTS: Profile = {"crash": 4, "power": 2, "restart": 4, "pause": 4, "pause
 DISK_FAULTS: Profile = {
     "damage": 6,
     "slow disk": 3,
+    "slow disks": 2,
     "full disk": 3,
     "full disks": 2,
     "power failure": 2,
@@ -42,7 +43,7 @@ PROFILES: dict[str, Profile] = {
     "disks": DISK_FAULTS,
     "mixed": {**NETWORK_FAULTS, **HOST_FAULTS, **DISK_FAULTS},
     "partial cuts": {"bridge": 4, "ring": 3, "isolate": 2, "one-way": 3, "pause the primary": 1},
-    "power": {"power failure": 5, "power": 3, "restart": 2, "slow disk": 2},
+    "power": {"power failure": 5, "power": 3, "restart": 2, "slow disk": 2, "slow disks": 1},
     "damage": {"damage": 8, "crash": 2, "isolate": 2, "pause the primary": 1, "loss": 1},
     "hand-over": {"hand over": 6, "leave": 2, "pause the primary": 2, "isolate": 2, "delay": 2, "crash": 1},
 }
@@ -155,9 +156,16 @@ class RegistryNemesis:
 
     def _slow_disk(self, duration: float) -> bool:
         if number := self._pick_server():
-            low = self.random.choice([0.01, 0.05, 0.3])
-            self.cluster.slow_disk(number, low, low * self.random.choice([2, 5]), duration)
+            self.cluster.slow_disk(number, *self._pick_sync_seconds(), duration)
         return bool(number)
+
+    def _slow_disks(self, duration: float) -> bool:
+        self.cluster.slow_disks(*self._pick_sync_seconds(), duration)
+        return True
+
+    def _pick_sync_seconds(self) -> tuple[float, float]:
+        low = self.random.choice([0.01, 0.05, 0.3])
+        return low, low * self.random.choice([2, 5])
 
     def _full_disk(self, duration: float) -> bool:
         if number := self._pick_server():
@@ -313,6 +321,7 @@ class RegistryNemesis:
         "eio": _disk_error,
         "damage": _damage,
         "slow disk": _slow_disk,
+        "slow disks": _slow_disks,
         "full disk": _full_disk,
         "full disks": _full_disks,
         "cut": _cut,

@@ -2,11 +2,15 @@
 
 `ReplicaModel` replays records independently of the product's storage code. `ReplicaDisk` can be full or corrupt, and a
 crash loses its unsynced records from a random one on. A hard state can survive although earlier entries are lost.
+
+A write takes as many syncs as in the real store, which tests/sim/test_registry_disk_timing.py verifies. No simulation
+writes enough to fill a log segment, so the log is one segment.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import takewhile
 from random import Random
 from typing import Any
 
@@ -22,6 +26,14 @@ from covey.components.registry.storage.contents import Damage, Loaded
 SERVERS_KEY = "/cluster/servers"
 NOT_SEEDED = Damage("registry", 0, "the replica's directory is missing")
 CORRUPT_LOG = Damage("registry/log-1", 117, "checksum mismatch")
+
+APPEND_SYNCS = 1
+FILE_SYNCS = 2  # A new file is synced, and so is its directory after the rename.
+INSTALLATION_SYNCS = 2 * FILE_SYNCS + 2  # The snapshot, a segment, the sync mark, and the removal of the old segment.
+LOCAL_SNAPSHOT_SYNCS = FILE_SYNCS + 1  # The log is trimmed afterwards, which syncs the mark.
+REBUILD_SYNCS = 5 * FILE_SYNCS + 2 + 3  # Five files are written, their directory is moved into place, and it is opened.
+QUARANTINE_SYNCS = 1
+CLOSE_SYNCS = 1
 
 
 def read_membership(snapshot: bytes) -> tuple[Configuration, int]:
@@ -159,6 +171,25 @@ def _is_chained(previous: bytes, data: bytes) -> bool:
     return True
 
 
+def count_syncs(batch: Iterable[bytes]) -> int:
+    """Return how many syncs an open replica needs for a batch of records."""
+    kinds = {records.kind_of(data) for data in batch}
+    syncs = FILE_SYNCS if records.HARD_STATE in kinds else 0
+    if records.SNAPSHOT in kinds:
+        syncs += INSTALLATION_SYNCS
+    elif kinds - {records.HARD_STATE}:
+        syncs += APPEND_SYNCS
+    return syncs
+
+
+class SingleServerDisk(Disk):
+    """The disk of an only server, which is never rebuilt. It keeps its writes as they are."""
+
+    def next_batch(self) -> tuple[int, int]:
+        """Return the last pending write, and the syncs of all of them together."""
+        return self.pending[-1][0], count_syncs(data for _, write in self.pending for data in write)
+
+
 class ReplicaDisk(Disk):
     """One server's disk. `on_durable` is called for each record that becomes durable."""
 
@@ -171,7 +202,28 @@ class ReplicaDisk(Disk):
         self.damage: tuple[Damage, ...] = (NOT_SEEDED,)
         self.rebuilds = 0  # How often a snapshot replaced the log.
         self.on_durable: Callable[[bytes, int], None] = lambda data, kind: None
-        self.skipped: set[int] = set()
+
+    def next_batch(self) -> tuple[int, int]:
+        """Return the last write of the next batch, and that batch's syncs. A rebuild is a batch of its own."""
+        number, write = self.pending[0]
+        if syncs := self._count_rebuild_syncs(write):
+            return number, syncs
+        batch = list(takewhile(lambda pending: not self._count_rebuild_syncs(pending[1]), self.pending))
+        return batch[-1][0], count_syncs(data for _, write in batch for data in write)
+
+    def _count_rebuild_syncs(self, write: list[bytes]) -> int:
+        """Return the syncs of a write that replaces the whole replica, or 0 for any other."""
+        snapshot = next((data for data in write if records.kind_of(data) == records.SNAPSHOT), None)
+        if snapshot is None:
+            return 0
+        if self.damage == (NOT_SEEDED,):
+            return REBUILD_SYNCS
+        if self.damage:
+            return QUARANTINE_SYNCS + REBUILD_SYNCS
+        _, generation = read_membership(bytes(snapshot))
+        if generation != self.replica.generation:
+            return CLOSE_SYNCS + QUARANTINE_SYNCS + REBUILD_SYNCS
+        return 0
 
     def make_durable(self, data: bytes) -> None:
         """Make one record durable."""
@@ -184,11 +236,7 @@ class ReplicaDisk(Disk):
 
     def sync(self, number: int) -> Any:
         """Make the writes up to `number` durable, unless the disk is full."""
-        if number in self.skipped:
-            self.skipped.discard(number)
-            return None
         if self.full:
-            self.skipped |= {write_number for write_number, _ in self.pending if write_number > number}
             self.pending = []
             return messages.DiskSpaceExhausted("no space left on device")
         for write_number, batch in self.pending:
@@ -213,7 +261,7 @@ class ReplicaDisk(Disk):
         ]
         if later_hard_states and not self.full and not self.replica.damaged and random.random() < 0.5:
             self.make_durable(random.choice(later_hard_states))
-        self.pending, self.skipped = [], set()
+        self.pending = []
 
     def corrupt(self, damage: Damage = CORRUPT_LOG) -> None:
         """Destroy the replica, so that the next start finds it damaged."""

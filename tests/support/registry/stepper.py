@@ -195,9 +195,7 @@ class Stepper:
         disk = self.disks[number]
         while disk.pending and count:
             count -= 1
-            result = disk.sync(disk.pending[0][0])
-            if result is not None:
-                self.step(number, result)
+            self.step(number, disk.sync(disk.pending[0][0]))
 
     # --- time ---
 

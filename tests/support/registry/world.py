@@ -25,6 +25,8 @@ from covey.components.registry.state import entries, records
 from covey.components.registry.storage.contents import Identity, Loaded
 from covey.errors import Compacted, CoveyError, NoQuorum, NotPrimary, ReadOnly, StaleEpoch
 
+from support.registry.simulated_disk import SingleServerDisk
+
 SERVER = 1
 CLIENT_NODES = (2, 3)
 SETTINGS = Settings(max_history_revisions=40, max_request_ids=500, watch_batch_bytes=2000, max_watches=6)
@@ -92,7 +94,7 @@ class SingleServerWorld:
         self._stopped = False
         self.world.on_step.append(self._check_step)
         server = self.world.add(SERVER, {"registry": self._make_server}, start=False)
-        server.disks["registry"].synced.append([first_record()])
+        server.disks["registry"] = SingleServerDisk(synced=[[first_record()]])
         self.start()
         for number in CLIENT_NODES:
             self.world.add(number, {"registry": self._make_discovery})
