@@ -13,8 +13,6 @@ from covey.errors import ResourceNotFound
 from covey.testing import Cluster
 from support.nodes.with_fake_dcm import free_port
 
-pytestmark = pytest.mark.system
-
 FILE = """\
 covey: 1
 controller: exec
@@ -75,6 +73,7 @@ def test_an_invalid_file_affects_only_its_classes(tmp_path: Path) -> None:
             names(node, "Fan", "unreadable()")
 
 
+@pytest.mark.system
 def test_after_a_restart_their_stored_resources_are_unreadable(tmp_path: Path) -> None:
     classes = ("Fan", "Pump", "Valve")
     for cls in classes:

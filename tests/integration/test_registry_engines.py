@@ -17,6 +17,8 @@ from support.registry.real_nodes import Servers, three_nodes
 
 pytestmark = pytest.mark.xdist_group("engines")
 
+ENGINES = ["embedded", pytest.param("etcd", marks=[pytest.mark.system, needs_etcd])]
+
 
 @pytest.fixture(scope="module")
 def etcd() -> Iterator[Etcd]:
@@ -24,7 +26,7 @@ def etcd() -> Iterator[Etcd]:
         yield cluster
 
 
-@pytest.fixture(params=["embedded", pytest.param("etcd", marks=needs_etcd)])
+@pytest.fixture(params=ENGINES)
 def section(request: pytest.FixtureRequest) -> dict[str, Any]:
     if request.param == "embedded":
         return {"engine": "embedded"}
@@ -276,7 +278,7 @@ async def test_a_backup_holds_the_keys_and_leases(registry: Registry) -> None:
     assert result.store.leases.keys_of(written["lease"]) == ["/app/a"]
 
 
-@pytest.fixture(params=["embedded", pytest.param("etcd", marks=needs_etcd)])
+@pytest.fixture(params=ENGINES)
 def three_members(request: pytest.FixtureRequest) -> Iterator[Etcd | None]:
     """Yield None for the embedded engine, or etcd members that take 5 s or more to notice that they lost quorum."""
     if request.param == "embedded":

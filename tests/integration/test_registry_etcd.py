@@ -26,7 +26,7 @@ from support.certificates import write_certificate
 from support.registry.etcd import FAST_ELECTION_FLAGS, Etcd, needs_etcd, running_etcd
 from support.registry.real_nodes import CLUSTER, Servers, three_nodes
 
-pytestmark = needs_etcd
+pytestmark = [pytest.mark.system, needs_etcd]
 
 ROOT = f"/covey/{CLUSTER}/"
 Call = Callable[..., Awaitable[Any]]

@@ -142,6 +142,7 @@ ff 00
 text: {"x" * 200}"""
 
 
+@pytest.mark.system
 @needs_tshark
 def test_tshark_shows_headers_bodies_and_damage(covey, home: Path) -> None:
     plugins = home / ".local/lib/wireshark/plugins"  # The help text names this directory.
@@ -218,7 +219,7 @@ def test_tshark_shows_headers_bodies_and_damage(covey, home: Path) -> None:
     assert older.startswith("covey message, evt dcm@1 dcm.x\n") and older.endswith("\nBody, 1 B\n1\n\n")
 
 
-@pytest.mark.slow
+@pytest.mark.system
 @needs_tshark
 def test_every_field_is_filterable_and_damage_causes_no_lua_error(covey, home: Path) -> None:
     (home / "covey.lua").write_text(covey("tap", "dissector").stdout)

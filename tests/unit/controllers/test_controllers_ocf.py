@@ -344,7 +344,6 @@ def test_config_check_deep_finds_wrong_parameters(options: Options, tmp_path: Pa
 
 
 @pytest.mark.system
-@pytest.mark.slow
 def test_on_a_node_values_arrive_as_written_and_a_hanging_monitor_fails(options: Options, tmp_path: Path) -> None:
     (tmp_path / "start").write_text("tr '\\0' '\\n' < /proc/$$/environ > environment")
     lab = Cluster(1, isolation="inline", hardware=True)

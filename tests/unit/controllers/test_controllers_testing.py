@@ -174,7 +174,7 @@ def test_controller_api_imports_no_heavy_modules() -> None:
 EXAMPLES = sorted((ROOT / "examples").glob("controller-*"))
 
 
-@pytest.mark.slow
+@pytest.mark.system
 def test_example_tests_pass() -> None:
     """This runs the examples that need no node; tests/cluster/test_examples.py installs and tests all."""
     plain = [example for example in EXAMPLES if example.name not in ("controller-certs", "controller-redis")]
