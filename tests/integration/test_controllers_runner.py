@@ -149,6 +149,9 @@ def test_hanging_import_fails_its_controller(site: Path, monkeypatch: pytest.Mon
         assert next(status for status in plugins.status() if status.name == "slow").state == "failed"
 
     run_with_bus(work)
+    # The abandoned thread holds the module's import lock, which would block the next import of that name.
+    sys.modules["made_slow"].event.set()
+    importlib.import_module("made_slow")
 
 
 def context(bus: Client, **controllers: Any) -> ComponentContext:
@@ -210,6 +213,7 @@ def test_each_controller_gets_its_options_or_reports_their_errors() -> None:
     run_with_bus(work)
 
 
+@pytest.mark.system
 def test_the_example_package_installs_and_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     shutil.copytree(EXAMPLE, source)
