@@ -72,8 +72,9 @@ $(COMPILED): | $(INSTALLED)
 	@for part in tests/unit --ignore=tests/unit; do $(BIN)/pytest -qq --collect-only $$part >/dev/null 2>&1 & done; wait
 	@touch $@
 
+# Work stealing keeps a module's tests together. Scheduling by group takes quadratic time in the number of tests.
 test: $(INSTALLED) | $(COMPILED)
-	$(BIN)/pytest -n auto --suite=fast
+	$(BIN)/pytest -n auto --dist=worksteal --suite=fast
 
 test-system: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -n auto --suite=system
@@ -81,9 +82,9 @@ test-system: $(INSTALLED) | $(COMPILED)
 explore: $(INSTALLED)
 	PYTHONPATH=tests $(BIN)/python -m explore.run $(if $(filter command line,$(origin SEED)),--seed $(SEED)) $(if $(filter command line,$(origin DURATION)),--duration $(DURATION))
 
-# These tests seldom wait, so they need few workers. The report names any test that should be marked as slow.
+# The report names any test that should be marked as slow.
 test-quick: $(INSTALLED)
-	$(BIN)/pytest -q -n $$(($$(nproc) + 1)) --dist=worksteal -m 'not slow and not hypothesis' \
+	$(BIN)/pytest -q -n auto --dist=worksteal --suite=fast -m 'not slow and not hypothesis' \
 		--durations=5 --durations-min=2 tests/unit
 
 # For a release without the extra `etcd`, pip only warns.

@@ -57,6 +57,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=list(SUITE_MARKERS), help="run only this suite; each test is in exactly one")
 
 
+@functools.cache
 def default_suite(path: Path) -> str:
     return "system" if any(map(path.is_relative_to, SYSTEM_DIRECTORIES)) else "fast"
 
@@ -96,24 +97,21 @@ def pytest_xdist_auto_num_workers() -> int:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if suite := config.getoption("suite"):
+    suite = config.getoption("suite")
+    if suite is not None:
         config.hook.pytest_deselected(items=[item for item in items if suite_of(item) != suite])
         items[:] = [item for item in items if suite_of(item) == suite]
-    if hasattr(config, "workerinput"):
+    if suite == "system" and hasattr(config, "workerinput"):
         spread_directories(items)
 
 
 def spread_directories(items: list[pytest.Item]) -> None:
-    """Spread each directory over a parallel run, so that tests that wait overlap with tests that compute.
-
-    The quick unit tests come last. They are short, so they keep the CPUs busy while the long tests end.
-    """
+    """Spread each directory over a parallel run, so that tests that wait overlap with tests that compute."""
     directories = defaultdict(list)
     for item in items:
-        directory = item.nodeid.removeprefix("tests/").partition("/")[0]
-        directories["slow" if item.get_closest_marker("slow") else directory].append(item)
+        directories[item.nodeid.removeprefix("tests/").partition("/")[0]].append(item)
     positions = {
-        item: 1.0 if name == "unit" else LAST_START.get(name, 1.0) * index / len(members)
+        item: LAST_START.get(name, 1.0) * index / len(members)
         for name, members in directories.items()
         for index, item in enumerate(members)
     }

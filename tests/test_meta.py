@@ -45,10 +45,26 @@ def parse_source(path: Path) -> ast.Module:
     return ast.parse((ROOT / path).read_text())
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _free_syntax_trees() -> Iterator[None]:
+    """The trees have a million objects, which would slow down every later garbage collection."""
+    yield
+    parse_source.cache_clear()
+
+
+def walk_statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the statements below a node. Unlike `ast.walk`, skip the expressions, which are most of a tree."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.stmt | ast.excepthandler | ast.match_case):
+            yield child
+            yield from walk_statements(child)
+
+
 @cache
 def list_imports(path: Path) -> list[tuple[int, str]]:
     """Return (line, absolute dotted name) of every import of a source file; `from . import x` gives the module x."""
-    return [(node.lineno, name) for node in ast.walk(parse_source(path)) for name in imported_names(path, node)]
+    statements = walk_statements(parse_source(path))
+    return [(node.lineno, name) for node in statements for name in imported_names(path, node)]
 
 
 def imported_names(path: Path, node: ast.AST) -> list[str]:

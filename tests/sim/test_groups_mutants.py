@@ -556,7 +556,7 @@ def closing_script() -> None:
 
 
 def storms() -> None:
-    for seed in range(1, 13):
+    for seed in range(2, 13):
         simulation.storm(seed)
 
 

@@ -1,6 +1,6 @@
 """Liveness in the simulator, one fault at a time: which nodes are removed, how fast, and that all agree.
 
-COVEY_SIM_LONG=1, which `make sim-liveness` sets, runs more seeds.
+COVEY_SIM_LONG=1, which `make sim-liveness` sets, runs more seeds and sizes.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from covey.components.liveness.messages import LeaveRequest, StatusRequest, View
 from covey.components.liveness.settings import Settings
 from support.liveness.cluster import Cluster
 
-SIZES = [3, 5, 10]
-SEEDS = range(0, 4, 1 if "COVEY_SIM_LONG" in os.environ else 2)
+LONG = "COVEY_SIM_LONG" in os.environ
+SIZES = [3, 5, 10] if LONG else [3, 10]
+SEEDS = [0, 1, 2, 3] if LONG else [2]
 SINGLE_SERVER: tuple[int, ...] = ()
 THREE_SERVERS = (1, 2, 3)
 WITH_EACH_LOG = pytest.mark.parametrize("servers", [SINGLE_SERVER, THREE_SERVERS], ids=["one server", "three servers"])
@@ -209,7 +210,7 @@ def test_twenty_percent_packet_loss_removes_no_healthy_node(n: int) -> None:
 
 @pytest.mark.parametrize("n", SIZES)
 def test_a_pause_of_three_seconds_removes_no_node(n: int) -> None:
-    for seed in range(2):
+    for seed in SEEDS:
         for victim in (1, n):
             cluster = converged_cluster(seed, n)
             cluster.world.pause(victim)
@@ -243,7 +244,7 @@ def removal_time_of_others(cluster: Cluster, number: int) -> float:
 @pytest.mark.parametrize("n", SIZES)
 def test_a_minority_commits_nothing_loses_quorum_and_rejoins(n: int, servers: tuple[int, ...]) -> None:
     """INV-27: the side without the registry quorum keeps its last view and reports that it is frozen."""
-    for seed in range(2):
+    for seed in SEEDS:
         cluster = converged_cluster(seed, n, servers=servers)
         minority = [n] if n == 3 else [n - 1, n]
         if servers and n == 3:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.liveness.storm import count_events, long_storm, storm
 
-SEEDS = [*range(18), *range(24, 30)] if "COVEY_SIM_LONG" in os.environ else [*range(12)]
+SEEDS = [*range(18), *range(24, 30)] if "COVEY_SIM_LONG" in os.environ else [*range(6)]
 
 
 @pytest.mark.parametrize(

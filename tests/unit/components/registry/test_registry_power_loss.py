@@ -348,7 +348,8 @@ def test_a_batch_that_does_not_fit_leaves_no_trace(tmp_path: Path, kind: str, se
     batch, after = generator.batch(log, *[kind for kind in OPERATIONS[kind](generator) if kind != generator.vote])
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
     rejections = 0
-    for free_bytes in itertools.count(0, 23):
+    # Coarser steps are enough for the space that a segment reserves beyond the batch.
+    for free_bytes in itertools.chain(range(0, 4096, 23), itertools.count(4096, 997)):
         power = Power(directory, Random(free_bytes))
         power.free_bytes = free_bytes
         with power.watching():
