@@ -11,7 +11,6 @@ from pathlib import Path
 import covey
 import pytest
 from covey.cli.lab.processes import daemon_processes
-from covey.errors import InvalidFile
 from support.failover.flags import failover, findings, handed, has_guard, kill_guard, run_on_second
 from support.waiting import block_until
 
@@ -61,34 +60,6 @@ def test_adoption_moves_pause_and_node_offline_keep_one_owner(start_flags) -> No
     block_until(lambda: not first.call("registry", "ls", prefix="/failover/")["items"], "the keys to be deleted")
 
 
-def test_a_failing_service_restarts_then_moves_and_a_failed_stop_blocks_it(start_flags) -> None:
-    flags = start_flags(2)
-    first, _ = flags.cluster
-    failover(first, "define", flags.file(restarts=1, monitor="100ms", lease="10m"))
-    flags.wait(first, "running", "n1")
-    flags.wait_standby(first, "n2")
-    flags.journal()
-    (flags.folder / "on" / "n1.b").unlink()
-    flags.wait_for_row(first, lambda row: (row["state"], row["failures"]) == ("running", 1))
-    assert flags.journal() == handed("n1", "n1")
-    (flags.folder / "on" / "n1.a").unlink()
-    flags.wait(first, "running", "n2")
-    assert flags.journal() == handed("n1", "n2")
-    assert "monitor of Flag a: Running is false" in first.covey("failover", "move", "web", "--to", "n1").err
-
-    failover(first, "clear", "web")
-    flags.wait_standby(first, "n1")
-    (flags.folder / "refuse-stop.n2.b").touch()
-    refused = first.covey("failover", "move", "web", "--to", "n1")
-    assert refused.code == 1 and "a stop failed on n2: stop of Flag b" in refused.err and "it is stuck" in refused.err
-    assert "doctor.failover_blocked" in findings(first)
-    assert flags.active == ["n2.b"]
-    for name in ("refuse-stop.n2.b", "on/n2.b"):
-        (flags.folder / name).unlink()
-    failover(first, "clear", "web")
-    flags.wait(first, "running", "n1")
-
-
 def test_a_killed_node_stops_and_is_fenced_before_the_takeover(start_flags, tmp_path: Path) -> None:
     device = tmp_path / "watchdog"
     device.touch()
@@ -127,32 +98,6 @@ def test_a_hung_daemon_loses_its_service_in_time(start_flags) -> None:
             os.kill(process.pid, signal.SIGCONT)
     flags.wait_standby(first, "n2")
     assert flags.journal() == handed("n2", "n1")
-
-
-def test_bad_definitions_are_refused_with_their_positions(start_flags) -> None:
-    flags = start_flags(1)
-    (node,) = flags.cluster
-    assert failover(node, "ls") == []
-    flag = {"class": "Flag", "key": "a"}
-    for settings, message in (
-        ({"lease": "10s", "stop_timeout": "30s"}, "a stop time of 30s does not fit in a lease of 10s"),
-        ({"lease": "5s"}, "use a lease of at least 8s"),
-        ({"nodes": ["n7"]}, "there is no node named 'n7'"),
-        ({"resources": []}, "resources"),
-        ({"resources": [flag, flag]}, "Flag a already belongs to the service web"),
-        ({"resources": [flag | {"class": "Flog"}]}, "did you mean Flag?"),
-        ({"resources": [flag | {"key": "c"}]}, "there is no Flag 'c'"),
-        ({"resources": [flag | {"stop": "Halt"}]}, "the class Flag has no action Halt"),
-        ({"resources": [flag | {"running": "Runing"}]}, "Runing"),
-    ):
-        with pytest.raises(InvalidFile, match=r"web\.yaml:1:\d+") as refused:
-            node.call("dcm", "cluster_apply", text=Path(flags.file(**settings)).read_text(), file="web.yaml")
-        assert message in refused.value.message
-    assert node.call("dcm", "cluster_apply", text=Path(flags.file()).read_text(), plan=True)["changed"]
-    assert node.call("registry", "status")["format"] == 1, "neither a refused file nor a plan grants a lease"
-    assert node.covey("failover", "why", "web").code == 4
-    failover(node, "define", flags.file(resources=[flag | {"running": "Running == true"}], stop_timeout="1m"))
-    assert flags.wait(node, "running", "n1")["lease_s"] == 120
 
 
 def test_a_new_guard_that_cannot_load_the_controller_blocks_the_service(start_flags) -> None:
@@ -204,6 +149,8 @@ def test_node_move_stops_the_service_before_the_node_leaves(start_flags) -> None
         second.wait_up()
         node.define(second, name="n2")
         second.wait_online()
+    for node in (first, second):
+        node.wait_ready()
     run_on_second(flags, "1m")  # if the host is too busy for a hand-over, the lease must expire
 
     assert second.covey("node", "move", "--to", "B").code == 0
@@ -308,3 +255,14 @@ def test_a_renamed_service_waits_for_the_stop_under_its_old_name(start_flags) ->
     second.start()
     flags.wait(first, "running", "n1", "www")
     assert flags.active == ["n1.a", "n1.b"]
+
+
+def test_no_manual_start_runs_on_a_node_that_cannot_reach_the_registry(start_flags) -> None:
+    flags = start_flags(2)
+    server, standby = flags.cluster
+    failover(server, "define", flags.file(nodes=["n1", "n2"], lease="1m"))
+    flags.wait(server, "running", "n1")
+    server.kill()
+    start = ("resource", "run", "Flag", "a", "Start", "--node", "n2", "--timeout", "20s", "-o", "json")
+    block_until(lambda: standby.covey(*start).code == 6, "the loss of quorum")
+    assert "n2.a" not in flags.active

@@ -1,16 +1,15 @@
-"""Stops that hang, fail or have no effect, changed settings, and the operator's commands, on real daemons."""
+"""Stops that hang, fail or have no effect, and changed settings, on real daemons."""
 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 from pathlib import Path
 
 import psutil
 import pytest
 from covey.components.failover.processes import delegated_cgroup
-from support.failover.flags import Flags, failover, findings, handed, has_guard, kill_guard, run_on_second
+from support.failover.flags import Flags, events, failover, findings, has_guard, kill_guard, run_on_second
 from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
@@ -56,10 +55,6 @@ def start_daemon_service(start_flags, stop_script, **settings):
     flags.cluster.up()
     run_on_second(flags, resources=DB, **settings)
     return flags, psutil.Process(int((flags.folder / "n2.pid").read_text()))
-
-
-def events(flags):
-    return [(event["node"], event["event"]) for event in failover(flags.cluster[1], "history", "web")]
 
 
 needs_cgroups = pytest.mark.skipif(delegated_cgroup() is None, reason="needs a cgroup that this user can divide")
@@ -122,86 +117,6 @@ def test_a_service_that_is_restarted_by_hand_during_a_pause_counts_as_unprotecte
         assert "was not started by this guard" in " ".join(flags.wait(first, "running", "n2")["explanation"])
 
 
-def test_a_failed_stop_is_fenced_but_not_after_a_mere_stop(start_flags):
-    flags = start_flags(2)
-    first, second = flags.cluster
-    script = f"cd {flags.folder} && rm on/$1.* && echo fence $1 >>journal"
-    run_on_second(flags, fence=["sh", "-c", script, "sh", "{node}"])
-    (flags.folder / "refuse-stop.n2.b").touch()
-    assert first.covey("failover", "stop", "web").code == 1
-    assert first.covey("failover", "start", "web").code == 1
-    assert "an operator asked only for a stop" in first.covey("failover", "why", "web").out
-    assert flags.journal() == ["stop n2.a"]
-
-    failover(first, "clear", "web")
-    flags.wait(first, "running", "n2")
-    flags.wait_standby(first, "n1")
-    flags.journal()
-    assert failover(second, "move", "web", "--to", "n1")["state"] == "running"
-    assert flags.journal() == ["stop n2.a", "fence n2", "start n1.a", "start n1.b"]
-    block_until(lambda: ("n1", "fenced") in events(flags))
-
-
-def test_stop_start_standby_append_and_history(start_flags):
-    flags = start_flags(2)
-    first, second = flags.cluster
-    only_a = [{"class": "Flag", "key": "a"}]
-    run_on_second(flags, resources=only_a)
-    failover(first, "define", flags.file(nodes=["n2", "n1"], lease="10m"))
-    block_until(lambda: flags.active == ["n2.a", "n2.b"])
-    flags.wait(first, "running", "n2")
-    assert flags.journal() == ["start n2.b"]
-
-    assert (failover(first, "stop", "web")["state"], flags.active) == ("stopped", [])
-    assert first.covey("failover", "move", "web", "--to", "n1").code == 5
-    failover(first, "clear")
-    assert findings(first) == {"doctor.failover_stopped"}
-    assert failover(second, "start", "web")["node"] == "n2"
-    flags.journal()
-
-    assert [(row["state"], row["node"]) for row in failover(first, "standby", "2")] == [("running", "n1")]
-    assert flags.journal() == handed("n2", "n1")
-    assert "n2 cannot run it: it is in standby." in failover(first, "why", "web")["explanation"]
-    assert "doctor.failover_standby" in findings(first)
-    failover(second, "unstandby", "n2")
-    row = flags.wait_for_row(first, lambda row: "n2 can run it after a planned move." in row["explanation"])
-    assert row["node"] == "n1" and "a small third host will do as a witness" in row["explanation"][-1]
-
-    block_until(lambda: events(flags)[-1] == ("n1", "started") and events(flags).count(("n2", "stopped")) >= 2)
-    history = failover(first, "history")
-    commands = [event["detail"] for event in history if event["event"] == "command"]
-    assert commands == [f"{command}, by uid {os.getuid()}" for command in ("stop", "clear", "start", "standby n2")]
-    assert events(flags).count(("n2", "stopped")) == 2
-
-
-def test_requirements_and_checked_resources(start_flags):
-    flags = start_flags(2)
-    first, _ = flags.cluster
-    for name in ("n1.link", "n2.link", "n2.query", "n1.query"):
-        (flags.folder / "on" / name).touch()
-    settings = {
-        "resources": [{"class": "Flag", "key": "a"}, {"class": "Flag", "key": "query", "check_only": True}],
-        "requires": [{"class": "Flag", "key": "link", "when": "Running"}],
-        "failures": 100,
-        "monitor": "1s",
-    }
-    run_on_second(flags, **settings)
-    dumped = first.covey("cluster", "dump", "-o", "json").data["failover"]["web"]
-    assert {name: dumped[name] for name in settings} == settings
-
-    (flags.folder / "on" / "n2.query").unlink()
-    assert "Flag query" in flags.wait(first, "failing", "n2")["reason"]
-    assert "doctor.failover_down" in findings(first)
-    (flags.folder / "on" / "n2.query").touch()
-    assert (flags.wait(first, "running", "n2")["failures"], flags.journal()) == (0, [])
-
-    run_on_second(flags, **settings | {"failures": 2})
-    (flags.folder / "on" / "n2.link").unlink()
-    explanation = flags.wait(first, "running", "n1")["explanation"]
-    assert "n2 cannot run it: a requirement is not met there (Flag link: `Running` is false)." in explanation
-    assert flags.journal() == ["stop n2.a", "start n1.a"]
-
-
 def test_a_service_stops_with_the_old_controller_and_starts_with_the_reloaded_one(start_flags):
     flags = start_flags(2)
     first, _ = flags.cluster
@@ -243,8 +158,7 @@ def test_a_new_guard_stops_an_agent_with_the_parameters_that_it_was_started_with
         return result.data["changed"]
 
     configure("old")
-    show = ("resource", "show", "OcfHeartbeatDummy", "d", "--node")
-    block_until(lambda: all(first.covey(*show, node.name).code == 0 for node in flags.cluster))
+    flags.cluster.wait_ready()
     resources = [{"class": "OcfHeartbeatDummy", "key": "d"}]
     difference = "d has other optional settings than on n2 (state)"
     file = flags.file(nodes=["n2", "n1"], resources=resources, lease="1m")

@@ -39,7 +39,7 @@ TESTED_ELSEWHERE = {
     "registry.locks": "cluster/test_cluster_locks.py",
     **{f"lease.{verb}": "cluster/test_cluster_locks.py" for verb in ("grant", "renew", "revoke", "show", "ls")},
     **{f"failover.{verb}": "cluster/test_cluster_failover.py" for verb in FAILOVER},
-    **{f"failover.{verb}": "cluster/test_cluster_failover_safety.py" for verb in FAILOVER_OPERATIONS},
+    **{f"failover.{verb}": "integration/test_failover_commands.py" for verb in FAILOVER_OPERATIONS},
     "lab.run": "cluster/test_examples.py",
     "registry.offline": "cluster/test_cluster_servers.py",
     "registry.online": "cluster/test_cluster_servers.py",
@@ -59,6 +59,7 @@ SETUP_COMMANDS = """\
 cluster define lab
 cluster wait-for online
 node define $joining --wait
+cluster wait-for ready
 """.splitlines()
 
 BACKGROUND_COMMANDS = """\
@@ -241,8 +242,6 @@ def test_output_of_every_command_matches_its_schema(nodes: Callable[..., Cluster
         return result.exit_code
 
     codes = {line: run(line) for line in SETUP_COMMANDS}
-    for node in cluster:
-        node.wait_discovered()
     with ThreadPoolExecutor() as threads:
         background = {line: threads.submit(first.covey, *words(line), timeout=120) for line in BACKGROUND_COMMANDS}
         db = first.wait("a member", lambda group: group["members"], ask=("groups", "show"), name="db")

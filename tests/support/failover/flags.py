@@ -1,4 +1,4 @@
-"""Real nodes with the `exec` class Flag, whose resources are files, and a journal of their starts and stops."""
+"""Nodes with the `exec` class Flag, whose resources are files, and a journal of their starts and stops."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 
 import psutil
 from covey.components.failover.processes import kill_processes, service_cgroup
-from covey.testing import Cluster, Node
+from covey.testing import Cluster, HostedCluster, Node
 
 from support.waiting import block_until
 
@@ -49,29 +49,17 @@ $2 "on/$flag" && echo "$1 $flag" >>journal
 """
 
 
-class Flags:
-    """A cluster that has the resources Flag a, b, link and query on every node."""
+class FlagResources:
+    """The files of the resources Flag a, b, link and query, and waits for a service that consists of them."""
 
-    def __init__(
-        self, cluster: Cluster, options: dict[int, dict[str, Any]] | None = None, without: Container[int] = ()
-    ) -> None:
-        """`cluster` was made with `hardware=True` and is not started. `options` are the component's, by node.
+    cluster: Cluster | HostedCluster
 
-        The nodes numbered in `without` get no Flag resources, and a file that the last release can read.
-        """
-        self.cluster, self.folder = cluster, cluster.folder
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
         (self.folder / "on").mkdir()
         (self.folder / "journal").touch()
         (self.folder / "flag.yaml").write_text(CLASS)
         (self.folder / "flag.sh").write_text(SCRIPT)
-        off = {name: {"enabled": False} for name in ("adapter", "filesystem", "network", "process", "service")}
-        for node in (one for one in cluster if one.number not in without):
-            sections = {
-                "controllers": {**off, "exec": {"options": {"files": ["flag.yaml"]}}},
-                "components": {"failover": {"options": (options or {}).get(node.number, {})}},
-            }
-            with node.file.open("a") as file:
-                file.writelines(f"{name}: {json.dumps(section)}\n" for name, section in sections.items())
 
     def file(self, name: str = "web", /, **settings: Any) -> str:
         """Write a definition of a service, and return its path."""
@@ -110,6 +98,28 @@ class Flags:
             prefix="/failover/members/",
         )
 
+
+class Flags(FlagResources):
+    """Real daemons that have the resources on every node."""
+
+    def __init__(
+        self, cluster: Cluster, options: dict[int, dict[str, Any]] | None = None, without: Container[int] = ()
+    ) -> None:
+        """`cluster` was made with `hardware=True` and is not started. `options` are the component's, by node.
+
+        The nodes numbered in `without` get no Flag resources, and a file that the last release can read.
+        """
+        super().__init__(cluster.folder)
+        self.cluster = cluster
+        off = {name: {"enabled": False} for name in ("adapter", "filesystem", "network", "process", "service")}
+        for node in (one for one in cluster if one.number not in without):
+            sections = {
+                "controllers": {**off, "exec": {"options": {"files": ["flag.yaml"]}}},
+                "components": {"failover": {"options": (options or {}).get(node.number, {})}},
+            }
+            with node.file.open("a") as file:
+                file.writelines(f"{name}: {json.dumps(section)}\n" for name, section in sections.items())
+
     def power_off(self, node: Node) -> None:
         """End a node, its guard and its resources."""
         if node.ended is None:
@@ -133,6 +143,11 @@ def failover(node: Node, *words: str) -> Any:
     return node.covey("failover", *words, "-o", "json").data
 
 
+def events(flags: FlagResources) -> list[tuple[str, str]]:
+    """Return the node and kind of each event in the history of the service web."""
+    return [(event["node"], event["event"]) for event in failover(flags.cluster[1], "history", "web")]
+
+
 def findings(node: Node) -> set[str]:
     """Return the codes of failover's findings, without the one that depends on the user who runs the tests."""
     listed = [each for each in node.call("dcm", "doctor", timeout=60) if "Delegate=yes" not in each["message"]]
@@ -143,7 +158,7 @@ def handed(source: str, target: str) -> list[str]:
     return [f"stop {source}.b", f"stop {source}.a", f"start {target}.a", f"start {target}.b"]
 
 
-def run_on_second(flags: Flags, lease: str = "10m", **settings: object) -> None:
+def run_on_second(flags: FlagResources, lease: str = "10m", **settings: object) -> None:
     failover(flags.cluster[1], "define", flags.file(nodes=["n2", "n1"], lease=lease, **settings))
     flags.wait(flags.cluster[1], "running", "n2")
     flags.wait_standby(flags.cluster[1], "n1")

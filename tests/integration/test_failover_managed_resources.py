@@ -1,38 +1,36 @@
-"""Manual changes to the resources of a failover service, on real daemons."""
+"""Manual changes to the resources of a failover service, on in-process nodes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import closing
-from typing import Any
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from covey import errors
-from covey.testing import Cluster, Node
-from support.failover.flags import Flags
+from covey.testing import Answer, clock, cluster
+from support.failover.hosted_flags import HostedFlags, start_flags
 from support.nodes.fake_packages import put_package
-from support.waiting import block_until
+from support.nodes.hosted_commands import CommandNode
 
-pytestmark = pytest.mark.cluster
+__all__ = ["clock", "cluster", "start_flags"]  # fixtures
 
 
 @pytest.fixture
-def flags(nodes: Callable[..., Cluster]) -> Iterator[Flags]:
+def flags(start_flags: Callable[..., HostedFlags]) -> HostedFlags:
     """Two nodes, with the service `web` running on n1. Its only resource is Flag a, in the NAME=VALUE form."""
-    with closing(Flags(nodes(2, isolation="inline", hardware=True))) as flags:
-        flags.cluster.up()
-        file = flags.file(nodes=["n1", "n2"], lease="1m", resources=[{"class": "Flag", "key": "Name=a"}])
-        assert flags.cluster[1].covey("failover", "define", file).code == 0
-        flags.wait(flags.cluster[1], "running", "n1")
-        flags.journal()
-        yield flags
+    flags = start_flags(2)
+    file = flags.file(nodes=["n1", "n2"], lease="1m", resources=[{"class": "Flag", "key": "Name=a"}])
+    assert flags.cluster[1].covey("failover", "define", file).code == 0
+    flags.wait(flags.cluster[1], "running", "n1")
+    flags.journal()
+    return flags
 
 
-def run_action(caller: Node, action: str, target: Node, *options: str, key: str = "a") -> Any:
+def run_action(caller: CommandNode, action: str, target: CommandNode, *options: str, key: str = "a") -> Answer:
     return caller.covey("resource", "run", "Flag", key, action, "--node", target.name, *options, "-o", "json")
 
 
-def test_changes_are_refused_from_any_node_unless_they_are_forced(flags: Flags) -> None:
+def test_changes_are_refused_from_any_node_unless_they_are_forced(flags: HostedFlags) -> None:
     owner, standby = flags.cluster
     for refused in (
         run_action(owner, "Start", standby),
@@ -57,7 +55,7 @@ def test_changes_are_refused_from_any_node_unless_they_are_forced(flags: Flags) 
     assert "resource.managed" in [entry["outcome"] for entry in audited]
 
 
-def test_a_pause_allows_maintenance_on_its_node_until_it_is_resumed(flags: Flags) -> None:
+def test_a_pause_allows_maintenance_on_its_node_until_it_is_resumed(flags: HostedFlags) -> None:
     owner, standby = flags.cluster
     assert owner.covey("failover", "pause", "web").code == 0
     owner.wait("the guard to release it", lambda member: member["value"]["services"]["web"].get("phase") == "found",
@@ -75,7 +73,7 @@ def test_a_pause_allows_maintenance_on_its_node_until_it_is_resumed(flags: Flags
 
 
 UNITS = {
-    "covey_units/__init__.py": """\
+    "covey_managed_units/__init__.py": """\
         import covey
 
         UNITS = {
@@ -103,7 +101,7 @@ UNITS = {
             def stop(self, resource):
                 pass
         """,
-    "covey_units/units.yaml": """\
+    "covey_managed_units/units.yaml": """\
         covey: 1
         controller: units
         classes:
@@ -121,22 +119,16 @@ UNITS = {
 }
 
 
-def test_a_unit_is_protected_under_its_short_name_its_aliases_and_its_umbrella(nodes: Callable[..., Cluster]) -> None:
-    with closing(Flags(nodes(1, isolation="inline", hardware=True))) as flags:
-        (node,) = flags.cluster
-        put_package(flags.folder / "site", "covey-units", UNITS, {"units": "covey_units:Units"})
-        node.environment["PYTHONPATH"] = str(flags.folder / "site")
-        flags.cluster.up()
-        resources = [{"class": "Service", "key": key} for key in ("nginx", "mysql", "postgresql@15-main")]
-        assert node.covey("failover", "define", flags.file(resources=resources)).code == 0
-        for unit in ("nginx", "mariadb", "postgresql"):
-            with pytest.raises(errors.ResourceManaged):
-                node.call("resources", "run", cls="Service", key=f"{unit}.service", action="Start")
-        node.call("resources", "run", cls="Service", key="cron.service", action="Start")
-
-
-def test_nothing_runs_on_a_node_that_cannot_reach_the_registry(flags: Flags) -> None:
-    server, standby = flags.cluster
-    server.kill()
-    block_until(lambda: run_action(standby, "Start", standby, "--timeout", "20s").code == 6, "the loss of quorum")
-    assert "n2.a" not in flags.active
+def test_a_unit_is_protected_under_its_short_name_its_aliases_and_its_umbrella(
+    start_flags: Callable[..., HostedFlags], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_package(tmp_path / "site", "covey-units", UNITS, {"units": "covey_managed_units:Units"})
+    monkeypatch.syspath_prepend(tmp_path / "site")
+    flags = start_flags(1, units={})
+    (node,) = flags.cluster
+    resources = [{"class": "Service", "key": key} for key in ("nginx", "mysql", "postgresql@15-main")]
+    assert node.covey("failover", "define", flags.file(resources=resources)).code == 0
+    for unit in ("nginx", "mariadb", "postgresql"):
+        with pytest.raises(errors.ResourceManaged):
+            node.call("resources", "run", cls="Service", key=f"{unit}.service", action="Start")
+    node.call("resources", "run", cls="Service", key="cron.service", action="Start")

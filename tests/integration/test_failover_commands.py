@@ -1,0 +1,149 @@
+"""Failover definitions, failing resources and the operator's commands, on in-process nodes."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from covey.errors import InvalidFile
+from covey.testing import clock, cluster
+from support.failover.flags import events, failover, findings, handed, run_on_second
+from support.failover.hosted_flags import start_flags
+
+__all__ = ["clock", "cluster", "start_flags"]  # fixtures
+
+
+def test_bad_definitions_are_refused_with_their_positions(start_flags) -> None:
+    flags = start_flags(1)
+    (node,) = flags.cluster
+    assert failover(node, "ls") == []
+    flag = {"class": "Flag", "key": "a"}
+    for settings, message in (
+        ({"lease": "10s", "stop_timeout": "30s"}, "a stop time of 30s does not fit in a lease of 10s"),
+        ({"lease": "5s"}, "use a lease of at least 8s"),
+        ({"nodes": ["n7"]}, "there is no node named 'n7'"),
+        ({"resources": []}, "resources"),
+        ({"resources": [flag, flag]}, "Flag a already belongs to the service web"),
+        ({"resources": [flag | {"class": "Flog"}]}, "did you mean Flag?"),
+        ({"resources": [flag | {"key": "c"}]}, "there is no Flag 'c'"),
+        ({"resources": [flag | {"stop": "Halt"}]}, "the class Flag has no action Halt"),
+        ({"resources": [flag | {"running": "Runing"}]}, "Runing"),
+    ):
+        with pytest.raises(InvalidFile, match=r"web\.yaml:1:\d+") as refused:
+            node.call("dcm", "cluster_apply", text=Path(flags.file(**settings)).read_text(), file="web.yaml")
+        assert message in refused.value.message
+    assert node.call("dcm", "cluster_apply", text=Path(flags.file()).read_text(), plan=True)["changed"]
+    assert node.call("registry", "status")["format"] == 1, "neither a refused file nor a plan grants a lease"
+    assert node.covey("failover", "why", "web").code == 4
+    failover(node, "define", flags.file(resources=[flag | {"running": "Running == true"}], stop_timeout="1m"))
+    assert flags.wait(node, "running", "n1")["lease_s"] == 120
+
+
+def test_a_failing_service_restarts_then_moves_and_a_failed_stop_blocks_it(start_flags) -> None:
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    failover(first, "define", flags.file(restarts=1, monitor="100ms", lease="10m"))
+    flags.wait(first, "running", "n1")
+    flags.wait_standby(first, "n2")
+    flags.journal()
+    (flags.folder / "on" / "n1.b").unlink()
+    flags.wait_for_row(first, lambda row: (row["state"], row["failures"]) == ("running", 1))
+    assert flags.journal() == handed("n1", "n1")
+    (flags.folder / "on" / "n1.a").unlink()
+    flags.wait(first, "running", "n2")
+    assert flags.journal() == handed("n1", "n2")
+    assert "monitor of Flag a: Running is false" in first.covey("failover", "move", "web", "--to", "n1").err
+
+    failover(first, "clear", "web")
+    flags.wait_standby(first, "n1")
+    (flags.folder / "refuse-stop.n2.b").touch()
+    refused = first.covey("failover", "move", "web", "--to", "n1")
+    assert refused.code == 1 and "a stop failed on n2: stop of Flag b" in refused.err and "it is stuck" in refused.err
+    assert "doctor.failover_blocked" in findings(first)
+    assert flags.active == ["n2.b"]
+    for name in ("refuse-stop.n2.b", "on/n2.b"):
+        (flags.folder / name).unlink()
+    failover(first, "clear", "web")
+    flags.wait(first, "running", "n1")
+
+
+def test_a_failed_stop_is_fenced_but_not_after_a_mere_stop(start_flags) -> None:
+    flags = start_flags(2)
+    first, second = flags.cluster
+    script = f"cd {flags.folder} && rm on/$1.* && echo fence $1 >>journal"
+    run_on_second(flags, fence=["sh", "-c", script, "sh", "{node}"])
+    (flags.folder / "refuse-stop.n2.b").touch()
+    assert first.covey("failover", "stop", "web").code == 1
+    assert first.covey("failover", "start", "web").code == 1
+    assert "an operator asked only for a stop" in first.covey("failover", "why", "web").out
+    assert flags.journal() == ["stop n2.a"]
+
+    failover(first, "clear", "web")
+    flags.wait(first, "running", "n2")
+    flags.wait_standby(first, "n1")
+    flags.journal()
+    assert failover(second, "move", "web", "--to", "n1")["state"] == "running"
+    assert flags.journal() == ["stop n2.a", "fence n2", "start n1.a", "start n1.b"]
+    first.wait("the history", lambda _: ("n1", "fenced") in events(flags))
+
+
+def test_stop_start_standby_append_and_history(start_flags) -> None:
+    flags = start_flags(2)
+    first, second = flags.cluster
+    only_a = [{"class": "Flag", "key": "a"}]
+    run_on_second(flags, resources=only_a)
+    failover(first, "define", flags.file(nodes=["n2", "n1"], lease="10m"))
+    first.wait("the added resource", lambda _: flags.active == ["n2.a", "n2.b"])
+    flags.wait(first, "running", "n2")
+    assert flags.journal() == ["start n2.b"]
+
+    assert (failover(first, "stop", "web")["state"], flags.active) == ("stopped", [])
+    assert first.covey("failover", "move", "web", "--to", "n1").code == 5
+    failover(first, "clear")
+    assert findings(first) == {"doctor.failover_stopped"}
+    assert failover(second, "start", "web")["node"] == "n2"
+    flags.journal()
+
+    assert [(row["state"], row["node"]) for row in failover(first, "standby", "2")] == [("running", "n1")]
+    assert flags.journal() == handed("n2", "n1")
+    assert "n2 cannot run it: it is in standby." in failover(first, "why", "web")["explanation"]
+    assert "doctor.failover_standby" in findings(first)
+    failover(second, "unstandby", "n2")
+    row = flags.wait_for_row(first, lambda row: "n2 can run it after a planned move." in row["explanation"])
+    assert row["node"] == "n1" and "a small third host will do as a witness" in row["explanation"][-1]
+
+    first.wait("the start in the history", lambda _: events(flags)[-1] == ("n1", "started"))
+    first.wait("both stops in the history", lambda _: events(flags).count(("n2", "stopped")) >= 2)
+    history = failover(first, "history")
+    commands = [event["detail"] for event in history if event["event"] == "command"]
+    assert commands == [f"{command}, by uid {os.getuid()}" for command in ("stop", "clear", "start", "standby n2")]
+    assert events(flags).count(("n2", "stopped")) == 2
+
+
+def test_requirements_and_checked_resources(start_flags) -> None:
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    for name in ("n1.link", "n2.link", "n2.query", "n1.query"):
+        (flags.folder / "on" / name).touch()
+    settings = {
+        "resources": [{"class": "Flag", "key": "a"}, {"class": "Flag", "key": "query", "check_only": True}],
+        "requires": [{"class": "Flag", "key": "link", "when": "Running"}],
+        "failures": 100,
+        "monitor": "1s",
+    }
+    run_on_second(flags, **settings)
+    dumped = first.covey("cluster", "dump", "-o", "json").data["failover"]["web"]
+    assert {name: dumped[name] for name in settings} == settings
+
+    (flags.folder / "on" / "n2.query").unlink()
+    assert "Flag query" in flags.wait(first, "failing", "n2")["reason"]
+    assert "doctor.failover_down" in findings(first)
+    (flags.folder / "on" / "n2.query").touch()
+    assert (flags.wait(first, "running", "n2")["failures"], flags.journal()) == (0, [])
+
+    run_on_second(flags, **settings | {"failures": 2})
+    (flags.folder / "on" / "n2.link").unlink()
+    explanation = flags.wait(first, "running", "n1")["explanation"]
+    assert "n2 cannot run it: a requirement is not met there (Flag link: `Running` is false)." in explanation
+    assert flags.journal() == ["stop n2.a", "start n1.a"]
