@@ -38,8 +38,8 @@ def test_a_second_daemon_on_the_same_directory_is_refused_with_the_first_ones_pi
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_a_port_in_use_is_reported(cluster: ClusterFactory, nodes: ClusterFactory, isolation: str) -> None:
-    first = cluster(1)[1]
+def test_a_port_in_use_is_reported(shared: Cluster, nodes: ClusterFactory, isolation: str) -> None:
+    first = shared[1]
     other = nodes(1, isolation)[1]
     text = other.file.read_text().replace(str(other.port), str(first.port))
     other.file.write_text(text.replace(other.adapters[0], first.adapters[0]))

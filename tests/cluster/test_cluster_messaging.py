@@ -17,21 +17,15 @@ import pytest
 from click.testing import CliRunner
 from covey import errors
 from covey.cli.root import root
-from covey.testing import Cluster, Node, running_cluster
+from covey.testing import Cluster, Node
 
-pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("messaging")]
+pytestmark = pytest.mark.cluster
 Bus = covey.SyncConnection
 
 
-@pytest.fixture(scope="module")
-def pair() -> Iterator[Cluster]:
-    with running_cluster(2) as cluster:
-        yield cluster
-
-
 @pytest.fixture
-def bus(pair: Cluster) -> Iterator[Bus]:
-    with covey.connect_sync(pair[1].state) as bus:
+def bus(shared: Cluster) -> Iterator[Bus]:
+    with covey.connect_sync(shared[1].state) as bus:
         yield bus
 
 
@@ -80,8 +74,8 @@ def test_failing_handlers_leave_the_connection_usable(bus: Bus) -> None:
 
 
 @pytest.mark.smoke
-def test_a_timeout_loses_no_event(pair: Cluster, bus: Bus) -> None:
-    with covey.connect_sync(pair[2].state) as two, bus.subscribe("sync.*", node="n2") as events:
+def test_a_timeout_loses_no_event(shared: Cluster, bus: Bus) -> None:
+    with covey.connect_sync(shared[2].state) as two, bus.subscribe("sync.*", node="n2") as events:
         with pytest.raises(errors.Timeout):
             events.get(timeout=0.01)
         for number in range(3):
@@ -90,10 +84,10 @@ def test_a_timeout_loses_no_event(pair: Cluster, bus: Bus) -> None:
     assert list(events) == []
 
 
-def test_closing_releases_waiting_threads(pair: Cluster, folder: Path) -> None:
+def test_closing_releases_waiting_threads(shared: Cluster, folder: Path) -> None:
     before = set(threading.enumerate())
     with ThreadPoolExecutor() as threads:
-        with covey.connect_sync(pair[1].state) as bus:
+        with covey.connect_sync(shared[1].state) as bus:
             readers = [
                 threads.submit(list, subscription)
                 for subscription in (bus.subscribe("quiet"), bus.group_events("quiet"))
@@ -137,9 +131,9 @@ except KeyboardInterrupt:
 @pytest.mark.parametrize(
     "wait", ["bus.call('stuck', 'hang', timeout=None)", "e = bus.subscribe('x'); bus.send('stuck', 'hang'); next(e)"]
 )
-def test_ctrl_c_ends_a_program_with_a_stuck_handler(pair: Cluster, wait: str) -> None:
+def test_ctrl_c_ends_a_program_with_a_stuck_handler(shared: Cluster, wait: str) -> None:
     command = [sys.executable, "-c", PROGRAM % wait]
-    with subprocess.Popen(command, env=pair[1].environment, stdout=subprocess.PIPE, text=True) as program:
+    with subprocess.Popen(command, env=shared[1].environment, stdout=subprocess.PIPE, text=True) as program:
         try:
             assert program.stdout.readline() == "False\n"
             program.send_signal(signal.SIGINT)
@@ -167,9 +161,9 @@ for number in range(201):
 """
 
 
-def test_a_program_that_never_closes_its_connection_exits_and_loses_nothing(pair: Cluster, bus: Bus) -> None:
+def test_a_program_that_never_closes_its_connection_exits_and_loses_nothing(shared: Cluster, bus: Bus) -> None:
     with bus.subscribe("exit.count") as events:
-        run_program(pair[1], NEVER_CLOSED)
+        run_program(shared[1], NEVER_CLOSED)
         assert [events.get(30).body for _ in range(202)] == list(range(202))
 
 
@@ -215,35 +209,35 @@ asyncio.run(main())
 """
 
 
-def test_a_forked_child_reconnects_or_fails_at_once_and_leaves_its_parent_alone(pair: Cluster) -> None:
-    assert run_program(pair[1], FORKING) == "from the child\n0 {'service': 'bus'}\n"
+def test_a_forked_child_reconnects_or_fails_at_once_and_leaves_its_parent_alone(shared: Cluster) -> None:
+    assert run_program(shared[1], FORKING) == "from the child\n0 {'service': 'bus'}\n"
 
 
 @pytest.mark.smoke
-def test_call_parses_arguments_and_prints_the_result(pair: Cluster, bus: Bus) -> None:
+def test_call_parses_arguments_and_prints_the_result(shared: Cluster, bus: Bus) -> None:
     with bus.serve("echo", {"all": lambda **all: all, "text": lambda text: text}):
         pairs = ["timeout=2", "node=a=b", "l=[true]", 'v="1.10"', "e=", "n=NaN", "z=007"]
         expected = {"timeout": 2, "node": "a=b", "l": [True], "v": "1.10", "e": "", "n": "NaN", "z": "007"}
         for node in ("any", "n1", "1"):
-            assert pair[2].covey("call", "echo", "all", *pairs, "--node", node, "-o", "json").data == expected
-        assert pair[1].covey("call", "echo", "text", "text=[b]hi").out == "[b]hi\n"
-        assert json.loads(pair[1].covey("call", "echo", "all", "a=1").out) == {"a": 1}
+            assert shared[2].covey("call", "echo", "all", *pairs, "--node", node, "-o", "json").data == expected
+        assert shared[1].covey("call", "echo", "text", "text=[b]hi").out == "[b]hi\n"
+        assert json.loads(shared[1].covey("call", "echo", "all", "a=1").out) == {"a": 1}
 
 
 @pytest.mark.parametrize(
     ("words", "body"), [(["12"], "12"), (["[1]", "--json"], [1]), ([], None), (["-", "--json"], {"a": 1})]
 )
-def test_subscribe_receives_what_publish_sent(pair: Cluster, words: list[str], body: object) -> None:
+def test_subscribe_receives_what_publish_sent(shared: Cluster, words: list[str], body: object) -> None:
     topic = f"cli.{type(body).__name__}"
-    result = CliRunner().invoke(root, ["--state", str(pair[1].state), "publish", topic, *words], input='{"a": 1}')
+    result = CliRunner().invoke(root, ["--state", str(shared[1].state), "publish", topic, *words], input='{"a": 1}')
     assert (result.exit_code, result.output) == (0, "")
-    event = json.loads(pair[2].covey("subscribe", topic, "--node", "n1", "--count", "1", "-o", "json").out)
+    event = json.loads(shared[2].covey("subscribe", topic, "--node", "n1", "--count", "1", "-o", "json").out)
     assert (event["topic"], event["body"], event["welcome"]) == (topic, body, True)
 
 
-def test_subscribe_reports_its_timeout(pair: Cluster) -> None:
-    result = pair[1].covey("subscribe", "cli.quiet", "--timeout", "2s")
-    assert result.code == 7 and "stopped after 2 s; events received: 0" in result.err
+def test_subscribe_reports_its_timeout(shared: Cluster) -> None:
+    result = shared[1].covey("subscribe", "cli.quiet", "--timeout", "5s")  # This includes the time to connect.
+    assert result.code == 7 and "stopped after 5 s; events received: 0" in result.err
 
 
 @pytest.mark.parametrize(
@@ -261,6 +255,8 @@ def test_subscribe_reports_its_timeout(pair: Cluster) -> None:
         ("subscribe quiet --timeout 50ms", errors.Timeout),
     ],
 )
-def test_invalid_commands_fail_with_their_error_code(pair: Cluster, line: str, error: type[errors.CoveyError]) -> None:
-    result = pair[1].covey(*line.split(), "-o", "json")
+def test_invalid_commands_fail_with_their_error_code(
+    shared: Cluster, line: str, error: type[errors.CoveyError]
+) -> None:
+    result = shared[1].covey(*line.split(), "-o", "json")
     assert (result.error["code"], result.code) == (error.code, error.exit_code)

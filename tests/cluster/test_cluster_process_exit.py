@@ -8,7 +8,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from covey.testing import running_cluster
+from covey.testing import Cluster, running_cluster
 from support.nodes.fake_packages import put_controller
 
 PLUGIN = """
@@ -44,7 +44,7 @@ def test_a_controller_cleans_up_when_the_node_stops(tmp_path: Path, isolation: s
     environment = {"PYTHONPATH": str(tmp_path), "CLEANUP_FOLDER": str(tmp_path)}
     with running_cluster(isolation=isolation, environment=environment) as cluster:
         node = cluster[1]
-        node.wait("tidy runs", lambda plugin: plugin["state"] == "running", ask=("dcm", "plugin_why"), name="tidy")
+        node.wait_ready()
         assert not (tmp_path / "hook").exists()
         assert (tmp_path / "file").read_text() == (tmp_path / "log").read_text() == ""
         assert node.stop() == 0
@@ -68,10 +68,9 @@ def test_a_crashed_process_exits_and_is_reported(tmp_path: Path, before: str, ou
     assert subprocess.check_output(command, text=True, timeout=60).startswith(f"{output}: ValueError: boom")
 
 
-def test_forking_processes_have_no_thread_and_no_zeromq_context() -> None:
-    with running_cluster(isolation="process") as cluster:
-        supervisor = psutil.Process(cluster[1].pid)
-        for pid in (supervisor.pid, supervisor.ppid()):  # its parent is the fork server
-            assert psutil.Process(pid).num_threads() == 1
-            # A context starts threads only with its first socket, but owns an eventfd from the start.
-            assert not [fd for fd in Path(f"/proc/{pid}/fd").iterdir() if "eventfd" in str(fd.resolve())]
+def test_forking_processes_have_no_thread_and_no_zeromq_context(shared: Cluster) -> None:
+    supervisor = psutil.Process(shared[1].pid)
+    for pid in (supervisor.pid, supervisor.ppid()):  # its parent is the fork server
+        assert psutil.Process(pid).num_threads() == 1
+        # A context starts threads only with its first socket, but owns an eventfd from the start.
+        assert not [fd for fd in Path(f"/proc/{pid}/fd").iterdir() if "eventfd" in str(fd.resolve())]

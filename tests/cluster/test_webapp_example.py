@@ -19,7 +19,7 @@ from typing import Any
 
 import psutil
 import pytest
-from covey.testing import Node, running_cluster
+from covey.testing import Cluster, Node
 from support.waiting import block_until
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "webapp"
@@ -69,14 +69,14 @@ def get(port: int, path: str) -> tuple[int, Any]:
 
 
 @pytest.mark.cluster
-def test_a_rolling_restart_under_load_fails_no_request(start: Start, tmp_path: Path) -> None:
+def test_a_rolling_restart_under_load_fails_no_request(shared: Cluster, start: Start, tmp_path: Path) -> None:
     pytest.importorskip("gunicorn")
-    with running_cluster(2) as cluster, socket.create_server(("127.0.0.1", 0)) as listener:
-        cluster[1].call("registry", "put", key="/app/shop/prices/apple", value=40)
-        workers = {number: start_worker(start, cluster[number]) for number in (1, 2)}
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        shared[1].call("registry", "put", key="/app/shop/prices/apple", value=40)
+        workers = {number: start_worker(start, shared[number]) for number in (1, 2)}
         port, descriptor, log = listener.getsockname()[1], listener.fileno(), tmp_path / "gunicorn.log"
         options = f"--preload --workers {LOAD_THREADS} --bind fd://{descriptor} --error-logfile {log} app".split()
-        web = start(cluster[1], "gunicorn", "--no-control-socket", *options, pass_fds=[descriptor])
+        web = start(shared[1], "gunicorn", "--no-control-socket", *options, pass_fds=[descriptor])
         assert get(port, "/") == (200, {"apple": 40})
         assert get(port, "/pear/1") == (404, {"error": "'pear' is not for sale"})
 
@@ -106,7 +106,7 @@ def test_a_rolling_restart_under_load_fails_no_request(start: Start, tmp_path: P
                 for number, other in ((1, "n2"), (2, "n1")):
                     terminate(workers[number])
                     wait_for_requests_on(other)
-                    workers[number] = start_worker(start, cluster[number])
+                    workers[number] = start_worker(start, shared[number])
                     wait_for_requests_on(f"n{number}")
                 replaced = psutil.Process(web.pid).children()
                 web.send_signal(signal.SIGHUP)

@@ -7,17 +7,15 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.testing import running_cluster
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "zeromq"
 
-pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("zeromq-examples")]
+pytestmark = pytest.mark.cluster
 
 
-@pytest.fixture(scope="module")
-def state():
-    with running_cluster(1) as cluster:
-        yield cluster[1].state
+@pytest.fixture
+def state(shared):
+    return shared[1].state
 
 
 def output(*command):
