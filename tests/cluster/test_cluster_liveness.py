@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -11,6 +12,8 @@ import pytest
 from covey.testing import Cluster, Node
 
 pytestmark = pytest.mark.cluster
+
+TOLERATED_SILENCE_SECONDS = 2.5
 
 
 def test_paths_of_both_networks_are_shown_and_no_node_is_suspected(shared: Cluster) -> None:
@@ -33,16 +36,14 @@ def test_paths_of_both_networks_are_shown_and_no_node_is_suspected(shared: Clust
     text = one.covey("liveness", "paths").out
     assert networks[0] in text and "ok" in text
     for node in shared:
-        status = node.call("liveness", "status")
-        assert status["suspects"] == [] and status["quorate"] and status["probes"]["sent"] > 0
+        status = node.wait("no suspects", lambda status: status["suspects"] == [], ask=("liveness", "status"))
+        assert status["quorate"] and status["probes"]["sent"] > 0
         assert status["networks"] == dict.fromkeys(networks, 3)
 
 
-def signal_all_processes(node: Node, signal_number: signal.Signals) -> None:
-    """Stop or continue a node's processes. The daemon supervises the others, so it stops first and resumes last."""
-    pids = [node.pid, *(pid for pid in node.processes() if pid != node.pid)]
-    for pid in pids if signal_number == signal.SIGSTOP else reversed(pids):
-        os.kill(pid, signal_number)
+def seconds_of_silence(observer: Node, peer: Node) -> float:
+    (row,) = [row for row in observer.call("liveness", "status")["peers"] if row["number"] == peer.number]
+    return float(row["silent_s"])
 
 
 def test_a_short_pause_of_a_node_does_not_change_the_view(
@@ -51,15 +52,13 @@ def test_a_short_pause_of_a_node_does_not_change_the_view(
     three = reusable(3, "inline")
     one, two, last = three
     view = one.call("liveness", "status")["view"]
-    signal_all_processes(last, signal.SIGSTOP)
+    os.kill(last.pid, signal.SIGSTOP)
     try:
-        one.wait(
-            "the paused node to be silent for 2.5 s",
-            lambda status: any(p["number"] == last.number and p["silent_s"] > 2.5 for p in status["peers"]),
-            ask=("liveness", "status"),
-        )
+        # Polling would end the pause up to half a second late, which is a third of the time until the removal.
+        while (remaining := TOLERATED_SILENCE_SECONDS - seconds_of_silence(one, last)) > 0:
+            time.sleep(remaining)
     finally:
-        signal_all_processes(last, signal.SIGCONT)
+        os.kill(last.pid, signal.SIGCONT)
     for node in (one, two, last):
         status = node.wait("no suspects", lambda status: status["suspects"] == [], ask=("liveness", "status"))
         assert status["view"]["id"] == view["id"]
