@@ -28,6 +28,9 @@ REUSABLE_CLUSTERS: dict[tuple[int, str], Cluster] = {}
 
 SHARED = (3, "process")
 
+RECOVERY_TIMEOUT_SECONDS = 20.0
+"""A reusable cluster that is not ready this long after a test is replaced."""
+
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the tests that share clusters in one worker, because every running cluster uses CPU time."""
@@ -46,7 +49,7 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 
 def get_or_start_cluster(nodes: int, isolation: str) -> Cluster:
-    """Return a reusable cluster with all nodes online, starting it if necessary."""
+    """Return a reusable cluster with all nodes ready, starting it if necessary."""
     if (nodes, isolation) not in REUSABLE_CLUSTERS:
         running = Cluster(nodes, isolation=isolation, hardware=True)
         try:
@@ -85,7 +88,7 @@ def reusable() -> Iterator[Callable[[int, str], Cluster]]:
     for key in used & REUSABLE_CLUSTERS.keys():
         REUSABLE_CLUSTERS[key].show()
         try:
-            REUSABLE_CLUSTERS[key].wait_online(10)
+            REUSABLE_CLUSTERS[key].wait_ready(RECOVERY_TIMEOUT_SECONDS, allow_failed=True)
         except AssertionError:
             REUSABLE_CLUSTERS.pop(key).close()
 

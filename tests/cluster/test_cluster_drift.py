@@ -26,8 +26,8 @@ def test_each_difference_is_reported_until_it_is_corrected(nodes: Callable[..., 
         section = f"cluster: {{name: prod, servers: ['{first.address}'], secret: {{file: {secret.name}}}}}\n"
         node.file.write_text(node.file.read_text() + section)
         node.start()
-    for node in lab:
-        node.wait_online()
+    lab.wait_online()
+    lab.wait_ready()
     clean = second.covey("cluster", "drift")
     assert (clean.code, clean.out) == (0, "no drift on 2 nodes\n")
 
@@ -47,7 +47,7 @@ def test_each_difference_is_reported_until_it_is_corrected(nodes: Callable[..., 
     second.stop()
     assert drift(first) == [("n2", "node", "unknown")]
     second.start()
-    second.wait_online()
+    lab.wait_ready()
     assert drift(second) == [("n2", "liveness", "differs")]
 
     assert first.covey("registry", "define-server", "n2").code == 0

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from covey.testing import Cluster, Node
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -64,14 +65,13 @@ def test_a_killed_node_is_removed_from_the_view_and_rejoins(
     assert first.covey("registry", "put", "/app/while-away", "written").code == 0
 
     third.start()
-    lab.wait_online()
+    lab.wait_ready()
     new_boot_id = boot_id_of(3, first.call("dcm", "cluster_status"))
     assert new_boot_id != old_boot_id
     assert third.covey("registry", "get", "/app/while-away").out == "written\n"
     history = views(first)
     assert views(second) == views(third) == history
     assert history[-1][1] == [1, 2, 3]
-    third.wait_discovered()
     hosts = third.covey("-o", "json", "resource", "ls", "Host", "--node", "n3").data
     assert len(hosts) == 1
 
@@ -126,9 +126,6 @@ def test_a_hung_process_is_killed_and_restarted(nodes: Callable[..., Cluster]) -
 
     (stopped,) = groups_pids()
     os.kill(stopped, signal.SIGSTOP)
-    deadline = time.monotonic() + 60
-    while groups_pids() in ([stopped], []) and time.monotonic() < deadline:
-        time.sleep(0.1)
-    (restarted,) = groups_pids()
-    assert restarted != stopped and "groups is unresponsive" in lab[1].log.read_text()
-    lab.wait_online(30)
+    block_until(lambda: groups_pids() not in ([stopped], []), "a replacement process")
+    assert len(groups_pids()) == 1 and "groups is unresponsive" in lab[1].log.read_text()
+    lab.wait_ready()

@@ -85,8 +85,7 @@ def test_secrets_appear_in_no_output_or_file(nodes: Callable[..., Cluster], tmp_
     node.start()
     node.wait_up()
     node.call("dcm", "cluster_define", name="lab")
-    node.wait_online()
-    node.wait_discovered()
+    node.wait_ready()
 
     results = [
         node.covey(*command.split())

@@ -24,9 +24,7 @@ def test_values_survive_a_rename_and_reach_the_code_as_python_types(tmp_path: Pa
         node.stop()
         description.write_text(SECOND)
         node.start()
-        node.wait_up()
-        node.wait_online()
-        node.wait_discovered()
+        node.wait_ready()
         assert seen() == "('datetime', {'Keep': datetime.timedelta(days=90), 'Labels': {}}, b'hi', 0)"
 
         refused = node.covey("resource", "set", "Job", KEY, "Keep=366d", "-o", "json").error

@@ -22,8 +22,6 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("notes")
     environment = {"PYTHONPATH": str(put_example(directory / "site", NOTES)), "COVEY_NOTES": str(directory / "{node}")}
     with running_cluster(2, environment=environment) as cluster:
-        for node in cluster:
-            node.wait_discovered()
         yield cluster
 
 
@@ -80,7 +78,7 @@ def test_a_watch_lists_follows_and_resumes_after_a_node_was_down(pair: Cluster, 
     assert bus.resources.ls("Note").warnings
     pair[2].start()
     assert next_change(everything, lambda change: not change.row.unreadable).type == "changed"
-    pair[2].wait_online()
+    pair.wait_ready()
     bus.resources.undefine("Note", "milk")
     assert next_change(everything, lambda change: change.type != "changed").type == "gone"
     bus.close()
