@@ -7,7 +7,7 @@ unexport PYTHONDONTWRITEBYTECODE
 INSTALLED := $(VENV)/.installed
 DOCS_TOOLS := $(VENV)/.docs-tools
 SITE := $(VENV)/site
-RELEASES := 52fbf17 6645589
+RELEASES := 52fbf17 6645589 60d644b
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 

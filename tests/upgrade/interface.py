@@ -1,6 +1,6 @@
 """List the public interface of the installed covey. Run it with the interpreter of a release to record that release:
 
-    .venv/release-6645589/bin/python tests/upgrade/interface.py >tests/upgrade/fixtures/6645589/interface.yaml
+    .venv/release-60d644b/bin/python tests/upgrade/interface.py >tests/upgrade/fixtures/60d644b/interface.yaml
 
 Each subject, such as a command or a function, has a set of features. A later version can add features, but must keep
 the recorded ones. Requirements, which start with `!`, work the other way: they can be dropped, but not added.

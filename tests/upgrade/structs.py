@@ -1,6 +1,6 @@
 """Describe how structs are encoded. Run it with the interpreter of a release to record that release:
 
-    .venv/release-6645589/bin/python tests/upgrade/structs.py >tests/upgrade/fixtures/6645589/structs.yaml
+    .venv/release-60d644b/bin/python tests/upgrade/structs.py >tests/upgrade/fixtures/60d644b/structs.yaml
 
 A struct is described by features, as in interface.py: its tag, its layout, and the encoded name or the position of each
 field with the field's type. Python names are not features, so a class, an attribute or a module can be renamed as
@@ -20,55 +20,69 @@ import yaml
 from msgspec import inspect
 
 ENCODED = {
+    "bus.capture.flight_recorder": "Entry",
     "bus.capture.record": "Record",
     "bus.capture.tap": "TapOptions",
-    "bus.messages": "Header NodeInfo Peer Way Hello Welcome ErrorBody Subscribe Resolve",
+    "bus.messages": "Header NodeInfo Peer SubnetRoute WorkerOptions Hello Welcome ErrorBody Subscribe Resolve",
     "bus.peers.session": "Counters",
     "bus.rpc.component_context": "Local",
     "bus.server.json_gateway": "_Options",
     "bus.server.locator": "_Status",
     "bus.transport.trust": "Refusal",
+    "components.backups.messages": "Schedule ScheduleReport",
     "components.dcm.definitions": "ClusterDefinition NodeDefinition ServerList NodeTable NetworkTable Clusters"
     " BlockList Replacement Replica",
+    "components.dcm.drift.comparison": "Difference Correction Report",
     "components.dcm.enrolment.local_state": "EnrolmentRecord",
-    "components.dcm.enrolment.messages": "Hello Greeting Rejection Application",
+    "components.dcm.enrolment.messages": "Hello Greeting Rejection Announcement Application Intent",
     "components.dcm.health.checks": "Finding Health",
+    "components.dcm.history.versions": "Head Summary",
     "components.dcm.identity.join_check": "Verdict",
     "components.dcm.messages": "ProbeResult NodeReport Knock Admitted Prepare Prepared Commit Committed Abort Aborted"
     " Declined Resolve Resolved",
-    "components.dcm.model.dependencies": "Graphs",
+    "components.dcm.model.dependencies": "DependencyGraphs",
     "components.dcm.model.join_token": "Transcript",
-    "components.dcm.move.balance_planner": "Place Plan",
-    "components.dcm.network.relocation": "Located",
+    "components.dcm.move.balance_planner": "NodePlacement BalancePlan",
+    "components.dcm.network.relocation": "LocationResponse",
+    "components.dcm.network.trial": "Report",
     "components.dcm.node.cluster_queries": "DefinitionStatus",
+    "components.dcm.rpc.controller_settings": "NodeTrial",
     "components.dcm.storage.boot_log": "Record",
-    "components.failover.messages": "Definition State Member Command Report",
+    "components.dcm.support.node_report": "NodeReport",
+    "components.failover.guard_files": "StartRecord",
+    "components.failover.messages": "Definition State Member Event Command Report",
+    "components.failover.versions": "Inspection",
+    "components.failover.worker_messages": "Perform Interrupt Result Heartbeat LogLine",
     "components.groups.client": "GroupMember",
-    "components.groups.messages": "Entry Takeover Propose Outdated Announce Beat Fetch FastSend FastRefused Fast Lend"
-    " Lent Caught CallVote Votes",
-    "components.liveness.messages": "Step Waited ViewChanged Heartbeat HeartbeatAck ProbeKey Alert Look Join"
-    " JoinRefused JoinDelayed Configured Leave Removed ViewsAnnounced",
+    "components.groups.messages": "Entry Takeover Propose Outdated Announce Heartbeat Fetch FastSend FastRefused Fast"
+    " RecoverFast RecoverFastResponse FetchResponse CallVote Votes",
+    "components.liveness.messages": "ViewDelta RejoinDelay ViewChanged Heartbeat HeartbeatAck ProbeKey Alert Reprobe"
+    " Join JoinRefused JoinDelayed Configured Leave Removed ViewsAnnounced",
     "components.liveness.path_states": "PathObservation",
-    "components.registry.admin.backup": "Label",
-    "components.registry.etcd.layout": "Header Office Successor Outcome EntryHead LeaseRecord",
+    "components.registry.admin.backup": "BackupHeader",
+    "components.registry.etcd.layout": "Header PrimaryRecord Successor Outcome EntryHeader LeaseRecord StoredServer",
     "components.registry.etcd.progress": "Progress",
     "components.registry.messages": "Leading FindPrimary AppendSystem SystemAppended SystemRefused ReadSystem"
     " SystemRead Operation Comparison Caller",
-    "components.registry.raft.peer_messages": "PreVoteAsked VoteAsked PreVoteGiven VoteGiven Append Appended Refill"
-    " Part PartTaken TakeOver Reach",
+    "components.registry.raft.peer_messages": "PreVote RequestVote PreVoteResponse RequestVoteResponse AppendEntries"
+    " AppendEntriesResponse RebuildRequest InstallSnapshot InstallSnapshotResponse TimeoutNow DirectEndpoints",
     "components.registry.runtime.peer_transport": "LinkStats",
-    "components.registry.state.entries": "Founded Reigned WritesOpened Transacted LeasedTransacted Granted Revoked"
-    " Gathered Committed Configured Noted",
+    "components.registry.state.entries": "Bootstrap TermStarted WritesOpened Transaction LeasedTransaction LeaseGrant"
+    " LeaseRevocation BatchedTransactions SystemEntry Configuration ReplicaDamaged",
+    "components.registry.state.records": "_Vote",
     "components.registry.state.store": "Image",
     "components.registry.storage.contents": "Identity",
-    "components.registry.storage.wal_segments": "SegmentHead _BatchHead",
-    "components.registry.storage.wal_sync_mark": "Synced",
-    "components.resources.condition_definitions": "Condition Response Record",
-    "components.resources.condition_status": "Problem",
+    "components.registry.storage.wal_segments": "SegmentHeader _BatchHeader",
+    "components.registry.storage.wal_sync_mark": "SyncMark",
     "components.resources.conditions.dry_run": "Sample",
-    "components.resources.messages": "AskVersions ClassVersions ChangeOne",
-    "components.sections.plan": "ClusterFile Plan",
-    "controllers.classes": "ClassDescription",
+    "components.resources.conditions.local_alerts": "_File",
+    "components.resources.declared.declaration": "Declaration",
+    "components.resources.messages": "RequestVersions ClassVersions ChangeRequest",
+    "components.resources.model.condition_definitions": "Condition Response Record",
+    "components.resources.rpc.condition_status": "Problem",
+    "components.sections.departures": "Departure",
+    "components.sections.plan": "ClusterFile Origin Plan",
+    "controllers.schema.classes": "ClassDescription",
 }
 """The structs that reach the wire, the disk or JSON output, by their names in the release that was recorded last.
 

@@ -17,16 +17,17 @@ from typing import Any
 import msgspec
 import pytest
 import yaml
+from covey.cli.node.systemd_unit import render_packaged_unit
 from covey.components.failover import messages as failover
+from covey.components.failover.guard_files import StartRecord
 from covey.testing import Cluster, Node, run_covey, running_cluster
 from support.failover.flags import kill_guard, remove_cgroups
 from support.nodes.backup_package import KEY, put_backup
 from support.registry.etcd import needs_etcd, running_etcd
+from support.waiting import block_until
+from upgrade.releases import FIXTURES, RELEASES, V0_2, V0_3, since
 
 pytestmark = pytest.mark.cluster
-
-FIXTURES = Path(__file__).parent / "fixtures"
-LATEST = FIXTURES / "6645589"
 
 SITE = {
     "/app/site/text": "grüße, 世界",
@@ -36,17 +37,20 @@ SITE = {
 }
 
 
-@pytest.fixture(params=["52fbf17", "6645589"])
-def release(request: pytest.FixtureRequest) -> Path:
-    return FIXTURES / request.param
+def releases_since(first: str) -> pytest.MarkDecorator:
+    """Run a test with the directory of each release from this one on."""
+    return pytest.mark.parametrize("release", [FIXTURES / name for name in since(first)], ids=since(first))
+
+
+all_releases = releases_since(RELEASES[0])
 
 
 @pytest.fixture
 def node() -> Iterator[Node]:
-    """A node that has never been started. It has the plugin with which release 6645589 was recorded."""
+    """A node that has never been started. It has the plugin with which the releases were recorded."""
     with closing(Cluster(1, isolation="inline")) as cluster:
         node = cluster[1]
-        put_backup(cluster.folder / "site", (LATEST / "description.yaml").read_text())
+        put_backup(cluster.folder / "site", (FIXTURES / V0_2 / "description.yaml").read_text())
         node.environment["PYTHONPATH"] = str(cluster.folder / "site")
         yield node
         cluster.show()
@@ -59,6 +63,7 @@ def node() -> Iterator[Node]:
 def unpack(node: Node, archive: Path, node_file: Path) -> None:
     """Give the node a release's files. Only the port changes, so that several test runs can share a host."""
     subprocess.run(["tar", "-xpf", archive, "-C", node.state.parent], check=True)
+    (node.state / "outbox").mkdir()  # The pending responses succeed once this exists.
     node.file.write_text(re.sub(r"(port: |\.\d+:)\d+", rf"\g<1>{node.port}", node_file.read_text()))
 
 
@@ -85,10 +90,12 @@ def start_and_check(node: Node, release: Path) -> None:
     assert values(node, "/app/large") == {"/app/large": "x" * 70_000}
     assert "fast" in [network["name"] for network in node.covey("network", "ls", "-o", "json").data]
     assert node.call("registry", "put", key="/app/new", value=1)["revision"] > original["revision"]
-    if release == LATEST:
+    if release.name in since(V0_2):
         check_lease(node, "/app/leased")  # granted before the snapshot
         check_lease(node, "/app/leased-later")
-        check_cluster_file(node)
+        check_cluster_file(node, release)
+    if release.name in since(V0_3):
+        check_history_quota_and_schedule(node, release)
 
 
 def check_lease(node: Node, key: str) -> None:
@@ -96,8 +103,8 @@ def check_lease(node: Node, key: str) -> None:
     assert (lease["ttl"], lease["keys"]) == (3600, [key])
 
 
-def check_cluster_file(node: Node) -> None:
-    assert yaml.safe_load(node.covey("cluster", "dump").out) == yaml.safe_load((LATEST / "cluster.yaml").read_bytes())
+def check_cluster_file(node: Node, release: Path) -> None:
+    assert yaml.safe_load(node.covey("cluster", "dump").out) == yaml.safe_load((release / "cluster.yaml").read_bytes())
 
 
 def check_resources_and_services(node: Node) -> None:
@@ -119,9 +126,49 @@ def check_resources_and_services(node: Node) -> None:
     assert (node.state / "db.flag").stat().st_mtime == 0  # as in the archive
 
 
-def check_enrolment(node: Node) -> None:
+def check_output(node: Node, recorded: Path, *words: str) -> None:
+    current = node.covey(*words, "-o", "json").data
+    assert contains(current, json.loads(recorded.read_text())), current
+
+
+def check_history_quota_and_schedule(node: Node, release: Path) -> None:
+    check_output(node, release / "history.json", "cluster", "history")
+    check_output(node, release / "history-diff.json", "cluster", "diff", "1", "2")
+    assert node.call("registry", "status")["quota_bytes"] == 2 * 2**30
+    (schedule,) = node.wait("the schedule", bool, ask=("backups", "ls"))
+    assert (schedule["name"], schedule["every_seconds"], schedule["keep"]) == ("nightly", 12 * 3600, 3)
+
+
+def check_declaration_and_stopped_service(node: Node) -> None:
+    """The declared value is still enforced, and the service that an operator stopped has not been started."""
+    assert node.covey("resource", "set", "Job", KEY, "Keep=1d").code == 0
+    block_until(
+        lambda: node.covey("resource", "show", "Job", KEY, "-o", "json").data["attributes"]["Keep"] == 3 * 86_400,
+        "the correction",
+    )
+    node.wait("batch to be stopped", lambda row: row["state"] == "stopped", ask=("failover", "why"), name="batch")
+    assert not (node.state / "batch.flag").exists()
+
+
+def check_pending_responses(node: Node, recorded: Path) -> None:
+    """The very transitions that the release could not deliver are delivered. That of `quorate` is in a local file."""
+    for name, at in json.loads(recorded.read_text()).items():
+        shown = node.wait(
+            f"the response to {name}",
+            lambda shown: shown["records"] and not shown["records"][0]["last"][0].get("due"),
+            ask=("resources", "condition_show"),
+            name=name,
+        )
+        (record,) = shown["records"]
+        assert [transition["at"] for transition in record["last"]] == [at]
+        assert len((node.state / "outbox" / name).read_text().splitlines()) == 1
+
+
+def check_enrolment(node: Node, release: Path) -> None:
     """The released applicant's datagram gets a greeting that the release can verify."""
-    recorded = {name: bytes.fromhex(data) for name, data in json.loads((LATEST / "enrolment.json").read_text()).items()}
+    recorded = {
+        name: bytes.fromhex(data) for name, data in json.loads((release / "enrolment.json").read_text()).items()
+    }
     host = yaml.safe_load(node.file.read_text())["node"]["adapters"][0].partition("/")[0]
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.settimeout(60)
@@ -137,6 +184,7 @@ def check_enrolment(node: Node) -> None:
     assert current["status"]["cluster_id"] == released["status"]["cluster_id"]
 
 
+@all_releases
 def test_a_node_starts_from_its_node_file_key_and_state_directory(release: Path, node: Node) -> None:
     unpack(node, release / "state.tar.gz", release / "n1.yaml")
     assert any(node.state.rglob("snapshot-*"))
@@ -146,18 +194,22 @@ def test_a_node_starts_from_its_node_file_key_and_state_directory(release: Path,
     audit = node.covey("log", "audit")
     assert (audit.code, audit.err) == (0, "")
     assert "cluster_define" in audit.out
-    if release == LATEST:
+    if release.name in since(V0_2):
         check_resources_and_services(node)
-        check_enrolment(node)
-        job_class = node.covey("resource", "class", "Job", "-o", "json").data
-        assert contains(job_class, json.loads((LATEST / "class.json").read_text()))
+        check_enrolment(node, release)
+        check_output(node, release / "class.json", "resource", "class", "Job")
+    if release.name in since(V0_3):
+        check_output(node, release / "class-3.json", "resource", "class", "Flag")
+        check_pending_responses(node, release / "pending.json")
+        check_declaration_and_stopped_service(node)
 
 
 @needs_etcd
-def test_a_node_starts_from_its_keys_in_etcd(node: Node) -> None:
-    unpack(node, LATEST / "etcd-state.tar.gz", LATEST / "etcd-n1.yaml")
+@releases_since(V0_2)
+def test_a_node_starts_from_its_keys_in_etcd(release: Path, node: Node) -> None:
+    unpack(node, release / "etcd-state.tar.gz", release / "etcd-n1.yaml")
     snapshot = node.file.with_name("etcd.snapshot")
-    snapshot.write_bytes(gzip.decompress((LATEST / "etcd.snapshot.gz").read_bytes()))
+    snapshot.write_bytes(gzip.decompress((release / "etcd.snapshot.gz").read_bytes()))
     with running_etcd(start=False) as etcd:
         (member,) = etcd.members
         etcd.ctl("snapshot", "restore", str(snapshot), f"--data-dir={member.state}", f"--name={member.name}",
@@ -171,16 +223,42 @@ def test_a_node_starts_from_its_keys_in_etcd(node: Node) -> None:
         assert node.call("registry", "status")["engine"] == "etcd"
         assert values(node) == SITE
         check_lease(node, "/app/leased")
-        check_cluster_file(node)
+        check_cluster_file(node, release)
         check_resources_and_services(node)
+        if release.name in since(V0_3):
+            assert [row["version"] for row in node.covey("cluster", "history", "-o", "json").data] == [1, 2]
+            check_pending_responses(node, release / "etcd-pending.json")
+            check_declaration_and_stopped_service(node)
 
 
+@all_releases
 def test_a_backup_is_restored(release: Path, node: Node) -> None:
     result = node.covey("registry", "restore", str(release / "registry.backup"), "--node", str(node.file), "--yes")
     assert result.code == 0, result.err
     start_and_check(node, release)
 
 
+@releases_since(V0_3)
+@pytest.mark.parametrize("file_format", [101, 102])
+def test_a_stale_backup_is_restored_with_a_warning(release: Path, file_format: int, node: Node) -> None:
+    file = release / f"stale-{file_format}.backup"
+    assert file.read_bytes().startswith(b"covey-backup %d " % file_format)
+    result = node.covey("registry", "restore", str(file), "--node", str(node.file), "--yes")
+    assert result.code == 0 and "stale" in result.err.replace(str(file), ""), result.err
+    node.start()
+    node.wait_online()
+    assert values(node) == SITE
+
+
+@releases_since(V0_3)
+def test_a_scheduled_backup_is_found_by_its_name_and_is_intact(release: Path) -> None:
+    (file,) = (release / "scheduled").iterdir()
+    (listed,) = run_covey(["registry", "backups", str(file.parent), "-o", "json"], os.environ).data["files"]
+    assert (listed["schedule"], listed["node"], listed["sequence"]) == ("nightly", "n1", 1)
+    assert run_covey(["registry", "backup", "--check", str(file)], os.environ).code == 0
+
+
+@all_releases
 def test_an_export_is_imported(release: Path) -> None:
     with running_cluster() as cluster:
         result = cluster[1].covey("registry", "import", str(release / "export.yaml"))
@@ -188,6 +266,7 @@ def test_an_export_is_imported(release: Path) -> None:
         assert values(cluster[1]) == SITE
 
 
+@all_releases
 def test_a_recording_is_read(release: Path) -> None:
     result = run_covey(["tap", "read", str(release / "recording.pcapng"), "--payload", "-o", "json"], os.environ)
     request, reply, event, end = map(json.loads, result.out.splitlines())
@@ -197,29 +276,51 @@ def test_a_recording_is_read(release: Path) -> None:
     assert end["summary"]["undecodable"] == 0
 
 
-def test_a_dumped_cluster_file_changes_nothing_in_its_cluster(node: Node) -> None:
-    unpack(node, LATEST / "state.tar.gz", LATEST / "n1.yaml")
+@releases_since(V0_2)
+def test_a_dumped_cluster_file_changes_nothing_in_its_cluster(release: Path, node: Node) -> None:
+    unpack(node, release / "state.tar.gz", release / "n1.yaml")
     node.start()
     node.wait_online()
     node.wait_discovered()
-    applied = node.covey("cluster", "apply", str(LATEST / "cluster.yaml"), "--prune", "--yes", "-o", "json").data
+    applied = node.covey("cluster", "apply", str(release / "cluster.yaml"), "--prune", "--yes", "-o", "json").data
     assert not applied["changed"], applied
 
 
+@releases_since(V0_2)
 @pytest.mark.parametrize(
     ("file", "kind"), [("guard-commands.jsonl", failover.Command), ("guard-reports.jsonl", failover.Report)]
 )
-def test_lines_of_the_guard_protocol_keep_their_meaning(file: str, kind: type) -> None:
-    lines = (LATEST / file).read_bytes().splitlines()
+def test_lines_of_the_guard_protocol_keep_their_meaning(release: Path, file: str, kind: type) -> None:
+    lines = (release / file).read_bytes().splitlines()
     assert len(lines) > 10
     for line in lines:
         assert contains(json.loads(msgspec.json.encode(msgspec.json.decode(line, type=kind))), json.loads(line)), line
 
 
-def test_failover_values_keep_their_meaning_and_fingerprints() -> None:
+@releases_since(V0_3)
+def test_the_record_of_a_guard_keeps_its_meaning(release: Path) -> None:
+    data = (release / "guard-record.json").read_bytes()
+    current = json.loads(msgspec.json.encode(msgspec.json.decode(data, type=StartRecord)))
+    assert contains(current, json.loads(data))
+
+
+@releases_since(V0_3)
+def test_the_debian_package_keeps_the_paths_that_an_installed_release_uses(release: Path) -> None:
+    """An upgrade must find the unit, the node file, the state, the plugins and the runtimes where they are."""
+    prefixes = ("Exec", "AssertPathExists=", "StateDirectory=", "KillMode=")
+    released = {line for line in (release / "covey.service").read_text().splitlines() if line.startswith(prefixes)}
+    assert len(released) >= 4
+    assert released <= set(render_packaged_unit().splitlines())
+    functions = (Path(__file__).parents[2] / "examples" / "debian" / "functions.sh").read_text()
+    assert {"UNIT=covey.service", "PREFIX=/usr/lib/covey", "PLUGINS=/var/lib/covey-plugins"} <= set(functions.split())
+    assert '"$PREFIX"/runtimes/' in functions and "$PREFIX/current" in functions
+
+
+@releases_since(V0_2)
+def test_failover_values_keep_their_meaning_and_fingerprints(release: Path) -> None:
     """A service whose fingerprint changed would be restarted by the upgrade."""
     kinds = {"services": failover.Definition, "state": failover.State, "members": failover.Member}
-    stored = json.loads((LATEST / "failover.json").read_text())
+    stored = json.loads((release / "failover.json").read_text())
     decoded = {key: msgspec.convert(value, kinds[key.split("/")[2]]) for key, value in stored.items()}
     assert contains(json.loads(msgspec.json.encode(decoded)), stored)
     for name in ("web", "db"):

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 import yaml
 from upgrade.interface import breaks, current
+from upgrade.releases import FIXTURES, RELEASES
 
 
-@pytest.mark.parametrize("release", ["52fbf17", "6645589"])
+@pytest.mark.parametrize("release", RELEASES)
 def test_the_interface_of_a_release_is_kept(release: str) -> None:
-    released = yaml.safe_load((Path(__file__).parent / "fixtures" / release / "interface.yaml").read_bytes())
+    released = yaml.safe_load((FIXTURES / release / "interface.yaml").read_bytes())
     assert len(released) > 500
     assert list(breaks(released, current())) == []
 

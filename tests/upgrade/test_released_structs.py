@@ -1,29 +1,32 @@
-"""Every struct that the last release sent or stored is still encoded in the same way, whatever it is called now."""
+"""Every struct that a release sent or stored is still encoded in the same way, whatever it is called now."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Literal
 
 import msgspec
 import pytest
 import yaml
 from upgrade.interface import breaks
+from upgrade.releases import FIXTURES, V0_2, since
 from upgrade.structs import features, package_of, structs_in
 
-RELEASED = yaml.load((Path(__file__).parent / "fixtures" / "6645589" / "structs.yaml").read_bytes(), yaml.CSafeLoader)
+RELEASED = {
+    release: yaml.load((FIXTURES / release / "structs.yaml").read_bytes(), yaml.CSafeLoader) for release in since(V0_2)
+}
+PACKAGES = sorted({(release, package_of(name)) for release, structs in RELEASED.items() for name in structs})
 
 
 def differences(released: Iterable[str], struct: type[msgspec.Struct]) -> list[str]:
     return list(breaks({struct.__name__: released}, {struct.__name__: features(struct)}))
 
 
-@pytest.mark.parametrize("package", sorted({package_of(name) for name in RELEASED}))
-def test_each_released_struct_has_a_successor_with_the_same_encoding(package: str) -> None:
+@pytest.mark.parametrize(("release", "package"), PACKAGES)
+def test_each_released_struct_has_a_successor_with_the_same_encoding(release: str, package: str) -> None:
     """A successor stands for one released struct only, so a struct of the same shape cannot hide a change."""
     unmatched = {struct: features(struct) for struct in structs_in(package)}
-    released = {name: set(recorded) for name, recorded in RELEASED.items() if package_of(name) == package}
+    released = {name: set(recorded) for name, recorded in RELEASED[release].items() if package_of(name) == package}
     problems = {}
     for name, recorded in sorted(released.items(), key=lambda item: -len(item[1])):
 

@@ -1,0 +1,22 @@
+"""The released commits, oldest first. `RELEASES` in the Makefile lists the same."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+V0_1 = "52fbf17"
+V0_2 = "6645589"  # Added leases, failover, enrolment and the etcd engine.
+V0_3 = "60d644b"  # Added declared resources, the settings history, webhooks, scheduled backups and the quota.
+RELEASES = (V0_1, V0_2, V0_3)
+
+FIXTURES = Path(__file__).parent / "fixtures"
+
+
+def since(release: str) -> tuple[str, ...]:
+    """Return a release and all later ones."""
+    return RELEASES[RELEASES.index(release) :]
+
+
+def before(release: str) -> tuple[str, ...]:
+    """Return the releases that precede one."""
+    return RELEASES[: RELEASES.index(release)]
