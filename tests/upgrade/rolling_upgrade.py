@@ -20,16 +20,17 @@ import pytest
 from covey import errors
 from covey.testing import PATIENCE, Cluster, Node
 from support.failover.flags import Flags, has_guard
+from support.http_receiver import http_receiver
 from support.nodes.backup_package import KEY, SECOND, put_backup
 from support.nodes.bundles import OpenedBundle
 from support.nodes.fake_packages import put_package
 from support.registry.etcd import needs_etcd, running_etcd
 from support.waiting import block_until
+from upgrade.releases import RELEASES, V0_1, V0_2, V0_3, before, since
 
 pytestmark = pytest.mark.cluster
 
-FIRST, LATEST, CURRENT = "52fbf17", "6645589", "current"
-RELEASES = (FIRST, LATEST)
+CURRENT = "current"
 PYTHONS = {CURRENT: sys.executable, **{release: f"{sys.prefix}/release-{release}/bin/python" for release in RELEASES}}
 PROGRAMS = Path(__file__).with_name("programs.py")
 STATUS = ("registry", "status")
@@ -243,7 +244,7 @@ def test_actions_run_between_versions(release: str, tmp_path: Path) -> None:
         for caller, owner in itertools.product(cluster, repeat=2):
             result = caller.covey("resource", "run", "Echo", owner.name, "Say", "Text=tea", "-o", "json")
             assert (result.data["result"], result.err) == ({"Text": "tea"}, "")
-        if release == LATEST:
+        if release in since(V0_2):
             assert sorted(run["node"] for run in new.call("resources", "actions")["items"]) == [1, 1, 2, 2]
             return
         detached = new.covey("resource", "run", "Echo", old.name, "Say", "Text=tea", "--detach", "-o", "json")
@@ -285,13 +286,13 @@ def test_a_rolling_upgrade_loses_no_acknowledged_write(release: str) -> None:
 
 def test_an_old_node_uses_a_class_in_description_format_2(tmp_path: Path) -> None:
     put_backup(tmp_path, SECOND)
-    with nodes_of(FIRST, CURRENT, isolation="inline") as cluster:
+    with nodes_of(V0_1, CURRENT, isolation="inline") as cluster:
         old, new = cluster
         new.environment["PYTHONPATH"] = str(tmp_path)
         cluster.up()
 
         def covey(*words: str) -> str:
-            result = run_released(FIRST, old, "resource", *words)
+            result = run_released(V0_1, old, "resource", *words)
             assert result.returncode == 0, result
             return result.stdout
 
@@ -309,7 +310,7 @@ def test_an_old_node_uses_a_class_in_description_format_2(tmp_path: Path) -> Non
 
 
 def test_leases_wait_for_the_last_server_and_spare_old_nodes() -> None:
-    with nodes_of(FIRST, CURRENT, FIRST, isolation="inline") as cluster:
+    with nodes_of(V0_1, CURRENT, V0_1, isolation="inline") as cluster:
         first, second, client = cluster
         bootstrap(first)
         join(first, second)
@@ -345,12 +346,12 @@ def test_leases_wait_for_the_last_server_and_spare_old_nodes() -> None:
 
         backup = first.file.with_suffix(".backup")
         assert first.covey("registry", "backup", str(backup)).code == 0
-        assert "has format 2" in run_released(FIRST, client, "registry", "backup", "--check", str(backup)).stderr
+        assert "has format 2" in run_released(V0_1, client, "registry", "backup", "--check", str(backup)).stderr
 
 
 def test_failover_waits_for_the_last_server_and_passes_over_old_nodes() -> None:
     with (
-        nodes_of(FIRST, CURRENT, FIRST, isolation="inline", hardware=True) as cluster,
+        nodes_of(V0_1, CURRENT, V0_1, isolation="inline", hardware=True) as cluster,
         closing(Flags(cluster, without=(1, 3))) as flags,
     ):
         server, new, old = cluster
@@ -376,9 +377,9 @@ def test_failover_waits_for_the_last_server_and_passes_over_old_nodes() -> None:
 
 
 @contextmanager
-def holding_lock(node: Node, name: str) -> Iterator[subprocess.Popen[bytes]]:
+def holding_lock(release: str, node: Node, name: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run the released `covey lock` until its standard input closes. Its lease outlasts a restart of the daemon."""
-    command = [PYTHONS[LATEST], "-Pm", "covey.cli", "lock", name, "--ttl", "3m", "--", "sh", "-c", "echo held; cat"]
+    command = [PYTHONS[release], "-Pm", "covey.cli", "lock", name, "--ttl", "3m", "--", "sh", "-c", "echo held; cat"]
     with subprocess.Popen(command, env=node.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         try:
             assert holder.stdout.readline() == b"held\n"
@@ -403,18 +404,19 @@ def move_service(flags: Flags, caller: Node, target: Node) -> None:
 
 
 @pytest.mark.parametrize("engine", ["embedded", pytest.param("etcd", marks=needs_etcd)])
-def test_a_service_and_a_lock_have_one_owner_throughout_a_rolling_upgrade(engine: str) -> None:
+@pytest.mark.parametrize("release", since(V0_2))
+def test_a_service_and_a_lock_have_one_owner_throughout_a_rolling_upgrade(release: str, engine: str) -> None:
     with ExitStack() as stack:
         etcd = stack.enter_context(running_etcd(flags=())) if engine == "etcd" else None
-        cluster = stack.enter_context(nodes_of(*[LATEST] * 3, isolation="inline", hardware=True))
+        cluster = stack.enter_context(nodes_of(*[release] * 3, isolation="inline", hardware=True))
         flags = stack.enter_context(closing(Flags(cluster)))
         if etcd:
             etcd.configure(cluster)
         nodes = form_with_three_servers(cluster)
         assert cluster[1].call(*STATUS)["engine"] == engine
-        writers = Writers(LATEST, nodes, stack)
-        assert run_released(LATEST, cluster[1], "failover", "define", flags.file(lease="30s")).returncode == 0
-        holder = stack.enter_context(holding_lock(cluster[1], "job"))
+        writers = Writers(release, nodes, stack)
+        assert run_released(release, cluster[1], "failover", "define", flags.file(lease="30s")).returncode == 0
+        holder = stack.enter_context(holding_lock(release, cluster[1], "job"))
         (held,) = cluster[1].covey("registry", "locks", "job", "-o", "json").data
 
         for upgraded in (cluster[2], cluster[1], cluster[3]):
@@ -438,20 +440,87 @@ def test_a_service_and_a_lock_have_one_owner_throughout_a_rolling_upgrade(engine
             check_replica(node, keys)
 
 
+@pytest.mark.parametrize("release", since(V0_3))
+def test_declarations_pending_webhooks_history_and_schedules_survive_a_rolling_upgrade(
+    release: str, tmp_path: Path
+) -> None:
+    put_backup(tmp_path / "site", SECOND)
+    with http_receiver() as receiver, nodes_of(*[release] * 3, isolation="inline") as cluster:
+        receiver.status = 500
+        for node in cluster:
+            node.environment["PYTHONPATH"] = str(tmp_path / "site")
+        nodes = form_with_three_servers(cluster)
+        backups = tmp_path / "backups"
+        file = {
+            "covey": 1,
+            "resources": {"job": {"class": "Job", "values": {"Since": KEY, "Keep": "3d"}}},
+            "backups": {"often": {"directory": str(backups), "every": "10s", "keep": 100}},
+            "conditions": {"shortened": {"class": "Job", "event": "Keep < 7d", "responses": ["hook"]}},
+            "responses": {"hook": {"webhook": {"url": receiver.url}}},
+        }
+        (tmp_path / "cluster.yaml").write_text(json.dumps(file))
+
+        def released(*words: str) -> str:
+            result = run_released(release, nodes[0], *words)
+            assert result.returncode == 0, result
+            return result.stdout
+
+        def wait_for_declared_value(node: Node) -> None:
+            def holds(listing: Any) -> bool:
+                return [row["attributes"]["Keep"] for row in listing["items"]] == [3 * 86_400] * 3
+
+            node.wait("the declared value on every node", holds, ask=("resources", "ls"), cls="Job")
+
+        def backups_of(node: Node) -> set[Path]:
+            return set(backups.glob(f"often@{node.name}.*.backup"))
+
+        def notification_ids() -> set[str]:
+            return {json.loads(request.body)["id"] for request in receiver.requests}
+
+        nodes[0].wait("the class", lambda listing: len(listing["items"]) == 3, ask=("resources", "ls"), cls="Job")
+        released("cluster", "apply", str(tmp_path / "cluster.yaml"), "--yes")
+        released("network", "define", "spare")
+        wait_for_declared_value(nodes[0])
+        block_until(lambda: len(notification_ids()) == 3, "a failed notification from every node")
+        block_until(lambda: all(map(backups_of, nodes)), "a backup from every node")
+        pending = notification_ids()
+        history = json.loads(released("cluster", "history", "-o", "json"))["data"]
+        assert [row["version"] for row in history] == [1, 2]
+
+        earlier_backups = {}
+        for node in (cluster[2], cluster[1], cluster[3]):
+            upgrade(node)
+            earlier_backups[node] = backups_of(node)
+            cluster.wait_voting(1, 2, 3)
+            node.wait_discovered()
+            node.call("resources", "set", cls="Job", key=KEY, values={"Keep": 86_400}, of_node=node.number)
+            wait_for_declared_value(node)
+            assert node.covey("cluster", "history", "-o", "json").data == history
+
+        receiver.status = 200
+        block_until(lambda: {body["id"] for body in receiver.accepted()} == pending, "the pending notifications")
+        assert notification_ids() == pending
+        block_until(lambda: all(backups_of(node) > earlier_backups[node] for node in nodes), "more backups")
+        assert nodes[0].covey("cluster", "rollback", "1", "--yes").code == 0
+        assert "spare" not in nodes[0].covey("network", "ls").out
+        assert [row["version"] for row in nodes[0].covey("cluster", "history", "-o", "json").data] == [1, 2, 3]
+
+
 @contextmanager
 def released_service(*versions: str) -> Iterator[Flags]:
     """Yield a cluster whose only registry server is n1, with the service `web` running on n2."""
     with nodes_of(*versions, isolation="inline", hardware=True) as cluster, closing(Flags(cluster)) as flags:
         cluster.up()
         file = flags.file(nodes=["n2", "n1"], lease="2m", monitor="500ms")
-        assert run_released(LATEST, cluster[2], "failover", "define", file).returncode == 0
+        assert run_released(versions[1], cluster[2], "failover", "define", file).returncode == 0
         flags.wait(cluster[2], "running", "n2")
         assert flags.journal()[-2:] == ["start n2.a", "start n2.b"]
         yield flags
 
 
-def test_a_new_daemon_takes_over_a_service_from_the_released_guard() -> None:
-    with released_service(LATEST, LATEST) as flags:
+@pytest.mark.parametrize("release", since(V0_2))
+def test_a_new_daemon_takes_over_a_service_from_the_released_guard(release: str) -> None:
+    with released_service(release, release) as flags:
         other, owner = flags.cluster
         (held,) = other.covey("registry", "locks", "failover.", "-o", "json").data
         owner.kill()
@@ -480,10 +549,11 @@ def test_a_new_daemon_takes_over_a_service_from_the_released_guard() -> None:
         assert flags.active == ["n1.a", "n1.b"]
 
 
-def test_a_paused_service_is_not_interrupted_by_the_upgrade() -> None:
-    with released_service(LATEST, LATEST) as flags:
+@pytest.mark.parametrize("release", since(V0_2))
+def test_a_paused_service_is_not_interrupted_by_the_upgrade(release: str) -> None:
+    with released_service(release, release) as flags:
         other, owner = flags.cluster
-        assert run_released(LATEST, owner, "failover", "pause").returncode == 0
+        assert run_released(release, owner, "failover", "pause").returncode == 0
         owner.wait("the pause", lambda item: item["value"].get("unguarded"), ask=("registry", "get"),
                    key="/failover/state/web")  # fmt: skip
         upgrade(owner)
@@ -494,11 +564,13 @@ def test_a_paused_service_is_not_interrupted_by_the_upgrade() -> None:
         assert flags.journal() == []
 
 
-@pytest.mark.parametrize("versions", [(LATEST, CURRENT, LATEST), (CURRENT, LATEST, CURRENT)], ids="-".join)
-def test_nodes_of_both_versions_bootstrap_and_enrol_with_a_released_secret(versions: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("first", ["released", "current"])
+@pytest.mark.parametrize("release", since(V0_2))
+def test_nodes_of_both_versions_bootstrap_and_enrol_with_a_released_secret(release: str, first: str) -> None:
+    versions = (release, CURRENT, release) if first == "released" else (CURRENT, release, CURRENT)
     with nodes_of(*versions, isolation="inline") as cluster:
         secret = cluster.folder / "cluster.secret"
-        assert run_released(LATEST, cluster[1], "cluster", "secret", "new", str(secret)).returncode == 0
+        assert run_released(release, cluster[1], "cluster", "secret", "new", str(secret)).returncode == 0
         section = {"name": "lab", "servers": [cluster[1].address, cluster[2].address], "secret": {"file": secret.name}}
         for node in cluster:
             node.file.write_text(f"{node.file.read_text()}cluster: {json.dumps(section)}\n")
@@ -511,8 +583,9 @@ def test_nodes_of_both_versions_bootstrap_and_enrol_with_a_released_secret(versi
         cluster[3].wait("both listed servers to vote", two_voters, ask=STATUS)
 
 
-def test_a_managed_resource_is_protected_if_either_node_is_upgraded() -> None:
-    with released_service(CURRENT, LATEST) as flags:
+@pytest.mark.parametrize("release", since(V0_2))
+def test_a_managed_resource_is_protected_if_either_node_is_upgraded(release: str) -> None:
+    with released_service(CURRENT, release) as flags:
         new, old = flags.cluster
         for caller, target, action in ((old, new, "Start"), (new, old, "Stop")):
             with pytest.raises(errors.ResourceManaged, match="failover service web"):
@@ -522,7 +595,7 @@ def test_a_managed_resource_is_protected_if_either_node_is_upgraded() -> None:
         assert flags.journal() == ["start n2.a"]
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", before(V0_3))
 def test_the_history_has_the_settings_that_old_nodes_write(release: str) -> None:
     def define(node: Node, name: str) -> None:
         text = f"covey: 1\nconditions: {{{name}: {{class: Host, event: 'false', for: 90s}}}}\n"
@@ -552,7 +625,7 @@ def test_the_history_has_the_settings_that_old_nodes_write(release: str) -> None
         assert drift.code == 3 and "unknown: n2: the node could not be compared: it runs an older release" in drift.out
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", before(V0_3))
 def test_new_sections_are_refused_until_the_last_node_is_upgraded(release: str) -> None:
     sections = ("controllers: {host: {poll: 1m}}", "resources: {lo: {class: Adapter, values: {Name: lo}}}")
     with nodes_of(CURRENT, release, isolation="inline", hardware=True) as cluster:
@@ -569,7 +642,7 @@ def test_new_sections_are_refused_until_the_last_node_is_upgraded(release: str) 
 
 
 def test_the_quota_can_be_raised_during_an_upgrade_and_lowered_after_it() -> None:
-    with nodes_of(LATEST, CURRENT, isolation="inline") as cluster:
+    with nodes_of(V0_2, CURRENT, isolation="inline") as cluster:
         old, new = cluster
         bootstrap(old)
         join(old, new)
@@ -596,7 +669,7 @@ def test_the_quota_can_be_raised_during_an_upgrade_and_lowered_after_it() -> Non
 
 
 def test_new_failover_features_are_refused_until_the_last_node_is_upgraded() -> None:
-    with released_service(CURRENT, LATEST) as flags:
+    with released_service(CURRENT, V0_2) as flags:
         new, old = flags.cluster
         for flag in ("n1.link", "n2.link", "n1.query", "n2.query"):
             (flags.folder / "on" / flag).touch()
@@ -639,7 +712,7 @@ def test_new_failover_features_are_refused_until_the_last_node_is_upgraded() -> 
         check_one_owner_at_a_time(["start n2.a", "start n2.b", *flags.journal()])
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", before(V0_3))
 def test_the_registry_loses_a_network_only_once_most_servers_can_try_the_rest(release: str) -> None:
     with nodes_of(CURRENT, release, release, isolation="inline") as cluster:
         first, second, _ = form_with_three_servers(cluster)
@@ -688,8 +761,12 @@ def test_an_upgraded_node_reports_the_health_of_old_nodes_and_their_primary(rele
 
 def test_a_support_bundle_covers_the_nodes_of_each_release(tmp_path: Path) -> None:
     planted = "Zq7planted-value"
-    with nodes_of(FIRST, LATEST, CURRENT, isolation="inline") as cluster:
-        nodes = form_with_three_servers(cluster)
+    with nodes_of(*RELEASES, CURRENT, isolation="inline") as cluster:
+        nodes = list(cluster)
+        numbers = {node.number for node in nodes}
+        form_with_three_servers(cluster)
+        for node in nodes[3:]:
+            join(nodes[0], node)
         nodes[0].call("registry", "put", key="/app/planted", value=planted)
         for node in nodes:
             node.file.write_text(f"{node.file.read_text()}password: Zq7quoted-value: x\n")
@@ -698,7 +775,7 @@ def test_a_support_bundle_covers_the_nodes_of_each_release(tmp_path: Path) -> No
             assert node.covey("support-bundle", str(tmp_path / node.name)).code == 0
             bundle = OpenedBundle(tmp_path / node.name)
             assert bundle.find([planted, "Zq7quoted-value"]) == []
-            assert {each.message.node for each in bundle.messages() if not each.is_metadata} == {1, 2, 3}
-            for number, name in itertools.product((1, 2, 3), ("node-log", "audit-log", "boot-log", "bus-status")):
+            assert {each.message.node for each in bundle.messages() if not each.is_metadata} == numbers
+            for number, name in itertools.product(numbers, ("node-log", "audit-log", "boot-log", "bus-status")):
                 assert bundle[f"nodes/{number}/{name}.json"]
             assert "older release" in bundle.missing["nodes/1/version.json"]
