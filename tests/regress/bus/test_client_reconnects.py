@@ -179,13 +179,17 @@ async def test_events_lost_with_the_old_broker_are_reported_as_missed(folder: Pa
     await first_broker.__aenter__()
     async with connect(folder) as reader, connect(folder) as source, reader.subscribe("app.*") as events:
         await reader.call("bus", "ping")
-        reader._outbox.connection._handled = -1  # Nothing more is delivered on this connection.
-        for number in range(5):
-            await source.publish("app.x", number)
-        await source.call("bus", "ping")
         send, delayed = reader._subscriptions._send_control, []
         monkeypatch.setattr(reader._subscriptions, "_send_control", lambda *message: delayed.append(message))
-        await first_broker.__aexit__(None, None, None)
+        connection = reader._outbox.connection
+        connection._handled = -1  # Nothing more is delivered on this connection.
+        with monkeypatch.context() as patch:
+            patch.setattr(connection, "_on_drained", lambda: None)  # The client would take it as a sign of life.
+            for number in range(5):
+                await source.publish("app.x", number)
+            await source.call("bus", "ping")
+            await first_broker.__aexit__(None, None, None)
+            await wait_until(lambda: connection._handled == 0, "the reset of the connection")
         async with run_broker(settings(folder)):
             await wait_until(lambda: delayed)
             await asyncio.sleep(0.2)  # This exceeds every margin of the client.
