@@ -58,8 +58,7 @@ def hosts() -> Iterator[Hosts]:
                 host.start()
             hosts.wait_online(TIMEOUT_SECONDS)
             hosts.wait_voting(1, 2, 3, seconds=TIMEOUT_SECONDS)
-            for host in hosts:
-                host.wait_discovered()
+            hosts.wait_ready(TIMEOUT_SECONDS)
             yield hosts
         finally:
             hosts.show()

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import re
-import shutil
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
-from support.failover.site import unavailable
-from support.nodes.systemd_hosts import systemd_hosts
+from support.nodes.systemd_shell import SystemdShell, systemd_shell
 from support.waiting import block_until
+
+__all__ = ["systemd_shell"]  # fixtures
 
 MANUAL = Path(__file__).parents[2] / "docs" / "failover.md"
 
@@ -26,24 +21,8 @@ controllers:
 """
 
 
-@pytest.fixture
-def systemd(tmp_path: Path) -> Iterator[int]:
-    if unavailable() or not shutil.which("systemctl"):
-        pytest.skip(unavailable() or "needs systemd")
-    with ExitStack() as stack:
-        try:
-            pids = stack.enter_context(systemd_hosts(tmp_path, ["web"]))
-        except OSError as error:
-            pytest.skip(f"no systemd can be booted here: {error}")
-        yield pids["web"]
-
-
-def test_the_example_runs_and_stops_when_the_unit_of_covey_is_killed(systemd: int, tmp_path: Path) -> None:
-    def succeeds(script: str) -> bool:
-        prelude = f'cd {tmp_path}; export COVEY_STATE=/run/covey; covey() {{ {sys.executable} -m covey.cli "$@"; }}; '
-        words = ["nsenter", f"--target={systemd}", "--all", "sh", "-ec", prelude + script]
-        return subprocess.run(words, check=False, timeout=120).returncode == 0
-
+def test_the_example_runs_and_stops_when_the_daemon_is_killed(systemd_shell: SystemdShell, tmp_path: Path) -> None:
+    succeeds = systemd_shell.succeeds
     example = re.findall(r"```\n(covey: 1\n.*?)```", MANUAL.read_text(), re.DOTALL)[0]
     (tmp_path / "web.yaml").write_text(example.replace("[n1, n2, n3]", "[n1]"))
     (tmp_path / "n1.yaml").write_text(NODE)
@@ -54,7 +33,7 @@ def test_the_example_runs_and_stops_when_the_unit_of_covey_is_killed(systemd: in
         sed -i /^Restart=/d /run/systemd/system/covey.service; systemctl daemon-reload; systemctl start covey"""
     )
     block_until(lambda: succeeds("covey cluster define web"), "the daemon")
-    block_until(lambda: succeeds("covey failover define web.yaml"), "the classes")
+    systemd_shell.run("covey cluster wait-for ready; covey failover define web.yaml")
     active = "systemctl is-active nginx", "ip address | grep 10.0.0.9/"
     block_until(lambda: all(map(succeeds, active)), "the service to start")
     assert succeeds("systemctl kill --kill-who=main --signal=KILL covey")

@@ -17,7 +17,6 @@ __all__ = ["systemd_shell"]  # fixtures
 def test_systemctl_stop_waits_for_an_extended_stop(systemd_shell: SystemdShell, tmp_path: Path, isolation: str) -> None:
     slow = SlowStop(tmp_path)
     systemd_shell.start_node(isolation, f"Environment=PYTHONPATH={tmp_path}\nTimeoutStopSec=5s")
-    block_until(lambda: systemd_shell.succeeds("covey plugin ls | grep 'slow.*running'"), "the component")
     slow.delay("n1", 23)  # This also exceeds the 20 s that the supervisor allows for a shutdown.
     systemd_shell.run("systemctl stop covey")
     assert slow.finished_as_member("n1")

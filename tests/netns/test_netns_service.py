@@ -183,6 +183,7 @@ os.mkfifo("/run/go")
 os.mkfifo("/run/answer")
 report = {"start": run("systemctl", "start", "covey-n1").stderr}
 report["define"] = covey("cluster", "define", "demo")
+report["ready"] = covey("cluster", "wait-for", "ready")
 report["action"] = covey("resource", "run", "Daemon", "d", "Start")
 main = psutil.Process(int(run("systemctl", "show", "-P", "MainPID", "covey-n1").stdout))
 own = [main, *main.children(recursive=True)]
@@ -203,5 +204,5 @@ def test_a_process_started_by_an_action_survives_a_restart_of_the_unit(tmp_path:
     report = run_under_systemd(
         tmp_path, cgroups, {"covey-n1.service": unit, "tester.service": UNITS["tester.service"]}, RESTART_PROGRAM
     )
-    expected = {"start": "", "define": "ok", "action": "ok", "restart": "", "left": [], "stop": ""}
+    expected = {"start": "", "define": "ok", "ready": "ok", "action": "ok", "restart": "", "left": [], "stop": ""}
     assert report == {**expected, "daemon": "lives\n"}

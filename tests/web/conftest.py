@@ -19,9 +19,6 @@ def lab() -> Iterator[Cluster]:
     with TemporaryDirectory() as site:
         install_lamps(Path(site))
         with running_cluster(3, isolation="inline", environment={"PYTHONPATH": site}) as cluster:
-            cluster[2].wait("lamps", lambda listing: len(listing["items"]) == 180, ask=("resources", "ls"), cls="Lamp")
-            # A node announces its classes only after it has stored its resources.
-            cluster[2].wait("Lamp", lambda shown: shown["nodes"] == [1, 2, 3], ask=("resources", "class"), cls="Lamp")
             yield cluster
 
 

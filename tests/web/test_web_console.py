@@ -379,6 +379,7 @@ def test_a_lost_node_quorum_or_daemon_never_looks_healthy(lab: Cluster, page: Pa
 
     for node in lab:
         node.start()
+    run_in_thread(lab.wait_ready, allow_failed=True)
     expect(health).to_contain_text("3 of 3")
     expect(banner).to_be_empty()
     assert console.get("/healthz").status == 200

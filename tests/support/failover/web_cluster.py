@@ -77,7 +77,8 @@ class WebCluster:
             token = self._persist(name, "dcm", "node_prepare")["token"]
             self._persist("n1", "dcm", "node_define", address=site.address(name), name=name, token=token)
             self._persist("n1", "dcm", "registry_define_server", number=number)
-        self._wait_for_voters()
+        wait_for_ready = f"--state {site.directory / 'n1'} cluster wait-for ready --timeout 100s"
+        site.hosts["n1"].run(f"{sys.executable} -P -m covey.cli {wait_for_ready}")
         resources = [{"class": "OcfHeartbeatIPaddr2", "key": "web-address"}, {"class": "Nginx", "key": "web"}]
         text = json.dumps({"covey": 1, "failover": {"web": {"nodes": NAMES, "resources": resources, **settings}}})
         self._persist("n1", "dcm", "cluster_apply", text=text)

@@ -24,7 +24,6 @@ from .hosts import SERVICE_INTERFACE, SUBNETS, Hosts
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "failover-postgresql"
 SERVICE = "db"
-CLASSES = ("Adapter", "Service")
 FENCE_AGENT = Path("/usr/sbin/fence_dummy")
 
 WAIT_TIMEOUT_SECONDS = 420
@@ -132,12 +131,8 @@ class DatabaseCluster:
             content = yaml.safe_load(file.read_text())
             content["failover"][SERVICE]["fence"] = [str(self.hosts.directory / "fence"), "{node}"]
             file.write_text(yaml.safe_dump(content))
-        for name in NAMES:
-            self._wait(lambda name=name: self._has_classes(name), f"the controllers of {name}")
+        self.run_covey("n1", "cluster wait-for ready --timeout 5m")
         self.run_covey("n1", f"cluster apply /etc/covey/{variant.cluster_file}")
-
-    def _has_classes(self, name: str) -> bool:
-        return all(self.call(name, "resources", "describe_class", cls=cls, here=True) for cls in CLASSES)
 
     def _start_fence_device(self) -> None:
         script = self.hosts.directory / "fence"

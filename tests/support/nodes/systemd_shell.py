@@ -57,13 +57,13 @@ class SystemdShell:
         self.run("systemctl start systemd-journald")
 
     def start_node(self, isolation: str = "inline", service_settings: str = "") -> None:
-        """Install and start `covey.service`, and form a cluster of one node."""
+        """Install and start `covey.service`, form a cluster of one node, and wait until it is ready."""
         (self.directory / "n1.yaml").write_text(NODE_FILE.format(isolation=isolation))
         self.run("covey node install n1.yaml --unit /run/systemd/system/covey.service")
         self.add_units({"covey.service.d/test.conf": f"[Service]\n{service_settings}\n"})
         self.run("systemctl start covey")
         block_until(lambda: self.succeeds("covey cluster define test --if-absent"), "the cluster")
-        self.run("covey node online --wait")
+        self.run("covey cluster wait-for ready")
 
     def _execute(self, script: str) -> subprocess.CompletedProcess[str]:
         prelude = f"cd {self.directory}; export COVEY_STATE=/run/covey; "
