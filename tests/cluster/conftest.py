@@ -88,6 +88,7 @@ def reusable() -> Iterator[Callable[[int, str], Cluster]]:
     for key in used & REUSABLE_CLUSTERS.keys():
         REUSABLE_CLUSTERS[key].show()
         try:
+            REUSABLE_CLUSTERS[key].wait_online(RECOVERY_TIMEOUT_SECONDS)  # This also notices an undefined node.
             REUSABLE_CLUSTERS[key].wait_ready(RECOVERY_TIMEOUT_SECONDS, allow_failed=True)
         except AssertionError:
             REUSABLE_CLUSTERS.pop(key).close()

@@ -86,7 +86,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 def healthy(site: Site) -> None:
     """Begin each test with a healthy cluster, a running receiver and no alerts."""
     site.receiver.start()
-    site.flags.cluster.wait_online()
+    site.flags.cluster.wait_ready(allow_failed=True)
     site.flags.cluster.wait_voting(1, 2, 3)
     query = 'sum(covey_quorate) == 3 unless on () ALERTS{severity="critical"}'
     block_until(lambda: site.prometheus.query(query), "a state without alerts")

@@ -31,14 +31,12 @@ CRASH = 'raise RuntimeError(f"refused {context.options.token.get_secret_value()!
 
 
 def start_node(nodes: Callable[..., Cluster], jobs: Jobs, isolation: str, **sections: object) -> Node:
-    node = nodes(1, isolation, environment={"PYTHONPATH": str(jobs.site)})[1]
+    cluster = nodes(1, isolation, environment={"PYTHONPATH": str(jobs.site)})
+    node = cluster[1]
     settings = yaml.safe_load(node.file.read_text())
     settings.setdefault("controllers", {}).update(jobs.settings)
     node.file.write_text(yaml.safe_dump(settings | sections))
-    node.start()
-    node.wait_up()
-    node.call("dcm", "cluster_define", name="lab")
-    node.wait("the jobs", lambda listing: listing["items"], ask=("resources", "ls"), cls="Job")
+    cluster.up()
     return node
 
 

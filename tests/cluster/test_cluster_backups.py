@@ -49,8 +49,7 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
     for node in cluster:
         node.start()
     original = formed(first, "n1 n2 n3", "n1 n2 n3")["id"]
-    for node in cluster:
-        node.wait_discovered()
+    cluster.wait_ready()
     first.call("registry", "put", key="/app/kept", value=42)
     service = {"resources": [{"class": "Flag", "key": "a"}], "nodes": ["n2", "n3"], "lease": "8s", "stop_timeout": "1s"}
     settings = {
@@ -114,7 +113,7 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
     assert third.call("registry", "get", key="/app/kept")["value"] == 42
     assert first.covey("cluster", "dump").out == dumped
     flags.wait_for_row(first, lambda row: row["state"] == "running" and len(flags.active) == 1)
-    third.wait_discovered()
+    cluster.wait_ready()
     (flags.folder / "on" / "n3.b").touch()
     assert first.covey("resource", "ls", "Flag", "--fresh").code == 0
     first.wait("the alert's response", lambda _: (flags.folder / "alerted").exists())

@@ -30,19 +30,19 @@ def kill_all_processes(lab: Cluster) -> None:
         node.kill()
 
 
-def test_every_acknowledged_write_survives_killing_all_processes(cluster: ClusterFactory) -> None:
-    lab = cluster(2, isolation="process")
+def test_every_acknowledged_write_survives_killing_all_processes(reusable: Callable[[int, str], Cluster]) -> None:
+    lab = reusable(2, "process")
     acknowledged = asyncio.run(write_until_killed(lab))
     assert len(acknowledged) >= WRITES_BEFORE_KILL
     for node in lab:
         node.start()
     lab.wait_online()
     for node in lab:
-        items = node.call("registry", "ls", prefix="/app/")["items"]
+        items = node.call("registry", "ls", prefix="/app/durable/")["items"]
         found = {item["key"]: item["value"] for item in items}
         assert acknowledged.items() <= found.items()
         assert all(value == int(key.rpartition("/")[2]) for key, value in found.items())
-    assert lab[2].covey("registry", "get", "/app/1/0").out == "0\n"
+    assert lab[2].covey("registry", "get", "/app/durable/1/0").out == "0\n"
 
 
 async def write_until_killed(lab: Cluster) -> dict[str, int]:
@@ -53,7 +53,7 @@ async def write_until_killed(lab: Cluster) -> dict[str, int]:
     async def write(node: Node) -> None:
         async with node.connect() as bus:
             for number in range(100_000):
-                key = f"/app/{node.number}/{number}"
+                key = f"/app/durable/{node.number}/{number}"
                 result = await bus.call("registry", "put", key=key, value=number, timeout=20.0)
                 if result["succeeded"]:
                     acknowledged[key] = number

@@ -115,7 +115,7 @@ def check_lost_quorum(cluster: Cluster, receiver: Receiver) -> None:
     assert states(receiver, "node-down", "n1") == ["fired"]
     first.start()
     expect(receiver, "node-down", "n1", "fired", "rearmed")
-    cluster.wait_online()
+    cluster.wait_ready()
 
 
 def check_a_blocked_service(flags: Flags, receiver: Receiver) -> None:

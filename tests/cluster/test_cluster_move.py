@@ -54,7 +54,7 @@ def open_descriptors(node: Node) -> int:
 def test_a_node_moves_back_and_forth_without_restarting_its_processes(nodes: ClusterFactory) -> None:
     first, second, third = two_clusters(nodes(3, "process"))
     assert settled_placement(third) == ("A", 2)
-    third.wait_discovered()
+    third.wait_ready()
     family = third.processes()
     first.call("registry", "put", key="/app/where", value="in A")
 
@@ -69,7 +69,7 @@ def test_a_node_moves_back_and_forth_without_restarting_its_processes(nodes: Clu
     wait_for_membership(second, 7, inside=True)
     # That key is in the other cluster.
     assert third.covey("registry", "get", "/app/where").code == 4
-    third.wait_discovered()  # A join waits only briefly for the discovery.
+    third.wait_ready()
     hosts = second.call("resources", "ls", cls="Host", of_node=7)["items"]
     assert [row["node"] for row in hosts] == [7]
     assert {line["step"] for line in third.call("dcm", "node_boot_log")} == set(range(25))

@@ -91,7 +91,6 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     for node in lab:
         install(node, tmp_path, 1)
     lab.up()
-    one.wait("the class", lambda _: True, ask=("resources", "class"), cls="Tank")
     one.call("resources", "condition_define", text=CONDITIONS)
     result = conditions(one, "all alerts", lambda rows: len(rows["full"]["fired"]) == len(rows["slow"]["fired"]) == 3)
     assert result["full"]["evaluable"] and set(result) == {"full", "slow"}
@@ -109,9 +108,7 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     two.stop()
     install(two, tmp_path, 2)
     two.start()
-    two.wait_online()
-    one.wait("both to be online", lambda status: {item["state"] for item in status["nodes"]} == {"online"})
-    two.wait_discovered()
+    lab.wait_ready()
     result = conditions(one, "the new class", lambda rows: rows["slow"]["evaluable"] and not rows["full"]["evaluable"])
     assert [(item["kind"], item["nodes"]) for item in result["full"]["problems"]] == [("expression", [2])]
     assert [item["node"] for item in result["full"]["fired"]] == [1] and len(result["slow"]["fired"]) == 2
@@ -138,7 +135,7 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     assert (plan["resources"], plan["skipped"]) == (2, [2])
     install(two, tmp_path, None)
     two.start()
-    lab.wait_online()
+    lab.wait_ready()
     result = conditions(
         one, "orphans", lambda rows: [item["kind"] for item in rows["slow"]["problems"]] == ["orphaned"]
     )

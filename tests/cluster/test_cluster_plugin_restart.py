@@ -210,7 +210,6 @@ def test_running_actions_are_awaited_or_cancelled(nodes: ClusterFactory, tmp_pat
     put_package(tmp_path, "covey-slow", SLOW, {"slow": "covey_slow:Slow"})
     began, go, cleaned = (tmp_path / "covey_slow" / name for name in ("began", "go", "cleaned"))
     node = started(nodes, tmp_path)
-    node.wait("the resource", lambda result: "'Index': 1" in str(result), ask=("resources", "ls"), cls="Slow")
     run = ("resource", "run", "Slow", "1", "Wait")
     with ThreadPoolExecutor() as pool:
         action = pool.submit(node.covey, *run)

@@ -100,14 +100,14 @@ def test_a_crash_at_any_step_of_a_reload_restarts_with_the_whole_new_file(cluste
         node.kill()
         node.environment["COVEY_CRASH_AT"] = step
         node.start()
-        node.wait_online()
+        node.wait_ready()
         more = f"controllers: {{host: {{poll: {number + 1}s}}, adapter: {{enabled: {str(number % 2 == 1).lower()}}}}}\n"
         node.file.write_text(text + more)
         assert node.covey("reload").code != 0
         assert node.wait_end() == -signal.SIGKILL, step
         del node.environment["COVEY_CRASH_AT"]
         node.start()
-        node.wait_online()
+        node.wait_ready()
         assert node.covey("-o", "json", "reload", "--plan").data["changed"] == [], step
         assert (state_of(node, "adapter") == "blocked") == (number % 2 == 0), step
 
@@ -128,7 +128,7 @@ def test_invalid_options_give_a_warning_and_a_reload_with_valid_ones_recovers(
     node.start()
     node.wait_up()
     node.call("dcm", "cluster_define", name="lab")
-    node.wait_online()
+    node.wait_ready()
     for count in ("seven", "8"):
         options(count)
         done = node.covey("-o", "json", "reload")

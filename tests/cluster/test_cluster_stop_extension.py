@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 from covey.testing import Cluster
-from support.nodes.fake_components import states
 from support.nodes.slow_stop import SlowStop
 
 pytestmark = pytest.mark.cluster
@@ -19,7 +18,6 @@ def test_only_the_default_timeout_of_a_command_follows_an_extended_stop(
     slow = SlowStop(tmp_path)
     cluster = nodes(2, "process", environment={"PYTHONPATH": str(tmp_path)})
     cluster.up()
-    cluster[2].wait("the component", lambda plugins: states(plugins)["slow"] == "running", ask=("dcm", "plugins"))
     slow.delay("n2", 38)  # The default timeout of `node undefine` is 30 s.
 
     impatient = cluster[1].covey("node", "offline", "n2", "--wait", "--timeout", "1s", "-o", "json")

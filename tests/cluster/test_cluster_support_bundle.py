@@ -130,8 +130,6 @@ def start_cluster(nodes: Callable[..., Cluster], directory: Path) -> Cluster:
 def plant(cluster: Cluster, directory: Path) -> list[str]:
     """Get the planted values into the traffic and logs of both nodes, and return them with the generated secrets."""
     (directory / "cluster.yaml").write_text(CLUSTER_FILE % PLANTED)
-    for node in cluster:
-        node.wait_discovered()
     applied = cluster[1].covey("cluster", "apply", str(directory / "cluster.yaml"))
     assert applied.code == 0, applied
     cluster[1].call("registry", "put", key="/app/large", value=[PLANTED["app"]] * 1000)  # It is sent compressed.
