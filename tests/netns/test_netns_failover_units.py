@@ -37,6 +37,7 @@ def two_hosts(tmp_path: Path) -> Iterator[list[SystemdShell]]:
         block_until(lambda: first.succeeds("covey cluster define test --if-absent --wait"), "the cluster")
         block_until(lambda: second.succeeds("covey node prepare --ls"), "the second daemon")
         first.run(f"covey node define 10.0.0.2 --wait --timeout 90s --token {second.run('covey node prepare')}")
+        first.run("covey cluster wait-for ready")
         yield hosts
 
 
@@ -44,7 +45,7 @@ def start_service(shell: SystemdShell, *units: str) -> None:
     """Define the service `app` with these units, and wait until it runs."""
     service = {"resources": [{"class": "Service", "key": unit} for unit in units]}
     (shell.directory / "app.yaml").write_text(json.dumps({"covey": 1, "failover": {"app": service}}))
-    block_until(lambda: shell.succeeds("covey failover define app.yaml"), "the definition")
+    shell.run("covey failover define app.yaml")
     block_until(lambda: shell.succeeds("covey failover ls | grep 'app  *running'"), "the service")
 
 
@@ -59,7 +60,8 @@ def test_a_unit_that_survives_its_stop_is_killed_before_it_moves(two_hosts: list
     pid = first.show("db", "MainPID")
     assert pid != "0"
 
-    block_until(lambda: first.succeeds("covey failover move app --to n2"), "the move")
+    first.run("covey cluster wait-for ready")
+    first.run("covey failover move app --to n2")
     assert second.show("db", "ActiveState") == "active"
     assert not first.succeeds(f"kill -0 {pid}")
     assert not (tmp_path / "overlap").exists()
