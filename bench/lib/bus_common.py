@@ -172,9 +172,9 @@ async def measure_round_trips(request: Callable[[], Awaitable[Any]], seconds: fl
     warm_up_end = clock() + seconds * WARM_UP_FRACTION
     while clock() < warm_up_end:
         await request()
-    latencies = []
+    latencies: list[float] = []
     end_time = clock() + seconds
-    while (start_time := clock()) < end_time:
+    while (start_time := clock()) < end_time or not latencies:
         await request()
         latencies.append(clock() - start_time)
     return latency_percentiles(latencies)
@@ -195,6 +195,9 @@ async def measure_pipelined(request: Callable[[], Awaitable[Any]], seconds: floa
     await asyncio.sleep(seconds * WARM_UP_FRACTION)
     before, start_time = responses, clock()
     await asyncio.sleep(seconds)
+    if responses == before:  # A busy host can stall for a whole short measurement.
+        await request()
+        responses += 1
     rate = (responses - before) / (clock() - start_time)
     stopping = True
     await asyncio.gather(*tasks)

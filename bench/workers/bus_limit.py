@@ -83,8 +83,8 @@ def client(options: dict[str, Any]) -> None:
 def _measure_round_trips(socket: zmq.Socket[bytes], command: dict[str, Any]) -> dict[str, float]:
     warm_up_end = clock() + command["seconds"] * WARM_UP_FRACTION
     end_time = warm_up_end + command["seconds"]
-    latencies = []
-    while (start_time := clock()) < end_time:
+    latencies: list[float] = []
+    while (start_time := clock()) < end_time or not latencies:
         socket.send_multipart([SERVICE_NAME, BODY])
         socket.recv_multipart()
         if start_time >= warm_up_end:
