@@ -70,7 +70,7 @@ def test_an_alert_fires_and_rearms_once_although_its_processes_are_killed(
             finished = len(last) == transition_count and "note" not in last[-1].get("due", ())
             return finished and last[-1]["what"] == state
 
-        node.wait(f"the condition to have {state}", has_state, 30, ask=("resources", "condition_show"), name="full")
+        node.wait(f"the condition to have {state}", has_state, ask=("resources", "condition_show"), name="full")
 
     (mount / "fill").write_bytes(bytes(7_900_000))
     wait_for("fired", 1)

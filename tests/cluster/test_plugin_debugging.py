@@ -35,7 +35,7 @@ classes:
     attributes:
       Name: {type: string, kind: persistent, summary: Its name.}
     actions:
-      Open: {summary: Open it., deadline: 1s, result: {Turns: {type: int32, summary: How often it turned.}}}
+      Open: {summary: Open it., deadline: 4s, result: {Turns: {type: int32, summary: How often it turned.}}}
       Try:
         summary: Try a code.
         arguments: {Code: {type: string, sensitive: true, summary: The code.}}
@@ -78,8 +78,11 @@ def test_deselected():
     assert False
 """
 
-PAST_THE_DEADLINE = "import time; time.sleep(3.5); turns[0] = 7; print('slept', 'enough')"
-"""A command for pdb that outlasts the action's deadline and the node's margin."""
+PAST_THE_DEADLINE = "import time; time.sleep(6.5); turns[0] = 7; print('slept', 'enough')"
+"""A command for pdb that outlasts the action's deadline and the node's margin.
+
+The deadline leaves a busy host time to import pdb before the breakpoint suspends it.
+"""
 
 
 class Terminal:
