@@ -290,11 +290,12 @@ def a_partitioned_pair() -> None:
 
 def a_late_join_message() -> None:
     """A delayed duplicate of a join arrives long after its boot id has departed."""
-    cluster = Cluster(1, 3, link=Link(duplicate=0.5, reorder=0.5, late=12.0))
-    cluster.converge(60)
-    for _ in range(3):
-        cluster.world.restart(3)
-        cluster.world.run(20)
+    for seed in range(4):  # Not every seed delays a join for long enough.
+        cluster = Cluster(seed, 3, link=Link(duplicate=0.5, reorder=0.5, late=12.0))
+        cluster.converge(60)
+        for _ in range(3):
+            cluster.world.restart(3)
+            cluster.world.run(20)
 
 
 def two_runs_of_one_seed() -> None:
