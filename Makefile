@@ -11,7 +11,7 @@ RELEASES := 52fbf17 6645589 60d644b
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 
-.PHONY: etcd-test help demo test test-system test-quick explore upgrade-test minimum-test ansible-test ha-test deb deb-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -29,6 +29,7 @@ help:
 	@echo "make test-system   run all other tests: real daemons, the manual, the web console and network namespaces"
 	@echo "make test-quick    run the unit tests, except property tests and slow ones (under a minute)"
 	@echo "make explore       check the invariants under random commands, edits, clients and faults (SEED=, DURATION= in seconds; ten minutes)"
+	@echo "make explore-known reproduce the faults that are known and not yet fixed, as strict expected failures (minutes)"
 	@echo "make check         run the linter, the type checker and the layering rules"
 	@echo "make docs          build the manual in $(SITE)/html; warnings are errors"
 	@echo "make deb           build a Debian package in dist/ (REVISION=; needs dpkg-dev)"
@@ -80,7 +81,10 @@ test-system: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -n auto --suite=system
 
 explore: $(INSTALLED)
-	PYTHONPATH=tests $(BIN)/python -m explore.run $(if $(filter command line,$(origin SEED)),--seed $(SEED)) $(if $(filter command line,$(origin DURATION)),--duration $(DURATION))
+	PYTHONPATH=tests $(BIN)/python -m explore.run $(if $(filter command line,$(origin SEED)),--seed $(SEED)) $(if $(filter command line,$(origin DURATION)),--duration $(DURATION)) $(OPTIONS)
+
+explore-known: $(INSTALLED)
+	$(BIN)/pytest -n auto tests/explore/known_faults.py
 
 # The report names any test that should be marked as slow.
 test-quick: $(INSTALLED)

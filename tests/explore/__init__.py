@@ -1,0 +1,1 @@
+"""`make explore`: random commands, edits, clients and faults against a cluster, judged from outside."""

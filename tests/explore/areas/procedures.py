@@ -1,0 +1,186 @@
+"""The manual's procedures that take several commands."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+
+from ..sites import CLUSTER_NAME, NODES, SERVERS
+from ..steps import step
+from ..world import Area, World
+from .commands import Commands
+from .faults import Faults
+from .nodes import Nodes
+from .services import Services
+
+SPARE_NODE = "n4"
+
+
+class Procedures(Area):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._backups: list[str] = []
+
+    async def _prepare(self) -> bool:
+        """Repair everything, as an operator would before a long procedure, and return whether the cluster is ready."""
+        await self.world.repair()
+        return await self.world.area(Nodes).wait_until_ready(60)
+
+    async def _follow(self, *lines: str, on: str | None = None) -> bool:
+        """Run commands that must succeed in a healthy cluster."""
+        for line in lines:
+            if (outcome := await self.world.insist(line, on)).code != 0:
+                self.world.report(f"procedure-fails/{'-'.join(line.split()[:2])}", f"`covey {line}`: {outcome.error}")
+                return False
+        return True
+
+    # --- nodes and clusters ---
+
+    @step("membership", commands=["node undefine", "node readmit"], seconds=(1, 30))
+    async def undefine_and_readmit(self, seconds: float) -> None:
+        if await self._prepare():
+            self.world.tags.add("node-undefined")
+            with self.world.disturbed.during([SPARE_NODE]), self.world.moved.during([SPARE_NODE]):
+                if (await self.world.covey(f"node undefine {SPARE_NODE} --yes", "n1")).is_refused:
+                    return
+                await asyncio.sleep(seconds)
+                await self._follow(f"node readmit {SPARE_NODE}", f"cluster wait-for members={len(NODES)}", on="n1")
+
+    @step("membership", node=NODES)
+    async def replace_disk(self, node: str) -> None:
+        """A host comes back with an empty state directory, and enrols again."""
+        if await self._prepare():
+            faults = self.world.area(Faults)
+            self.world.tags.add("node-undefined")
+            with self.world.disturbed.during([node]), self.world.moved.during([node]):
+                await faults.turn_off(node)
+                shutil.rmtree(self.world.site.nodes[node].state)
+                await asyncio.sleep(20)
+                await faults.boot(node)
+                await self._follow(f"cluster wait-for members={len(NODES)}", f"cluster wait-for servers={len(SERVERS)}")
+
+    @step(
+        "membership",
+        commands=["cluster define", "cluster undefine", "cluster balance", "node define", "node move"],
+        seconds=(1, 30),
+    )
+    async def visit_other_cluster(self, seconds: float) -> None:
+        """The spare node founds a second cluster, to which a server moves for a while."""
+        world, visitor = self.world, "n3"
+        if not await self._prepare():
+            return
+        pools = {"covey": 1, "pools": {"batch": {"nodes": [visitor], "clusters": {CLUSTER_NAME: 0, "night": 1}}}}
+        (world.site.folder / "pools.yaml").write_text(json.dumps(pools))
+        with world.disturbed.during([SPARE_NODE, visitor]), world.moved.during([SPARE_NODE, visitor]):
+            await self._follow("node offline --wait", "cluster define night --wait", on=SPARE_NODE)
+            token = (await world.covey("node prepare", visitor)).data["token"]
+            await self._follow(f"node define {world.site.nodes[visitor].address} --token {token}", on=SPARE_NODE)
+            await world.covey("cluster balance pools.yaml --apply", "n1")
+            await asyncio.sleep(seconds)
+            await world.insist(f"node move --to {CLUSTER_NAME}", visitor)
+            await self._follow("cluster undefine night --yes --force", f"node move --to {CLUSTER_NAME}", on=SPARE_NODE)
+
+    @step("membership", commands=["node modify"], node=NODES, seconds=(1, 30))
+    async def rename_node(self, node: str, seconds: float) -> None:
+        """Rename a node, and then take that back. Its services may move, since definitions name their nodes."""
+        if await self._prepare():
+            with self.world.disturbed.during([node]):
+                if (await self.world.covey(f"node modify {node} --name renamed")).code == 0:
+                    await asyncio.sleep(seconds)
+                    await self._follow(f"node modify renamed --name {node}")
+
+    @step("membership", commands=["cluster modify"], seconds=(1, 30))
+    async def rename_cluster(self, seconds: float) -> None:
+        if await self._prepare() and await self._follow("cluster modify --name renamed"):
+            await asyncio.sleep(seconds)
+            await self._follow(f"cluster modify --name {CLUSTER_NAME}")
+
+    # --- recovery ---
+
+    @step("recovery", weight=2, commands=["registry backup"])
+    async def back_up(self) -> None:
+        name = f"manual-{self.world.now():.3f}.backup"
+        if (await self.world.covey(f"registry backup {name}")).code == 0:
+            self._backups.append(name)
+
+    @step("recovery", commands=["registry restore"], node=SERVERS)
+    async def restore_backup(self, node: str) -> None:
+        """Every node is lost, and the last manual or scheduled backup is restored."""
+        world, faults = self.world, self.world.area(Faults)
+        source = self._backups[-1] if self._backups else "backups"
+        if (
+            not await self._prepare()
+            or not await world.read_settings()
+            or not any(world.site.folder.glob("**/*.backup"))
+        ):
+            return
+        before = world.settings
+        with self.world.disturbed.during(NODES):
+            await asyncio.gather(*map(faults.turn_off, NODES))
+            for each in world.site.nodes.values():
+                shutil.rmtree(each.state)
+            outcome = await world.covey(f"registry restore {source} --node {node}.yaml --yes", node)
+            assert outcome.code == 0, outcome
+            await self._resume_after_recovery(node)
+        await world.read_settings()
+        has_warned = any("declar" in warning for warning in outcome.warnings)
+        if before.get("resources") != world.settings.get("resources") and not has_warned:
+            world.report("unconfirmed-change/restore", "a restore changed declared resources without a warning")
+
+    @step("recovery", commands=["registry force"], node=SERVERS)
+    async def force_recovery(self, node: str) -> None:
+        """The other servers are given up, but come back later."""
+        faults = self.world.area(Faults)
+        if await self._prepare():
+            with self.world.disturbed.during(NODES):
+                await asyncio.gather(*map(faults.turn_off, NODES))
+                await self._follow(f"registry force {node} --yes", on=node)
+                await self._resume_after_recovery(node)
+
+    async def _resume_after_recovery(self, first: str) -> None:
+        world, faults = self.world, self.world.area(Faults)
+        world.recovered.mark(NODES)
+        await faults.boot(first)
+        await asyncio.gather(*map(faults.boot, NODES))
+        await self._follow(f"cluster wait-for members={len(NODES)}", on=first)
+        await world.insist(f"registry define-server --wait {' '.join(set(SERVERS) - {first})}", first)
+        world.area(Commands).forget_undos()
+        world.recovered.mark(NODES)
+
+    # --- keys, leases and actions ---
+
+    @step("keys", commands=["registry export", "registry import", "registry txn"])
+    async def export_and_import(self) -> None:
+        transaction = {
+            "then": [{"op": "put", "key": "/app/data/a", "value": 7}, {"op": "delete", "key": "/app/data/b"}]
+        }
+        (self.world.site.folder / "txn.yaml").write_text(json.dumps(transaction))
+        (self.world.site.folder / "keys.yaml").unlink(missing_ok=True)
+        for line in (
+            "registry export keys.yaml --prefix /app/data/",
+            "registry txn txn.yaml",
+            "registry import keys.yaml",
+        ):
+            await self.world.covey(line)
+
+    @step("keys", commands=["lease grant", "lease renew", "lease revoke"], revoke=(False, True))
+    async def use_lease(self, revoke: bool) -> None:
+        if (granted := await self.world.covey("lease grant 20s")).code == 0:
+            lease = granted.data["lease"]
+            await self.world.covey(f"registry put /app/data/leased 1 --lease {lease}")
+            await self.world.covey(f"lease {'revoke' if revoke else 'renew'} {lease}")
+
+    @step("declared", weight=0.5, commands=["resource cancel"], node=NODES)
+    async def cancel_action(self, node: str) -> None:
+        if (started := await self.world.covey(f"resource run Sensor {node} Calibrate --detach", node)).code == 0:
+            await self.world.covey(f"resource cancel {started.data['run']}", node)
+
+    @step("failover", node=NODES, action=("Start", "Stop"))
+    async def run_action_of_service(self, node: str, action: str) -> None:
+        """An operator forgets that failover manages a unit."""
+        services = self.world.area(Services)
+        if await self.world.read_settings() and (units := services.units_beside("db")):
+            outcome = await self.world.covey(f"resource run Unit db {action} --node {node}")
+            if not outcome.is_refused:
+                services.announced.mark(units)

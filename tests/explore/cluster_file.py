@@ -1,0 +1,249 @@
+"""The cluster file with which an episode begins, and the edits that people make to it, mistakes included.
+
+An edit changes `file` in place, and can take entries from the `initial` file. It raises LookupError if it does not
+apply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from .host import JOBS
+from .sites import NODES, Site
+
+Document = dict[str, Any]
+Edit = Callable[[Document, Document], object]
+
+EDITS: dict[str, tuple[str, Edit]] = {}
+"""The section and the function of each edit."""
+
+BUILT_IN_CONDITIONS = ("node-down", "service-down", "service-blocked", "registry-at-risk")
+
+_JOB_CLASS = {
+    "version": 1,
+    "summary": "A job.",
+    "key": ["Name"],
+    "attributes": {
+        "Name": {"type": "string", "kind": "persistent", "summary": "Its name."},
+        "Running": {"type": "bool", "kind": "dynamic", "summary": "Whether it runs."},
+    },
+    "actions": {"Start": {"summary": "Start it."}, "Stop": {"summary": "Stop it."}},
+    "poll": {"every": "10m"},
+    "exec": {
+        "resources": [{"Name": job} for job in JOBS],
+        "timeout": "30s",
+        "command": ["sh", "job.sh", "read"],
+        "actions": {"Start": ["sh", "job.sh", "start"], "Stop": ["sh", "job.sh", "stop"]},
+    },
+}
+
+
+def _unit(name: str) -> Document:
+    return {"class": "Job" if name in JOBS else "Unit", "key": name}
+
+
+def _setting(name: str, **values: Any) -> Document:
+    return {"class": "Setting", "values": {"Name": name, "Value": 1, **values}}
+
+
+def initial_file(site: Site, webhook_url: str) -> Document:
+    fence = ["sh", str(site.folder / "fence.sh"), "{node}", "{service}"]
+    prefix = site.addresses(NODES[0])[0].rpartition(".")[0]
+    return {
+        "covey": 1,
+        "controllers": {"exec": {"options": {"classes": {"Job": _JOB_CLASS}}}},
+        "networks": {"fast": {"priorities": {"registry": 3}}},
+        "subnets": {"front": {"prefix": f"{prefix}.0/24", "network": "fast"}},
+        "resources": {"limits": _setting("limits"), "owner": _setting("owner", Groups=["adm"])},
+        "failover": {
+            "shop": {"resources": [*map(_unit, ("address", "db", "app"))], "nodes": [*NODES[:3]], "fence": fence},
+            "mail": {"resources": [_unit("relay")], "monitor": "5s", "fence": fence},
+        },
+        "backups": {"nightly": {"directory": str(site.folder / "backups"), "every": "40s", "keep": 3}},
+        "conditions": {
+            "hot": {"class": "Sensor", "event": "Level > 80", "responses": ["pager"]},
+            "warm": {"class": "Sensor", "event": "Level > 50", "severity": "info"},
+            **{name: {"responses": ["pager"]} for name in BUILT_IN_CONDITIONS},
+        },
+        "responses": {"pager": {"webhook": {"url": webhook_url}, "on": "both"}},
+    }
+
+
+def job_class(exec_controller: Document | None) -> Document | None:
+    return (exec_controller or {}).get("options", {}).get("classes", {}).get("Job")
+
+
+def _programs(exec_controller: Document | None) -> dict[str, list[str]]:
+    job = job_class(exec_controller)
+    return {"read": job["exec"]["command"], **job["exec"]["actions"]} if job else {}
+
+
+def has_misspelt_program(exec_controller: Document | None) -> bool:
+    return any(words[0] != "sh" for words in _programs(exec_controller).values())
+
+
+def fix_mistakes(file: Document) -> None:
+    """Correct what keeps a service from running."""
+    for words in _programs(file.get("controllers", {}).get("exec")).values():
+        words[0] = "sh"
+    for service in file.get("failover", {}).values():
+        service["resources"] = [each for each in service["resources"] if each["key"] != "broken"] or [_unit("cache")]
+
+
+def _edit(section: str, **variants: Any) -> Callable[[Callable[..., object]], None]:
+    """Register an edit, once for each variant if it has any. A variant's value is the function's first argument."""
+
+    def register(function: Callable[..., object]) -> None:
+        name = function.__name__.replace("_", "-")
+        functions = {f"{name}-{variant}": partial(function, value) for variant, value in variants.items()}
+        EDITS.update({name: (section, each) for name, each in (functions or {name: function}).items()})
+
+    return register
+
+
+def _first_service(file: Document) -> Document:
+    return file["failover"].get("shop") or file["failover"]["store"]
+
+
+# --- any section ---
+
+
+def _remove(section: str, name: str, file: Document, initial: Document) -> None:
+    del file[section][name]
+
+
+def _restore(section: str, name: str, file: Document, initial: Document) -> None:
+    file[section][name] = initial[section][name]
+
+
+def _rename(section: str, name: str, other: str, file: Document, initial: Document) -> None:
+    old, new = (name, other) if name in file[section] else (other, name)
+    file[section][new] = file[section].pop(old)
+
+
+for _section, _name, _other in (
+    ("failover", "shop", "store"),
+    ("failover", "mail", "post"),
+    ("resources", "limits", "quotas"),
+    ("conditions", "hot", "overheated"),
+    ("responses", "pager", "chat"),
+    ("backups", "nightly", "daily"),
+):
+    EDITS[f"remove-{_name}"] = _section, partial(_remove, _section, _name)
+    EDITS[f"restore-{_name}"] = _section, partial(_restore, _section, _name)
+    EDITS[f"rename-{_name}"] = _section, partial(_rename, _section, _name, _other)
+
+
+# --- controllers ---
+
+
+@_edit("controllers", read="read", start="Start", stop="Stop")
+def misspell(program: str, file: Document, initial: Document) -> None:
+    _programs(file["controllers"]["exec"])[program][0] = "shh"
+
+
+@_edit("controllers")
+def toggle_class(file: Document, initial: Document) -> None:
+    classes = file["controllers"]["exec"]["options"]["classes"]
+    if classes.pop("Report", None) is None:
+        classes["Report"] = _JOB_CLASS | {"exec": _JOB_CLASS["exec"] | {"resources": [{"Name": "weekly"}]}}
+
+
+@_edit("controllers")
+def change_timeout(file: Document, initial: Document) -> None:
+    settings = file["controllers"]["exec"]["options"]["classes"]["Job"]["exec"]
+    settings["timeout"] = "40s" if settings["timeout"] == "30s" else "30s"
+
+
+# --- services ---
+
+
+@_edit("failover", cache="cache", broken="broken", unknown="dbb", taken="relay")
+def append(unit: str, file: Document, initial: Document) -> None:
+    _first_service(file)["resources"].append(_unit(unit))
+
+
+@_edit("failover", first=0, last=-1)
+def remove_resource(index: int, file: Document, initial: Document) -> None:
+    _first_service(file)["resources"].pop(index)
+
+
+@_edit("failover")
+def reorder_resources(file: Document, initial: Document) -> None:
+    _first_service(file)["resources"].reverse()
+
+
+@_edit("failover")
+def pass_resource_on(file: Document, initial: Document) -> None:
+    file["failover"]["mail"]["resources"].append(_first_service(file)["resources"].pop())
+
+
+@_edit("failover", reordered=["n3", "n2", "n1"], fewer=["n2", "n3"], misspelt=["n1", "n22"])
+def set_nodes(nodes: list[str], file: Document, initial: Document) -> None:
+    _first_service(file)["nodes"] = nodes
+
+
+@_edit("failover", failback={"failback": True}, lease={"lease": "20s"}, monitor={"monitor": "3s"})
+def set_option(options: Document, file: Document, initial: Document) -> None:
+    _first_service(file).update(options)
+
+
+@_edit("failover")
+def add_service(file: Document, initial: Document) -> None:
+    file["failover"]["extra"] = {"resources": [_unit("spare")], "fence": initial["failover"]["shop"]["fence"]}
+
+
+# --- declared resources ---
+
+
+@_edit("resources", limits="limits", owner="owner")
+def raise_value(name: str, file: Document, initial: Document) -> None:
+    file["resources"][name]["values"]["Value"] += 1
+
+
+@_edit(
+    "resources", flag={"ReadOnly": True}, groups={"Groups": ["www", "adm"]}, invalid={"Value": -1}, key={"Name": "x"}
+)
+def declare(values: Document, file: Document, initial: Document) -> None:
+    file["resources"]["owner"]["values"].update(values)
+
+
+@_edit("resources", fewer={"nodes": ["n1", "n4"]}, reported={"drift": "report"})
+def make_declaration(options: Document, file: Document, initial: Document) -> None:
+    file["resources"]["owner"].update(options)
+
+
+@_edit("resources")
+def add_declaration(file: Document, initial: Document) -> None:
+    file["resources"]["extra"] = _setting("extra")
+
+
+# --- conditions, responses, backups and networks ---
+
+
+@_edit("conditions", threshold={"event": "Level > 100"}, delay={"for": "10s"}, severity={"severity": "critical"})
+def change_condition(settings: Document, file: Document, initial: Document) -> None:
+    file["conditions"]["hot"].update(settings)
+
+
+@_edit("conditions", hot="hot", warm="warm")
+def toggle_response(name: str, file: Document, initial: Document) -> None:
+    condition = file["conditions"][name]
+    condition["responses"] = [] if condition.get("responses") else ["pager"]
+
+
+@_edit("responses")
+def add_reminders(file: Document, initial: Document) -> None:
+    file["responses"]["pager"]["repeat"] = "1m"
+
+
+@_edit("backups")
+def keep_fewer_backups(file: Document, initial: Document) -> None:
+    file["backups"]["nightly"]["keep"] = 1
+
+
+@_edit("networks", lower={"registry": 1, "bulk": 2}, never={"registry": 0, "dcm": 0})
+def set_priorities(priorities: Document, file: Document, initial: Document) -> None:
+    file["networks"]["fast"] = {"priorities": priorities}

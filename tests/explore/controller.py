@@ -1,0 +1,121 @@
+"""The controller of the simulated hosts, written as a third party would write one."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import covey
+
+from .host import UNITS, Host
+
+SLOW_CHANGE_SECONDS = 12.0
+
+_NAME = {"type": "string", "kind": "persistent"}
+_WRITABLE = {"kind": "persistent", "writable": True}
+
+CLASSES = {
+    "Unit": {
+        "version": 1,
+        "key": ["Name"],
+        "attributes": {"Name": _NAME, "Running": {"type": "bool", "kind": "dynamic"}},
+        "actions": {"Start": {"summary": "Start the unit."}, "Stop": {"summary": "Stop the unit."}},
+        "poll": {"every": "1m"},
+    },
+    "Setting": {
+        "version": 1,
+        "key": ["Name"],
+        "attributes": {
+            "Name": _NAME,
+            "Value": {"type": "uint32", "required": True, **_WRITABLE},
+            "Groups": {"type": ["string"], "default": [], **_WRITABLE},
+            "ReadOnly": {"type": "bool", "default": False, **_WRITABLE},
+        },
+        "discover": {"every": "30s"},
+    },
+    "Sensor": {
+        "version": 1,
+        "key": ["Name"],
+        "attributes": {"Name": _NAME, "Level": {"type": "uint32", "kind": "dynamic"}},
+        "actions": {"Calibrate": {"summary": "Take a few seconds, and change nothing."}},
+        "poll": {"every": "5s"},
+    },
+}
+
+
+class SimulatedHost(covey.Controller):
+    """Units for failover, settings to declare, and a sensor for conditions."""
+
+    def __init__(self) -> None:
+        self._host = Host(Path(self.node.state))
+
+    def describe(self) -> Any:
+        return CLASSES
+
+    async def discover(self) -> list[covey.Found]:
+        found = [covey.Found("Unit", key={"Name": unit}) for unit in UNITS]
+        found.append(covey.Found("Sensor", key={"Name": self._host.name}))
+        for name in self._host.setting_names():
+            if (values := self._host.read_setting(name)) is not None:
+                found.append(covey.Found("Setting", key={"Name": name}, **values))
+        return found
+
+    async def read(self, resource: covey.Resource) -> dict[str, Any]:
+        name = resource.key["Name"]
+        if resource.class_name == "Sensor":
+            return {"Level": 99 if self._host.has("hot") else 20}
+        if resource.class_name == "Unit":
+            await self._wait_while_hung(name)
+            return {"Running": self._host.runs(name)}
+        return {}
+
+    async def run(self, resource: covey.Resource, action: str, arguments: dict[str, Any]) -> None:
+        unit = resource.key["Name"]
+        if action == "Start":
+            self._start(unit)
+        elif action == "Stop":
+            await self._stop(unit)
+        else:
+            await asyncio.sleep(5)
+
+    async def define(self, resource: covey.Resource, values: dict[str, Any]) -> dict[str, Any]:
+        return await self.set(resource, {name: value for name, value in values.items() if name != "Name"})
+
+    async def set(self, resource: covey.Resource, values: dict[str, Any]) -> dict[str, Any]:
+        """Write a setting in its normal form, and then load it, as a server's configuration is."""
+        name = resource.key["Name"]
+        if self._host.has("slow-changes"):
+            await asyncio.sleep(SLOW_CHANGE_SECONDS)
+        if self._host.has("changes-fail"):
+            raise covey.Failed("the setting is locked")
+        stored = (self._host.read_setting(name) or {}) | values
+        stored["Groups"] = sorted(stored.get("Groups", ()))
+        self._host.write_setting(name, stored)
+        self._host.set_flag(f"not-loaded.{name}", self._host.has("reload-fails"))
+        if self._host.has("reload-fails"):
+            raise covey.Failed("the reload failed")
+        return stored
+
+    async def undefine(self, resource: covey.Resource) -> None:
+        if self._host.has("removal-fails"):
+            raise covey.Failed("the setting is in use")
+        self._host.remove_setting(resource.key["Name"])
+
+    def _start(self, unit: str) -> None:
+        if unit == "broken" or self._host.has(f"cannot-start.{unit}") or not self._host.has("power"):
+            raise covey.Failed(f"{unit} does not start")
+        self._host.start_unit(unit)
+
+    async def _stop(self, unit: str) -> None:
+        if self._host.has(f"hung.{unit}"):
+            self._host.record("failed-stop", unit)
+            await self._wait_while_hung(unit)
+        if self._host.runs(unit) and self._host.has(f"cannot-stop.{unit}"):
+            self._host.record("failed-stop", unit)
+            raise covey.Failed(f"{unit} does not stop")
+        self._host.end_unit(unit, "stop")
+
+    async def _wait_while_hung(self, unit: str) -> None:
+        while self._host.has(f"hung.{unit}"):  # noqa: ASYNC110 (another process ends the hang)
+            await asyncio.sleep(0.5)

@@ -1,0 +1,102 @@
+"""A simulated host. Its state is a directory, so that controllers in any process and the checks see the same facts."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+UNITS = ("address", "db", "app", "cache", "spare", "broken")
+"""The resources of the class Unit. `broken` starts nowhere."""
+
+JOBS = ("relay",)
+"""The resources of the `exec` class Job. They run like units."""
+
+JOB_SCRIPT = """\
+cd "$COVEY_STATE.host" || exit
+job=$COVEY_KEY_Name
+record() { echo "${COVEY_STATE##*/} $1 $job" >>../journal; }
+case $1 in
+read) test -e "units/$job" && echo Running=true || echo Running=false ;;
+start)
+    test -e power && ! test -e "cannot-start.$job" || exit 1
+    test -e "units/$job" || { record start; : >"units/$job"; } ;;
+stop)
+    test -e "units/$job" || exit 0
+    test -e "cannot-stop.$job" && { record failed-stop; exit 1; }
+    rm "units/$job" && record stop ;;
+esac
+"""
+
+FENCE_SCRIPT = """\
+cd "$(dirname "$0")" || exit
+echo "$1 fence $2" >>journal
+while test -e "$1.host/power"; do sleep 0.01; done
+"""
+"""The explorer turns the host off when it reads the line."""
+
+
+class Host:
+    """The directory beside a node's state directory. All hosts append their events to one journal."""
+
+    def __init__(self, state: Path) -> None:
+        self.name = state.name
+        self.directory = state.with_suffix(".host")
+
+    def create(self) -> None:
+        for name in ("units", "settings"):
+            (self.directory / name).mkdir(parents=True)
+
+    def has(self, flag: str) -> bool:
+        return (self.directory / flag).exists()
+
+    def set_flag(self, flag: str, value: bool) -> None:
+        if value:
+            (self.directory / flag).touch()
+        else:
+            (self.directory / flag).unlink(missing_ok=True)
+
+    def record(self, event: str, subject: str) -> None:
+        with (self.directory.parent / "journal").open("a") as journal:
+            journal.write(f"{self.name} {event} {subject}\n")
+
+    def runs(self, unit: str) -> bool:
+        return self.has(f"units/{unit}")
+
+    def serves(self, unit: str) -> bool:
+        return self.runs(unit) and not self.has(f"hung.{unit}")
+
+    def start_unit(self, unit: str) -> None:
+        if not self.runs(unit):
+            self.record("start", unit)
+            self.set_flag(f"units/{unit}", True)
+
+    def end_unit(self, unit: str, event: str) -> None:
+        """End a unit if it runs. `event` is `stop` if covey asked for that."""
+        if self.runs(unit):
+            self.set_flag(f"units/{unit}", False)
+            self.set_flag(f"hung.{unit}", False)
+            self.record(event, unit)
+
+    def power_off(self) -> None:
+        for unit in (*UNITS, *JOBS):
+            self.end_unit(unit, "lost")
+        self.set_flag("power", False)
+
+    def setting_names(self) -> list[str]:
+        return sorted(path.stem for path in (self.directory / "settings").glob("*.json"))
+
+    def read_setting(self, name: str) -> dict[str, Any] | None:
+        try:
+            return dict(json.loads((self.directory / "settings" / f"{name}.json").read_text()))
+        except FileNotFoundError:
+            return None
+
+    def write_setting(self, name: str, values: dict[str, Any]) -> None:
+        temporary = self.directory / "settings" / f"{name}.tmp"
+        temporary.write_text(json.dumps(values))
+        temporary.replace(temporary.with_suffix(".json"))
+
+    def remove_setting(self, name: str) -> None:
+        self.set_flag(f"settings/{name}.json", False)
+        self.set_flag(f"not-loaded.{name}", False)

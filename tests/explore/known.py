@@ -1,0 +1,160 @@
+"""The faults that are known and not yet fixed. Each is a strict expected failure, so its entry goes with its fix."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Reproduction(NamedTuple):
+    """Steps, and the faults that they show, by the kind of violation. Sharing steps saves clusters."""
+
+    steps: str
+    faults: dict[str, str]
+    site: str = "inline"
+
+
+REPRODUCTIONS = {
+    "clients": Reproduction(
+        """
+        pause_subscribers seconds=5
+        publish_events node=n1 count=1000 topics=each size=50000
+        call_workers node=n1 count=3 longest=0 timeout=10 error=OutOfStock
+        drop_connections node=n1 count=20
+        call_workers node=n1 count=3 longest=15 timeout=10 error=null
+        wait seconds=16
+        send_to_workers node=n1 count=3000
+        stop_workers count=10
+        abandon_watches node=n2 count=1500
+        """,
+        {
+            "events-lost/many-topics": "with a topic for each event, losses are not counted",
+            "wrong-error": "one subclass of CoveyError arrives as another",
+            "leak/dropped-connections": "a blocking client that is dropped keeps its thread and descriptors",
+            "request-starved": "a request waits behind a long one while another node's worker is idle",
+            "sends-lost": "the last worker's drain drops queued requests",
+            "write-fails/abandoned-watches": "abandoned watches take the slots of other requests",
+        },
+    ),
+    "slow-disks": Reproduction(
+        """
+        slow_all_disks sync_seconds=0.2 seconds=null
+        wait seconds=60
+        lose_power node=@primary seconds=null
+        wait seconds=75
+        """,
+        {
+            "no-progress/slow-disks": "no primary is elected while all disks are slow",
+        },
+    ),
+    "service-edits": Reproduction(
+        """
+        edit_services edit=toggle-class
+        wait seconds=50
+        crash_unit unit=app
+        wait seconds=50
+        edit_services edit=reorder-resources
+        wait seconds=5
+        edit_services edit=remove-resource-last
+        wait seconds=5
+        edit_services edit=append-broken
+        wait seconds=20
+        edit_services edit=misspell-read
+        wait seconds=60
+        """,
+        {
+            "needless-restart-pending": "a new exec class marks the services of all others",
+            "interrupted/later-resource-failed": "a crash restarts the resources before it",
+            "interrupted/definition": "an apply restarts or moves a service without saying so",
+            "interrupted/resource-removed": "removing the last resource restarts the others",
+            "interrupted/unstartable-resource": "an addition that cannot start takes the service down",
+            "healthy-host-fenced/misspelt-program": "a misspelt read command gets standbys fenced",
+        },
+    ),
+    "service-faults": Reproduction(
+        """
+        lose_power node=@owner seconds=30
+        wait seconds=45
+        hang_unit unit=db seconds=null
+        wait seconds=80
+        """,
+        {
+            "fenced-twice": "a lost node is fenced once for each service",
+            "outage-without-alert/hung": "a service that hangs in its stop does not count as down",
+        },
+    ),
+    "declarations": Reproduction(
+        """
+        edit_declarations edit=declare-flag undefine=false
+        wait seconds=3
+        roll_back back=1 other_edit=null
+        edit_at_once edit=remove-nightly other_edit=add-service
+        break_controller node=n2 fault=reload-fails seconds=10
+        break_controller node=n2 fault=removal-fails seconds=10
+        edit_declarations edit=raise-value-owner undefine=false
+        edit_declarations edit=remove-limits undefine=true
+        wait seconds=10
+        edit_declarations edit=declare-groups undefine=false
+        """,
+        {
+            "rollback-leaves-value": "a rollback silently keeps a value that only the later version declared",
+            "unconfirmed-change/at-once": "a confirmation also deletes what a colleague has added meanwhile",
+            "drift-not-reported/failed-change": "a `set` that writes and then fails is forgotten",
+            "removal-forgotten": "a removal that fails is not retried",
+            "drift-never-clean/normal-form": "a value that the host normalizes is corrected for ever",
+        },
+    ),
+    "alerts": Reproduction(
+        """
+        break_controller node=all fault=changes-fail seconds=null
+        fill_backup_disk
+        edit_declarations edit=raise-value-owner undefine=false
+        wait seconds=50
+        edit_other_sections edit=toggle-response-warm
+        edit_other_sections edit=change-condition-threshold
+        wait seconds=50
+        wait seconds=50
+        """,
+        {
+            "failure-without-alert/declaration": "a declaration that fails on every node raises no alert",
+            "failure-without-alert/backup": "overdue backups raise no alert",
+            "alert-not-sent/condition-edited": "a response that is added to a firing condition is not run",
+            "alert-never-ends/condition-edited": "editing or removing a condition drops its alerts without an end",
+        },
+    ),
+    "recovery": Reproduction(
+        """
+        back_up
+        edit_declarations edit=raise-value-owner undefine=false
+        set_temperature node=n3 hot=true
+        wait seconds=10
+        set_temperature node=n3 hot=false
+        restore_backup node=n1
+        reject_next_alert
+        set_temperature node=n1 hot=true
+        """,
+        {
+            "unconfirmed-change/restore": "a restore changes declared resources without a warning",
+            "alert-never-ends/registry-recovered": "a restore drops alerts without an end",
+            "alert-held-up/request-rejected": "a request that can never succeed is retried for a day",
+        },
+    ),
+    "processes": Reproduction(
+        """
+        break_controller node=n1 fault=slow-changes seconds=null
+        edit_declarations edit=raise-value-owner undefine=false
+        lock_in_blocking_handler node=n1 seconds=2 timeout=1
+        kill_process node=n4 process=broker
+        wait seconds=10
+        kill_process node=n2 process=broker
+        wait seconds=10
+        """,
+        {
+            "not-converged/slow-change": "a `set` that takes more than 10 s never succeeds",
+            "lock-not-released/blocking-handler": "the release of a lock inherits its caller's expired deadline",
+            "watch-differs/broker-restarted": "a watch repeats or skips changes after a restart of its broker",
+        },
+        site="daemons",
+    ),
+}
+
+KNOWN_FAULTS = {kind: text for each in REPRODUCTIONS.values() for kind, text in each.faults.items()}

@@ -1,0 +1,272 @@
+"""Where the nodes run: as tasks of this process on a virtual clock, or as real daemons."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import secrets
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any, TypeVar
+
+import psutil
+from covey.components.dcm.process.inline import run_node
+from covey.components.dcm.process.test_harness import SHIPPED
+from covey.components.failover.guard_link import has_guard
+from covey.components.failover.hosted import hosted_guards
+from covey.config.node import load_node
+from covey.testing import Clock, Cluster
+from support.failover.flags import kill_guard, remove_cgroups
+from support.nodes.fake_packages import put_package
+
+from .disks import Disks
+from .host import FENCE_SCRIPT, JOB_SCRIPT
+
+T = TypeVar("T")
+
+SERVERS = ("n1", "n2", "n3")
+NODES = (*SERVERS, "n4")
+CLUSTER_NAME = "lab"
+
+MEMORY = "/dev/shm"
+
+CLOCK_SPEEDUP = 50.0
+CLOCK_SPEEDUP_DURING_COMMANDS = 10.0
+GUARD_EXIT_SECONDS = 40
+
+_running_node: ContextVar[str] = ContextVar("running_node", default="-")
+
+
+class Site(ABC):
+    """The files of four nodes that enrol with a shared secret, and the means to run them."""
+
+    kind: str
+    isolation: str
+
+    def __init__(self) -> None:
+        if "TMPDIR" not in os.environ and os.access(MEMORY, os.W_OK):
+            tempfile.tempdir = MEMORY  # A real sync would hold the virtual clock back.
+        self._cluster = Cluster(len(NODES))
+        self.folder = self._cluster.folder
+        self.nodes = {node.name: node for node in self._cluster}
+        self._started: set[str] = set()
+        self.secret = self.folder / "cluster.secret"
+        self.secret.touch(0o600)
+        self.secret.write_text(secrets.token_hex(32) + "\n")
+        (self.folder / "journal").touch()
+        (self.folder / "job.sh").write_text(JOB_SCRIPT)
+        (self.folder / "fence.sh").write_text(FENCE_SCRIPT)
+        put_package(self.folder / "site", "covey-explore", {}, {"simulated": "explore.controller:SimulatedHost"})
+        self.python_path = [str(self.folder / "site"), str(Path(__file__).parents[1])]
+        for name, node in self.nodes.items():
+            node.environment["PYTHONPATH"] = os.pathsep.join(self.python_path)
+            node.file.write_text(json.dumps(self._node_file(name)))
+
+    def _node_file(self, name: str) -> dict[str, Any]:
+        node = self.nodes[name]
+        return {
+            "node": {
+                "name": name,
+                "state_dir": name,
+                "identity": {"value": f"machine-{name}"},
+                "adapters": node.adapters,
+                "port": node.port,
+            },
+            "security": {"mode": "curve", "key": {"file": node.key.name}},
+            "cluster": {
+                "name": CLUSTER_NAME,
+                "servers": [self.nodes[server].address for server in SERVERS],
+                "secret": {"file": self.secret.name},
+            },
+            "isolation": self.isolation,
+            "lab": True,
+            "controllers": {controller: {"enabled": False} for controller in SHIPPED},
+        }
+
+    def addresses(self, name: str) -> list[str]:
+        return [adapter.partition("/")[0] for adapter in self.nodes[name].adapters]
+
+    def logs(self) -> list[Path]:
+        return sorted([*self.folder.glob("*.log"), *self.folder.glob("*/failover/guard.log")])
+
+    @contextmanager
+    def _logging(self, now: Callable[[], float]) -> Iterator[None]:
+        def annotate(record: logging.LogRecord) -> bool:
+            record.node, record.clock = _running_node.get(), now()
+            return True
+
+        with closing(logging.FileHandler(self.folder / "episode.log")) as handler:
+            handler.addFilter(annotate)
+            handler.setFormatter(logging.Formatter("%(clock)7.2f %(node)s %(levelname)s %(name)s: %(message)s"))
+            logging.root.setLevel(logging.INFO)
+            logging.root.addHandler(handler)
+            try:
+                yield
+            finally:
+                logging.root.removeHandler(handler)
+
+    @abstractmethod
+    def run(self, main: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the site's clock."""
+
+    def was_started(self, name: str) -> bool:
+        return name in self._started
+
+    @abstractmethod
+    def is_running(self, name: str) -> bool: ...
+
+    @abstractmethod
+    def start(self, name: str) -> None:
+        """Start a daemon without waiting for it."""
+
+    @abstractmethod
+    async def stop(self, name: str) -> None:
+        """Stop a daemon gracefully."""
+
+    @abstractmethod
+    async def kill_all(self, name: str) -> None:
+        """End the daemon and the guard of a host that is cut off and has lost power."""
+
+    @contextmanager
+    def running_command(self) -> Iterator[None]:
+        """Wrap the wait for a process that works in real time."""
+        yield
+
+    def processes(self) -> list[psutil.Process]:
+        """Return the processes whose threads and descriptors must not leak."""
+        return [psutil.Process()]
+
+    def close(self) -> None:
+        self._cluster.close()
+
+
+class InProcess(Site):
+    """Cheap enough for long waits and many episodes. A node can lose power, but has no process to kill."""
+
+    kind = isolation = "inline"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._clock = Clock()
+        self._clock.loop.fastest = CLOCK_SPEEDUP
+        self.disks = Disks(self._clock.loop)
+        self._daemons: dict[str, tuple[asyncio.Task[None], asyncio.Event]] = {}
+        self._commands = 0
+
+    def run(self, main: Coroutine[Any, Any, T]) -> T:
+        async def run_with_guards() -> T:
+            async with hosted_guards():
+                return await main
+
+        sys.path.insert(0, self.python_path[0])
+        try:
+            with self.disks.installed(), closing(self._clock), self._logging(self._clock.loop.time):
+                return self._clock.loop.run_until_complete(run_with_guards())
+        finally:
+            sys.path.remove(self.python_path[0])
+
+    @contextmanager
+    def running_command(self) -> Iterator[None]:
+        self._commands += 1
+        self._clock.loop.fastest = CLOCK_SPEEDUP_DURING_COMMANDS
+        try:
+            yield
+        finally:
+            self._commands -= 1
+            if not self._commands:
+                self._clock.loop.fastest = CLOCK_SPEEDUP
+
+    def is_running(self, name: str) -> bool:
+        return name in self._daemons and not self._daemons[name][0].done()
+
+    def start(self, name: str) -> None:
+        shutdown = asyncio.Event()
+
+        async def run_daemon() -> None:
+            _running_node.set(name)
+            try:
+                await run_node(load_node(self.nodes[name].file), shutdown)
+            except Exception:
+                logging.exception("the daemon has crashed")
+
+        self._daemons[name] = asyncio.create_task(run_daemon()), shutdown
+        self._started.add(name)
+
+    async def stop(self, name: str) -> None:
+        task, shutdown = self._daemons[name]
+        shutdown.set()
+        await asyncio.wait([task])
+
+    async def kill_all(self, name: str) -> None:
+        """Cancel the node's tasks, and then undo whatever their clean-up wrote."""
+        state = self.nodes[name].state
+        image = state.with_suffix(".image")
+        with suppress(shutil.Error):  # A thread may rename a temporary file meanwhile.
+            shutil.copytree(state, image, ignore=shutil.ignore_patterns("*sock"))
+        task, _ = self._daemons[name]
+        task.cancel()
+        await asyncio.wait([task])
+        for _ in range(GUARD_EXIT_SECONDS * 2):
+            if not has_guard(str(state)):
+                break
+            await asyncio.sleep(0.5)
+        shutil.rmtree(state, ignore_errors=True)
+        image.rename(state)
+        _forget_started_services(state)
+
+
+class Daemons(Site):
+    """Real processes in real time, for kills of single processes and for blocking clients."""
+
+    kind, isolation = "daemons", "process"
+
+    def run(self, main: Coroutine[Any, Any, T]) -> T:
+        with self._logging(lambda: time.time() % 3600):
+            return asyncio.run(main)
+
+    def is_running(self, name: str) -> bool:
+        return name in self._started and self.nodes[name].ended is None
+
+    def start(self, name: str) -> None:
+        self.nodes[name].start()
+        self._started.add(name)
+
+    async def stop(self, name: str) -> None:
+        os.kill(self.nodes[name].pid, signal.SIGTERM)
+        while self.is_running(name):  # noqa: ASYNC110 (another step may be waiting for the same process)
+            await asyncio.sleep(0.05)
+
+    async def kill_all(self, name: str) -> None:
+        node = self.nodes[name]
+        kill_guard(node.state)
+        node.kill()
+        kill_guard(node.state)  # The daemon may have replaced it.
+        remove_cgroups(node.state)
+        _forget_started_services(node.state)
+
+    def processes(self) -> list[psutil.Process]:
+        found = super().processes()
+        for name in filter(self.is_running, NODES):
+            for pid in self.nodes[name].processes():
+                with suppress(psutil.Error):
+                    found.append(psutil.Process(pid))
+        return found
+
+
+def _forget_started_services(state: Path) -> None:
+    """Delete the guard's records, which a real reboot would invalidate by changing the kernel's boot id."""
+    for record in state.glob("failover/*.started"):
+        record.unlink()
+
+
+SITES: dict[str, type[Site]] = {site.kind: site for site in (InProcess, Daemons)}
