@@ -90,9 +90,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_auto_num_workers() -> int:
-    """One spare worker fills the time that tests spend waiting. With more, the product's own timers expire."""
-    return len(os.sched_getaffinity(0)) + 1
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Spare workers fill the time that tests spend waiting. With more of them, the product's own timers expire."""
+    spare_workers = 2 if config.getoption("suite") == "system" else 1
+    return len(os.sched_getaffinity(0)) + spare_workers
 
 
 @pytest.hookimpl(trylast=True)

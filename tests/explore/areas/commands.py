@@ -98,8 +98,8 @@ COMMANDS = {
         Command("subnet modify", "front --network slow"),
         Command("subnet modify", "front --hops back={number}"),
         Command("subnet undefine", "front"),
-        Command("address define", "127.99.0.1/24 --node {node}"),
-        Command("address modify", "127.99.0.1 --to 127.99.0.2/24"),
+        Command("address define", "127.99.0.1/24 --node {node}", undo="address undefine 127.99.0.1"),
+        Command("address modify", "127.99.0.1 --to 127.99.0.2/24", undo="address undefine 127.99.0.2"),
         Command("address undefine", "127.99.0.1"),
     ],
     "keys": [

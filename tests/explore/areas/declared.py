@@ -104,9 +104,8 @@ class Declared(Area):
             self._differing_since = None
         elif self._differing_since is None or not world.is_calm():
             self._differing_since = world.now()
-        elif world.now() > self._differing_since + ALERT_WITHIN_SECONDS:
-            if await world.area(Alerts).reports_nothing():
-                world.report("failure-without-alert/declaration", next(self._differences(all_modes=False))[1])
+        elif world.now() > self._differing_since + ALERT_WITHIN_SECONDS and await world.area(Alerts).reports_nothing():
+            world.report("failure-without-alert/declaration", next(self._differences(all_modes=False))[1])
 
     async def unsettled(self) -> AsyncIterator[Unsettled]:
         differences = list(self._differences(all_modes=False))
