@@ -16,12 +16,12 @@ class Reproduction(NamedTuple):
 REPRODUCTIONS = {
     "clients": Reproduction(
         """
+        call_workers node=n1 count=3 longest=15 timeout=10 error=null
+        wait seconds=16
         pause_subscribers seconds=5
         publish_events node=n1 count=1000 topics=each size=50000
         call_workers node=n1 count=3 longest=0 timeout=10 error=OutOfStock
         drop_connections node=n1 count=20
-        call_workers node=n1 count=3 longest=15 timeout=10 error=null
-        wait seconds=16
         send_to_workers node=n1 count=3000
         stop_workers count=10
         abandon_watches node=n2 count=1500
@@ -144,9 +144,19 @@ REPRODUCTIONS = {
         edit_declarations edit=raise-value-owner undefine=false
         lock_in_blocking_handler node=n1 seconds=2 timeout=1
         kill_process node=n4 process=broker
-        wait seconds=10
+        wait seconds=8
         kill_process node=n2 process=broker
-        wait seconds=10
+        wait seconds=8
+        kill_process node=n3 process=broker
+        wait seconds=8
+        kill_process node=n4 process=broker
+        wait seconds=8
+        kill_process node=n2 process=broker
+        wait seconds=8
+        kill_process node=n3 process=broker
+        wait seconds=8
+        kill_process node=n4 process=broker
+        wait seconds=8
         """,
         {
             "not-converged/slow-change": "a `set` that takes more than 10 s never succeeds",
