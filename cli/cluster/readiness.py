@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 from ...components.readiness import CALL_TIMEOUT_SECONDS, Obstacle, describe_obstacles, find_obstacles, only_failures
 from ..core.session import Session
-from ..core.waiting import POLL_INTERVAL_SECONDS, poll_until
+from ..core.waiting import poll_until
 
 
 class Readiness(NamedTuple):
@@ -27,18 +25,12 @@ async def poll_until_ready(
     session: Session, report: Callable[[str], None] | None = None, *, allow_failed: bool = False
 ) -> Readiness:
     """Return once all nodes are ready, or with `allow_failed`, once only failed plugins remain. Raises Timeout."""
-    last = Readiness({}, [Obstacle(session.bus.node.name or "this node", "the first check has not finished")])
     # Even with a short --timeout, a check must outlast a silent node in order to name it.
     call_timeout = min(CALL_TIMEOUT_SECONDS, session.timeout / 3)
 
     async def fetch() -> Readiness:
-        nonlocal last
-        # A check that is still running ends just before the command does, so that the error has the previous result.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(session.remaining_seconds - POLL_INTERVAL_SECONDS / 2):
-                status = await session.call("dcm", "cluster_status")
-                last = Readiness(status, await find_obstacles(session.bus, status, timeout=call_timeout))
-        return last
+        status = await session.call("dcm", "cluster_status")
+        return Readiness(status, await find_obstacles(session.bus, status, timeout=call_timeout))
 
     def is_done(result: Readiness) -> bool:
         return only_failures(result.obstacles) if allow_failed else not result.obstacles

@@ -41,6 +41,8 @@ NOT_IN_CLUSTER_HINT = (
 )
 """Hint for a node that is not in a cluster."""
 
+TIMEOUT_HINT = "the operation may still complete; use --timeout to wait longer"
+
 ONLINE_ONLY_SERVICES = frozenset({"registry", "liveness", "groups", "resources"})
 """Services that run only while the node is online."""
 
@@ -68,6 +70,8 @@ class Session:
         self._end = self._now() + timeout
         self.timer: Timer | None = None
         """Enforces the timeout, unless the command is a stream."""
+        self.timeout_message = f"no response within {timeout:g} s"
+        """The error's message if the timer expires. A command that waits for a state replaces it."""
         self._follows_stops = False
 
     @property
@@ -218,10 +222,7 @@ def run_in_session(work: Callable[[Session], Awaitable[T]], *, timeout: float = 
                 async with asyncio.timeout(session.remaining_seconds) as session.timer:
                     return await work(session)
             except TimeoutError:
-                raise Timeout(
-                    f"no response within {seconds:g} s",
-                    "the operation may still complete; use --timeout to wait longer",
-                ) from None
+                raise Timeout(session.timeout_message, TIMEOUT_HINT) from None
 
     try:
         return asyncio.run(run())

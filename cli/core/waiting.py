@@ -10,7 +10,7 @@ import click
 
 from ...errors import ConnectionLost, CoveyError, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied, Timeout
 from .output import print_note
-from .session import Session
+from .session import TIMEOUT_HINT, Session
 
 POLL_INTERVAL_SECONDS = 0.2
 """Polling interval."""
@@ -37,12 +37,17 @@ async def poll_until(
     import asyncio
 
     last_summary = ""
+    previous_message = session.timeout_message
+    timed_out = f"timed out after {session.timeout:g} s waiting for {goal}"
+    # The command's timer can expire during a fetch or a sleep, and must then report the same as this loop.
+    session.timeout_message = f"{timed_out}; the first check has not finished"
     remaining_at_last_contact = session.remaining_seconds
     while True:
         try:
             data = await fetch()
             summary = describe(data)
             if is_done(data):
+                session.timeout_message = previous_message
                 return data
             remaining_at_last_contact = session.remaining_seconds
         except TRANSIENT_ERRORS as error:
@@ -56,15 +61,13 @@ async def poll_until(
                 ) from None
         if summary != last_summary:
             last_summary = summary
+            session.timeout_message = f"{timed_out}; last state: {summary}"
             if report is not None:
                 report(summary)
             elif sys.stderr.isatty():
                 print_note(f"… {summary}")
         if session.remaining_seconds <= POLL_INTERVAL_SECONDS:
-            raise Timeout(
-                f"timed out after {session.timeout:g} s waiting for {goal}; last state: {summary}",
-                "the operation may still complete; use --timeout to wait longer",
-            )
+            raise Timeout(session.timeout_message, TIMEOUT_HINT)
         await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
 

@@ -9,6 +9,7 @@ import pytest
 from covey.testing import run_covey, running_cluster
 from support.nodes import output_schema  # noqa: F401  (validates all `run_covey` output against its schema)
 from support.nodes.fake_packages import put_controller
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -29,11 +30,19 @@ def test_the_wait_ends_only_when_a_slow_controller_has_reported(tmp_path: Path) 
         second.start()
         cluster.wait_online()
 
-        early = first.covey("-o", "json", "cluster", "wait-for", "ready", "--timeout", "3s")
-        assert (early.code, early.error["code"]) == (7, "core.timeout")
-        assert "n2: controller slow" in early.error["message"]
-        with pytest.raises(AssertionError, match="n2: controller slow"):
-            second.wait_ready(0.5)
+        def command_names_the_controller() -> bool:
+            early = first.covey("-o", "json", "cluster", "wait-for", "ready", "--timeout", "2s")
+            assert (early.code, early.error["code"]) == (7, "core.timeout")
+            assert early.error["message"].startswith("timed out after 2 s waiting for all nodes to be ready")
+            return "n2: controller slow" in early.error["message"]
+
+        def fixture_names_the_controller() -> bool:
+            with pytest.raises(AssertionError, match="to be ready") as early:
+                second.wait_ready(0.5)
+            return "n2: controller slow" in str(early.value)
+
+        block_until(command_names_the_controller, "the slow controller to be the first obstacle")
+        block_until(fixture_names_the_controller, "the slow controller to be the first obstacle")
         first.wait_ready()
 
         gate.rename(tmp_path / "gate.opened")
