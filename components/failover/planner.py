@@ -30,6 +30,10 @@ def _awaited(definition: Definition, controllers: list[dict[str, Any]]) -> str:
     return f"the controller{'s' * (len(starting) > 1)} {', '.join(starting)} to start"
 
 
+class NodeRenamed(Exception):
+    """Ends a manager, whose reports and locks carry the node's previous name."""
+
+
 class Planner:
     """`plans` and `hosts` have an entry for each service that this node must look after, unless it is in `waits`."""
 
@@ -69,7 +73,7 @@ class Planner:
             return False
         await self._await_new_settings()
         if (await self._context.refresh()).node_name != self._node:
-            raise RuntimeError(f"the node {self._node} was renamed, which takes a restart of the component")
+            raise NodeRenamed(self._node)
         online = (await self._mirror.load_cluster())["node_state"] == "online"
         controllers = await self._context.bus.call("resources", "controllers")
         waits = {}
@@ -81,8 +85,11 @@ class Planner:
             await self._plan(name)
             if plan := self.plans.get(name):
                 self.hosts[name] = inspect_host(plan.definition, self._context.options.watchdog)
-        changed, self.waits = waits != self.waits or len(waits) < len(due) or not due, waits
-        return changed
+        waits_changed = waits != self.waits
+        self.waits = waits
+        has_planned = len(waits) < len(due)
+        # Without services, the new list of online nodes is still a change.
+        return waits_changed or has_planned or not due
 
     async def refresh(self, name: str) -> None:
         """Bring one plan up to date before a start, which may directly follow a reload."""

@@ -9,6 +9,7 @@ import covey
 from .guard_link import has_guard
 from .manager import Manager
 from .mirror import Mirror
+from .planner import NodeRenamed
 from .restart_pauses import RestartPauses
 from .rpc import FailoverService
 from .section import FailoverSection
@@ -32,7 +33,10 @@ async def main(context: covey.ComponentContext) -> None:
             if mirror.definitions or mirror.leftovers(context.local.node_name) or orphans:
                 manager, orphans = Manager(context, mirror), False
                 listeners[1:] = [manager.changed]
-                await manager.run()
+                try:
+                    await manager.run()
+                except NodeRenamed:
+                    orphans = True  # The guard still runs, and the next manager takes over from it.
                 wake.set()
 
     context.bus.relays_errors = True  # The commands report the errors of the registry and of other nodes as they are.

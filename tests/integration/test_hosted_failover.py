@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import psutil
+from covey.components.failover.messages import MEMBERS
 from covey.testing import Clock, HostedCluster, clock, cluster
 from support.failover.pumps import SERVICE, pumps, wait_for_state
 
@@ -42,3 +43,20 @@ def test_a_failed_stop_blocks_the_service_and_kills_no_process(
         node.call("failover", "stop", name="water", wait=False)
         wait_for_state(node, "blocked")
         assert bystander.poll() is None
+
+
+def test_renaming_a_standby_neither_interrupts_the_service_nor_crashes_the_component(
+    pumps: Any, cluster: Callable[..., HostedCluster], clock: Clock, caplog: Any
+) -> None:
+    nodes = cluster(2, controllers={"pumps": {}})
+    node = nodes[1]
+    node.call("dcm", "cluster_apply", text=SERVICE, timeout=60)
+    owner = wait_for_state(node, "running")
+    standby = 2 if owner == "n1" else 1
+
+    node.call("dcm", "node_modify", number=standby, name="spare")
+    clock.advance("15s")
+    reports = node.call("registry", "ls", prefix=MEMBERS)["items"]
+    assert {report["key"].removeprefix(MEMBERS) for report in reports} == {owner, "spare"}
+    assert pumps.journal == [f"Start {owner}"]
+    assert not [record for record in caplog.records if record.exc_info]
