@@ -103,7 +103,8 @@ async def _wait_until_settled(world: World, wanted: Set[str]) -> None:
     while True:
         await _check(world)
         problems = [problem for area in world.areas async for problem in area.unsettled()]
-        problems = [problem for problem in problems if problem.kind not in world.violations]
+        symptoms = {kind for problem in problems for kind in problem.symptoms}
+        problems = [problem for problem in problems if problem.kind not in {*world.violations, *symptoms}]
         if any(problem.kind == NODE_NOT_ONLINE for problem in problems):
             nodes_ready_at = world.now()
         for problem in problems:

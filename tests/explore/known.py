@@ -70,6 +70,19 @@ REPRODUCTIONS = {
             "healthy-host-fenced/misspelt-program": "a misspelt read command gets standbys fenced",
         },
     ),
+    "misspelt-stop": Reproduction(
+        """
+        edit_services edit=misspell-stop
+        wait seconds=3
+        edit_services edit=rename-mail
+        wait seconds=10
+        edit_services edit=rename-mail
+        wait seconds=10
+        """,
+        {
+            "service-stays-down/misspelt-program": "a misspelt stop command blocks a service even after its correction",
+        },
+    ),
     "service-faults": Reproduction(
         """
         lose_power node=@owner seconds=30

@@ -45,6 +45,8 @@ class Unsettled:
     kind: str
     detail: str
     patience: float = 120.0
+    symptoms: tuple[str, ...] = ()
+    """The kinds of problem that follow from this one, and are not reported beside it."""
 
 
 class Area:

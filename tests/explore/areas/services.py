@@ -25,6 +25,12 @@ FAILURE_WINDOW_SECONDS = 600.0
 RESTARTS_BEFORE_MOVE = 3
 MAX_BACKOFF_SECONDS = 300.0
 
+OUTAGE_SYMPTOMS = (
+    "alert-without-cause/service-down",
+    "alert-without-cause/service-blocked",
+    "unsettled/doctor.failover_blocked",
+)
+
 
 class Entry(NamedTuple):
     """A line of the hosts' journal."""
@@ -259,7 +265,7 @@ class Services(Area):
             if not self._serves(name) or row.get("state") != "running":
                 suffix = self._edit_suffix(units_of(service), 0)
                 detail = f"{name} is {row.get('state')}: {row.get('reason')}"
-                yield Unsettled(f"service-stays-down{suffix}", detail, MAX_BACKOFF_SECONDS + 100)
+                yield Unsettled(f"service-stays-down{suffix}", detail, MAX_BACKOFF_SECONDS + 100, OUTAGE_SYMPTOMS)
         managed = {unit for service in self.definitions.values() for unit in units_of(service)}
         for unit in {*UNITS, *JOBS} - managed:
             if owners := [name for name in NODES if self.world.hosts[name].runs(unit)]:
