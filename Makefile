@@ -144,7 +144,7 @@ check: $(INSTALLED)
 	cd $(VENV)/src && MYPYPATH=. ../bin/mypy --strict --explicit-package-bases --exclude '/(tests|examples|bench|docs|build|\.venv)/' covey
 	cd $(VENV)/src && MYPYPATH=.:$(CURDIR)/examples/webapp ../bin/mypy --strict --disallow-any-expr --follow-imports=silent \
 		--cache-dir=.mypy_cache/webapp -m app -m worker -m shop
-	$(BIN)/pytest -q tests/test_meta.py
+	$(BIN)/pytest -q tests/test_meta.py tests/test_interfaces.py
 
 # Installed separately, so that `make demo` does not wait for Sphinx.
 $(DOCS_TOOLS): pyproject.toml | $(INSTALLED)

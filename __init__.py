@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from .bus.models import register_type as register_type
     from .bus.rpc.client import Client as Client
     from .bus.rpc.client import describe as describe
+    from .bus.rpc.interface import Interface as Interface
     from .bus.rpc.retry_delay import RetryDelay as RetryDelay
     from .bus.rpc.service import Request as Request
     from .bus.rpc.service import verb as verb
@@ -85,6 +86,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Client", "describe"), "bus.rpc.client"),
     "Role": "bus.messages",
     **dict.fromkeys(("Request", "verb"), "bus.rpc.service"),
+    "Interface": "bus.rpc.interface",
     "RetryDelay": "bus.rpc.retry_delay",
     "Event": "bus.rpc.subscription",
     **dict.fromkeys(("Connection", "connect"), "components.connection"),

@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from .bus import virtual_clock
+from .bus.rpc.interface_check import check_interface
 from .bus.transport.keys import make_keys
 from .components.connection import Connection, connect
 from .components.dcm.process.fork_server import ForkedProcess, ForkServer
@@ -73,6 +74,7 @@ __all__ = [
     "Transaction",
     "World",
     "check_controller",
+    "check_interface",
     "check_registers",
     "check_transactions",
     "check_watch",

@@ -7,7 +7,7 @@ The service keeps the encoded result for a short time and raises `TooLarge` with
 from __future__ import annotations
 
 import asyncio
-import secrets
+import os
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
@@ -41,7 +41,7 @@ class LargeResults:
         data = msgspec.msgpack.encode(result)
         if len(data) <= MAX_DIRECT_BYTES:
             return result
-        token = secrets.token_hex(16)
+        token = os.urandom(16).hex()  # `secrets` would slow down the start of every command.
         self._stored[token] = data
         if len(self._stored) > MAX_STORED_RESULTS:
             del self._stored[next(iter(self._stored))]

@@ -200,6 +200,7 @@ def write_bytes(data: bytes) -> None:
 
 def format_cell(value: Any) -> str:
     """Format a value for a table cell."""
+    value = _unwrap_result(value)
     if value is None or value == "":
         return "-"
     if isinstance(value, bool):
@@ -342,7 +343,24 @@ def to_plain(value: Any) -> Any:
         return None
     if value is None or isinstance(value, (str, int, float)):
         return value
-    return str(value)
+    unwrapped = _unwrap_result(value)
+    return str(value) if unwrapped is value else to_plain(unwrapped)
+
+
+def _unwrap_result(value: Any) -> Any:
+    """Return the fields of a struct, None for an omitted field, and any other value as it is."""
+    msgspec = sys.modules.get("msgspec")  # A command that has not loaded it has neither.
+    if msgspec is not None and isinstance(value, msgspec.Struct):
+        return fields_of(value)
+    return None if msgspec is not None and value is msgspec.UNSET else value
+
+
+def fields_of(result: Any) -> dict[str, Any]:
+    """Return the fields of a struct as they were sent: by their names on the wire, and without the omitted ones."""
+    import msgspec
+
+    pairs = zip(result.__struct_encode_fields__, msgspec.structs.astuple(result), strict=True)
+    return {name: value for name, value in pairs if value is not msgspec.UNSET}
 
 
 def binary_field(name: str, value: Any) -> dict[str, dict[str, str]]:

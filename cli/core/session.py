@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack
 
 import click
 
@@ -31,6 +31,13 @@ if TYPE_CHECKING:
     from asyncio import Timeout as Timer
 
     from ...bus.rpc.client import Client
+    from ...bus.rpc.interface import CallOptions
+    from ...bus.server.interface import BrokerMethods
+    from ...components.interfaces.dcm import DcmMethods
+    from ...components.interfaces.groups import GroupsMethods
+    from ...components.interfaces.liveness import LivenessMethods
+    from ...components.interfaces.registry import RegistryMethods
+    from ...components.interfaces.resources import ResourcesMethods
 
 CONNECT_TIMEOUT_SECONDS = 10.0
 """Handshake timeout: a suspended or hung daemon never responds."""
@@ -98,19 +105,58 @@ class Session:
         finally:
             self._follows_stops = False
 
-    async def call(self, service: str, verb: str, /, *, node: int | str | None = None, **arguments: Any) -> Any:
-        """Call an RPC method within the command's remaining timeout."""
-        return await self.call_with_timeout(
-            service, verb, None if self._follows_stops else self.remaining_seconds, node=node, **arguments
-        )
+    # These import their interfaces on first use, so that `--help` loads none and a command only those that it calls.
+
+    def broker(self, **options: Unpack[CallOptions]) -> BrokerMethods:
+        """Return the methods of the broker."""
+        from ...bus.server.interface import call_broker
+
+        return call_broker(self, **options)
+
+    def dcm(self, **options: Unpack[CallOptions]) -> DcmMethods:
+        """Return the methods of the DCM."""
+        from ...components.interfaces.dcm import call_dcm
+
+        return call_dcm(self, **options)
+
+    def groups(self, **options: Unpack[CallOptions]) -> GroupsMethods:
+        """Return the methods of Group Services."""
+        from ...components.interfaces.groups import call_groups
+
+        return call_groups(self, **options)
+
+    def liveness(self, **options: Unpack[CallOptions]) -> LivenessMethods:
+        """Return the methods of Liveness."""
+        from ...components.interfaces.liveness import call_liveness
+
+        return call_liveness(self, **options)
+
+    def registry(self, **options: Unpack[CallOptions]) -> RegistryMethods:
+        """Return the methods of the registry."""
+        from ...components.interfaces.registry import call_registry
+
+        return call_registry(self, **options)
+
+    def resources(self, **options: Unpack[CallOptions]) -> ResourcesMethods:
+        """Return the methods of the Resource Manager."""
+        from ...components.interfaces.resources import call_resources
+
+        return call_resources(self, **options)
 
     async def call_with_timeout(
         self, service: str, verb: str, timeout: float | None, /, *, node: int | str | None = None, **arguments: Any
     ) -> Any:
-        """Call an RPC method with its own timeout, for streams that outlive the command's deadline."""
-        cluster = self.bus.node.cluster_id if self.settings.cluster is not None else ""
+        """Call an RPC method with its own timeout."""
+        return await self.call(service, verb, node=node, timeout=timeout, **arguments)
+
+    async def call(
+        self, service: str, verb: str, /, *arguments: Any, node: int | str | None = None, **keywords: Any
+    ) -> Any:
+        """Like `Client.call`. The default timeout is the command's remaining time, so a stream must give its own."""
+        keywords.setdefault("timeout", None if self._follows_stops else self.remaining_seconds)
+        keywords.setdefault("cluster", self.bus.node.cluster_id if self.settings.cluster is not None else "")
         try:
-            return await self.bus.call(service, verb, node=node, timeout=timeout, cluster=cluster, **arguments)
+            return await self.bus.call(service, verb, *arguments, node=node, **keywords)
         except NoQuorum as error:
             if node is None and error.code == NoQuorum.code:
                 await self.raise_identity_failure()

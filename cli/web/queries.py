@@ -57,10 +57,10 @@ class _RemoteSession(Session):
         self.warnings = local.warnings
         self._number = number
 
-    async def call_with_timeout(
-        self, service: str, verb: str, timeout: float | None, /, *, node: int | str | None = None, **arguments: Any
+    async def call(
+        self, service: str, verb: str, /, *arguments: Any, node: int | str | None = None, **keywords: Any
     ) -> Any:
-        return await super().call_with_timeout(service, verb, timeout, node=node or self._number, **arguments)
+        return await super().call(service, verb, *arguments, node=node or self._number, **keywords)
 
 
 async def run_command(

@@ -33,6 +33,7 @@ class FakeBus:
         self,
         service: str,
         verb: str,
+        mapping: Any = None,
         /,
         *,
         node: Any = None,
@@ -41,6 +42,7 @@ class FakeBus:
         **arguments: Any,
     ) -> Any:
         await asyncio.sleep(0)  # Yield like a real call, so that signals and timers can run.
+        arguments = {**(mapping or {}), **arguments}
         self.calls.append((service, verb, arguments))
         assert len(self.calls) < 1000, "the command is calling in an endless loop"
         self.options.append({"node": node, "timeout": timeout, "cluster": cluster})

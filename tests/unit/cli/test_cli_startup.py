@@ -75,7 +75,8 @@ def test_a_query_loads_only_the_bus_client(command: str, tmp_path: Path) -> None
     loaded = set(json.loads(output.rpartition("LOADED ")[2]))
     assert loaded & HEAVY_MODULES == {"asyncio", "ssl", "zmq", "msgspec", "lz4"}
     assert not loaded & {"difflib", "fractions"}
-    assert not {name for name in loaded if name.startswith(("covey.components", "covey.config.loading"))}
+    heavy = {name for name in loaded if name.startswith(("covey.components.", "covey.config.loading"))}
+    assert not {name for name in heavy if not name.startswith("covey.components.interfaces")}
 
 
 @pytest.mark.parametrize(("before", "frozen"), [("pass", True), ("import covey.plugins.manager", False)])

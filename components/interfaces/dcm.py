@@ -1,0 +1,17 @@
+"""The methods of the service `dcm`, which are declared by topic."""
+
+from typing import Protocol
+
+from ...bus.rpc.interface import Interface
+from .cluster_file import ClusterFileMethods
+from .health import HealthMethods
+from .networks import NetworkMethods
+from .nodes import NodeMethods
+from .plugins import PluginMethods
+
+
+class DcmMethods(ClusterFileMethods, HealthMethods, NetworkMethods, NodeMethods, PluginMethods, Protocol):
+    """All methods of `dcm`."""
+
+
+call_dcm = Interface("dcm", DcmMethods)

@@ -1,0 +1,46 @@
+"""The interfaces that components call each other through match their handlers. `make check` runs this."""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from types import ModuleType
+
+import covey
+from covey.testing import check_interface
+
+HANDLER_PACKAGES = {
+    "bus": "covey.bus.server",
+    "controller": "covey.controllers.runtime",
+    "section": "covey.components.sections",
+}
+"""Where a service's handlers are, unless that is the component of the same name."""
+
+
+@cache
+def modules_in(package: str) -> list[ModuleType]:
+    found = pkgutil.walk_packages(import_module(package).__path__, f"{package}.")
+    return [import_module(each.name) for each in found if not each.name.endswith("__main__")]
+
+
+def handler_classes(service: str) -> Iterator[type]:
+    for module in modules_in(HANDLER_PACKAGES.get(service, f"covey.components.{service}")):
+        yield from (cls for cls in vars(module).values() if inspect.isclass(cls) and cls.__module__ == module.__name__)
+
+
+def test_each_interface_matches_its_handlers() -> None:
+    modules = [module for package in ("bus", "components", "controllers") for module in modules_in(f"covey.{package}")]
+    interfaces = {each for module in modules for each in vars(module).values() if isinstance(each, covey.Interface)}
+    assert {interface.service for interface in interfaces} >= {"bus", "dcm", "registry", "resources"}
+    problems = []
+    for interface in interfaces:
+        if not interface.service:  # Any component may implement it.
+            continue
+        try:
+            check_interface(interface, *handler_classes(interface.service))
+        except AssertionError as error:
+            problems.append(str(error))
+    assert not problems, "\n".join(sorted(problems))
