@@ -22,7 +22,7 @@ from ...errors import BackupDamaged, CoveyError, Refused
 from ..dcm.health.checks import FREE_SPACE_LIMITS_BYTES
 from ..dcm.hosting.inspector import run_on_daemon_thread
 from ..registry import administration
-from .messages import BackupFile
+from .interface import BackupFile
 
 Result = TypeVar("Result")
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from ...config.fields.quantities import format_seconds
 from ..dcm.health.checks import Finding
-from .messages import BackupFile, NodeReport, Schedule, ScheduleReport
+from .interface import BackupFile, NodeReport, Schedule, ScheduleReport
 
 MIN_WRITERS = 3
 

@@ -16,7 +16,7 @@ from ...config.loading.findings import quoted
 from ..sections.features import require_feature
 from . import SCHEDULES_PREFIX
 from .files import call_detached, check_directory
-from .messages import Schedule
+from .interface import Schedule
 
 MAX_SCHEDULES = 8
 MAX_KEEP = 1000

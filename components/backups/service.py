@@ -10,7 +10,7 @@ import msgspec
 
 from ..registry.client import read_all
 from . import SCHEDULES_PREFIX
-from .messages import NodeReport, Schedule, ScheduleReport
+from .interface import NodeReport, Schedule, ScheduleReport
 from .policy import check_schedule, choose_writers, summarize
 from .section import BackupSection
 from .writer import Writer

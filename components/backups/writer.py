@@ -21,7 +21,7 @@ from ...errors import BackupDamaged, Busy, CoveyError
 from ..registry import administration
 from ..resources.timestamps import current_timestamp
 from .files import Series, call_detached, check_directory
-from .messages import BackupFile, NodeReport, Schedule
+from .interface import BackupFile, NodeReport, Schedule
 from .policy import backup_age, choose_writers, expired_files
 
 log = logging.getLogger(__name__)

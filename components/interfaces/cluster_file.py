@@ -1,7 +1,162 @@
 """The methods and results of `dcm` for the cluster file, its history and drift."""
 
-from typing import Protocol
+from typing import Annotated, Any, Literal, Protocol
+
+import msgspec
+from msgspec import UNSET
+
+from ...bus.rpc.results import Maybe, Result, Time, one_of
+
+
+class Change(Result):
+    """A change of one object. `before` and `after` are written as in the file, or None."""
+
+    section: str
+    name: str
+    action: Literal["create", "update", "delete"]
+    before: Any = None
+    after: Any = None
+
+
+class NodeChange(Result):
+    """What some nodes will do to a resource because of the entry `name`.
+
+    `skip` leaves a difference as it is, and `release` leaves a resource that is no longer declared. The `note` of a
+    release, if any, says why the resource must not be undefined after this apply. Only the CLI reports `undefine`.
+    """
+
+    section: str
+    name: str
+    nodes: list[str]
+    cls: str = msgspec.field(name="class")
+    key: str
+    action: Literal["define", "set", "skip", "release", "undefine", "unknown"]
+    note: str
+
+
+class Applied(Result, kw_only=True):
+    """What an apply has changed, or would change. `kept` names the objects that the file omits, by section."""
+
+    plan: bool
+    changed: bool
+    changes: list[Change]
+    node_changes: Maybe[list[NodeChange]] = UNSET
+    kept: dict[str, list[str]]
+    revision: int | None
+    warnings: Maybe[list[str]] = UNSET
+
+
+class RolledBack(Applied, kw_only=True):
+    """The result of applying an earlier version."""
+
+    version: int
+
+
+class Origin(Result):
+    """The command that changes settings, and the user and node of its caller."""
+
+    command: str
+    uid: int
+    node: int
+
+
+class ChangeSummary(Result):
+    """A change without its values."""
+
+    section: str
+    name: str
+    action: Annotated[str, one_of("create", "update", "delete")]
+
+
+class VersionSummary(Result):
+    """Who changed what in a version of the settings. `changes` has the first ones, and `count` covers all."""
+
+    version: int
+    at: Time
+    by: str
+    command: str
+    count: int
+    changes: list[ChangeSummary]
+
+
+class VersionDiff(Result):
+    """The changes between two versions. `to` is None for the current settings."""
+
+    from_: int = msgspec.field(name="from")
+    to: int | None
+    changes: list[Change]
+    warnings: Maybe[list[str]] = UNSET
+
+
+class NodeDifference(Result):
+    """Something that differs on a node, or could not be checked. `name` tells those of one `kind` apart."""
+
+    node: int
+    node_name: str
+    kind: str
+    message: str
+    hint: str
+    name: str
+    state: Annotated[str, one_of("differs", "unknown")]
+
+
+class NodeCorrection(Result):
+    """A declared resource that had drifted, and that its node has restored."""
+
+    node: int
+    node_name: str
+    name: str
+    at: Time
+    message: str
+
+
+class Drift(Result):
+    """The comparison of all `nodes`. One that does not respond counts as a difference."""
+
+    clean: bool
+    nodes: int
+    differences: list[NodeDifference]
+    corrected: list[NodeCorrection]
+
+
+class SettingsStatus(Result):
+    """The cluster's section `controllers` as a node runs it.
+
+    `pending` says why that is not the newest. `overrides` names the settings in which the node file departs from it.
+    """
+
+    controllers: dict[str, dict[str, Any]]
+    pending: str
+    overrides: list[str]
+    not_installed: list[str]
 
 
 class ClusterFileMethods(Protocol):
-    """The handlers are in `components/dcm/`."""
+    """The handlers are in `components/dcm/cluster_file/`, except for the last two."""
+
+    # apply.py
+    async def cluster_apply(
+        self, *, text: str, file: str = ..., plan: bool = ..., prune: bool = ..., sections: list[str] | None = ...
+    ) -> Applied: ...
+    async def cluster_rollback(self, *, version: int, plan: bool = ...) -> RolledBack: ...
+    async def cluster_dump(self) -> dict[str, Any]: ...
+
+    # history/handlers.py
+    async def cluster_history(self) -> list[VersionSummary]: ...
+    async def cluster_diff(self, *, old: int, new: int | None = ...) -> VersionDiff: ...
+    async def settings_commit(
+        self, *, compare: list[dict[str, Any]], then: list[dict[str, Any]], changes: list[Change], origin: Origin
+    ) -> bool: ...
+
+    # drift/handlers.py
+    async def cluster_drift(self) -> Drift: ...
+
+    # controller_settings.py
+    async def settings_status(self) -> SettingsStatus: ...
+    async def controllers_wait(self, *, digest: str, names: list[str]) -> list[str]: ...
+    async def controllers_catch_up(self) -> None: ...
+    async def controller_is_current(self, *, name: str) -> bool: ...
+
+    # components/dcm/rpc/features.py
+    async def version(self) -> str: ...
+    async def features(self) -> list[str]: ...

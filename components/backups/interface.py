@@ -1,8 +1,11 @@
-"""A stored schedule, and the reports about its files."""
+"""The methods and results of the service `backups`, and the schedule that it stores."""
 
-from __future__ import annotations
+from typing import Protocol
 
 import msgspec
+
+from ...bus.rpc.interface import Interface
+from ...bus.rpc.results import Result, Time
 
 
 class Schedule(msgspec.Struct, frozen=True):
@@ -13,7 +16,7 @@ class Schedule(msgspec.Struct, frozen=True):
     keep: int
 
 
-class BackupFile(msgspec.Struct, frozen=True):
+class BackupFile(Result):
     """A file as its name and header describe it. `sequence` counts one node's backups, whatever its clock does."""
 
     file: str
@@ -22,14 +25,14 @@ class BackupFile(msgspec.Struct, frozen=True):
     sequence: int
     cluster_id: str
     cluster_name: str
-    taken_at: str
+    taken_at: Time
     incarnation: tuple[int, int, int]
     revision: int
     keys: int
     bytes: int
 
 
-class NodeReport(msgspec.Struct, frozen=True):
+class NodeReport(Result):
     """What one writer has for a schedule.
 
     `age_seconds` is that of its newest backup if that was verified, and otherwise None. `running_seconds` is how long
@@ -47,7 +50,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     files: tuple[BackupFile, ...] = ()
 
 
-class ScheduleReport(msgspec.Struct, frozen=True):
+class ScheduleReport(Result):
     """A schedule across the cluster. `copies` counts the nodes whose newest verified backup is not overdue."""
 
     name: str
@@ -58,3 +61,13 @@ class ScheduleReport(msgspec.Struct, frozen=True):
     overdue: bool
     copies: int
     nodes: tuple[NodeReport, ...]
+
+
+class BackupMethods(Protocol):
+    """The handlers are in `service.py`."""
+
+    async def ls(self) -> list[ScheduleReport]: ...
+    async def report(self, *, name: str, directory: str) -> NodeReport: ...
+
+
+call_backups = Interface("backups", BackupMethods)

@@ -1,0 +1,101 @@
+"""The methods and results of the service `failover`."""
+
+from typing import Annotated, Protocol
+
+import covey
+import msgspec
+from msgspec import UNSET
+
+from ...bus.rpc.results import Maybe, Result, Time, one_of
+from .messages import Definition, Digests, Hazard
+
+STATES = ("running", "failing", "starting", "stopping", "waiting", "stopped", "paused", "blocked", "unknown")
+
+
+class ServiceResource(Result):
+    """A resource that a service starts and stops."""
+
+    cls: str = msgspec.field(name="class")
+    key: str
+
+
+class Service(Result, kw_only=True):
+    """A service and where it runs. `reason` explains any state but *running*."""
+
+    name: str
+    state: Annotated[str, one_of(*STATES)]
+    node: str | None
+    reason: str
+    paused: bool
+    paused_for: Maybe[str | None] = UNSET
+    failures: int
+    token: int | None
+    nodes: list[str]
+    resources: list[ServiceResource]
+    lease_s: float
+    stop_timeout_s: float
+    enabled: Maybe[bool] = UNSET
+    pending_restart: Maybe[list[str]] = UNSET
+
+
+class ExplainedService(Service, kw_only=True):
+    """A service, with sentences about its placement."""
+
+    explanation: list[str]
+
+
+class UndefinedService(Result):
+    """A removed service. Unless it is `stopped`, a node that does not report may still run it."""
+
+    name: str
+    stopped: bool
+
+
+class ServiceEvent(Result):
+    """An entry of a service's history."""
+
+    service: str
+    at: Time
+    node: str
+    event: str
+    detail: str
+
+
+class Dependent(Result):
+    """A service that needs a restart to follow these settings or controllers."""
+
+    name: str
+    settings: list[str]
+    controllers: list[str]
+    hint: str
+
+
+class Inspection(Result):
+    """A node's version of failover, and its hazards and digests by service."""
+
+    version: int
+    hazards: dict[str, tuple[Hazard, ...]] = {}
+    digests: dict[str, dict[str, Digests]] = {}
+
+
+class FailoverMethods(Protocol):
+    """The handlers are in `rpc.py`."""
+
+    async def ls(self) -> list[Service]: ...
+    async def why(self, *, name: str) -> ExplainedService: ...
+    async def history(self, *, name: str | None = ...) -> list[ServiceEvent]: ...
+    async def inspect(self, *, services: dict[str, Definition]) -> Inspection: ...
+    async def dependents(self, *, settings: list[str], controllers: list[str]) -> list[Dependent]: ...
+    async def move(self, *, name: str, to: str | int, wait: bool = ...) -> Service: ...
+    async def stop(self, *, name: str, wait: bool = ...) -> Service: ...
+    async def start(self, *, name: str, wait: bool = ...) -> Service: ...
+    async def standby(self, *, name: str | int, wait: bool = ...) -> list[Service]: ...
+    async def unstandby(self, *, name: str | int) -> list[Service]: ...
+    async def pause(self, *, name: str | None = ...) -> list[Service]: ...
+    async def pause_for_restart(self, *, everywhere: bool = ...) -> list[str]: ...
+    async def resume(self, *, name: str | None = ..., force: bool = ...) -> list[Service]: ...
+    async def clear(self, *, name: str | None = ..., force: bool = ...) -> list[Service]: ...
+    async def undefine(self, *, name: str) -> UndefinedService: ...
+
+
+call_failover = covey.Interface("failover", FailoverMethods)
