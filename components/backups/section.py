@@ -13,7 +13,7 @@ from pydantic import AfterValidator, BaseModel, Field
 from ...config.fields.quantities import format_seconds
 from ...config.loading.error_messages import validation_error
 from ...config.loading.findings import quoted
-from ..sections.features import require_feature
+from ..features import require_feature
 from . import SCHEDULES_PREFIX
 from .files import call_detached, check_directory
 from .interface import Schedule

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from covey.bus.messages import Role
 from covey.bus.rpc.service import Request
-from covey.components.dcm.rpc.cluster_file import ClusterFileHandlers
+from covey.components import features
+from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
 from covey.components.registry import administration
-from covey.components.sections import features
 from covey.errors import Denied, InvalidFile, ReservedKey
 from covey.testing import HostedNode, clock, cluster, node
 

@@ -11,9 +11,10 @@ import pytest
 from covey.bus.messages import Role
 from covey.cli.cluster import node_changes
 from covey.cli.cluster.settings_file import as_yaml
+from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
 from covey.components.dcm.node.cluster_controllers import cached_controllers
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
-from covey.components.dcm.rpc import cluster_file, features
+from covey.components.dcm.rpc import features
 from covey.components.sections.plan import ClusterFile
 from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import CoveyError, InvalidFile, Refused
@@ -292,14 +293,14 @@ def test_an_operator_can_neither_apply_the_section_nor_run_its_programs_with_a_p
     cluster: Start, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = cluster(controllers=ENABLED)[1]
-    plan_file = cluster_file.ClusterFileHandlers._plan_file
+    plan_file = ClusterFileHandlers._plan_file
     plans = []
 
     async def as_operator(self: Any, file: ClusterFile, *arguments: Any) -> Any:
         plans.append(await plan_file(self, ClusterFile(file.text, file.name, role=Role.OPERATOR), *arguments))
         return plans[-1]
 
-    monkeypatch.setattr(cluster_file.ClusterFileHandlers, "_plan_file", as_operator)
+    monkeypatch.setattr(ClusterFileHandlers, "_plan_file", as_operator)
     apply(node, ocf(root, "text: x"), plan=True)
     assert plans[0].role == Role.ADMIN and not (root / "ran").exists()
 

@@ -14,11 +14,11 @@ import pytest
 import yaml
 from covey.bus import virtual_clock
 from covey.bus.messages import Role
+from covey.components import features
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.rpc.reload import ReloadHandlers
 from covey.components.registry.settings import MAX_OPERATIONS
 from covey.components.resources.declared import section
-from covey.components.sections import features
 from covey.controllers.api.base import Resource
 from covey.controllers.builtin.exec import Exec
 from covey.errors import Busy, InvalidFile, Unsupported

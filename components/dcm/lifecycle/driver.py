@@ -25,7 +25,7 @@ from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import Signal
 from ....errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Overloaded, Timeout, WrongCluster
 from ....plugins import debugger
-from ...sections.departures import Departure, Kind, record_departure
+from ...liveness.departures import Departure, Kind, record_departure
 from ..definitions import NodeDefinition, NodeTable, Replacement, Replica
 from ..identity.join_check import CloneEvidence, Verdict, id_taken_reason, stored_identity
 from ..machine import START_STEPS, NodeMachine

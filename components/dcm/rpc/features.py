@@ -8,7 +8,7 @@ from .... import __version__
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.service import verb
 from ....errors import CoveyError
-from ...sections.features import FEATURES, advertise_features
+from ...features import FEATURES, advertise_features
 from ..settings import WATCH_BACKOFF_SECONDS
 from .context import RpcContext
 

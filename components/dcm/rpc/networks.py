@@ -18,9 +18,9 @@ from ....bus.rpc.service import Request, verb
 from ....errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout, UsageError
 from ...sections.plan import SERVICE as SECTION_SERVICE
 from ...sections.plan import Change, Origin
-from ..apply.network_sections import table_changes
+from ..cluster_file.history.recorder import SettingsHistory
+from ..cluster_file.network_sections import table_changes
 from ..definitions import NetworkTable, NodeDefinition, to_builtins
-from ..history.recorder import SettingsHistory
 from ..lifecycle.watcher import Watcher
 from ..membership.update_driver import modify_definition
 from ..model.dependencies import DependencyGraphs

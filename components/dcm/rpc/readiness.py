@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from ....bus.rpc.service import verb
+from ..cluster_file.controller_settings import ControllerSettingsHandlers
 from ..hosting.host import ComponentHost
 from ..node.plugin_status import COMPONENTS, CONTROLLERS, PluginList
 from .context import RpcContext
-from .controller_settings import ControllerSettingsHandlers
 
 Row = dict[str, Any]
 

@@ -15,9 +15,9 @@ import msgspec
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import BadArguments, CoveyError, NoQuorum, ReadOnly, Refused, Timeout
+from ...features import require_feature
 from ...registry.keys import QUOTA_KEY
 from ...registry.settings import DEFAULT_QUOTA_BYTES, GIB, MAX_QUOTA_BYTES, MIB, MIN_QUOTA_BYTES
-from ...sections.features import require_feature
 from ..definitions import Replica
 from ..settings import SERVER_CHANGE_TIMEOUT_SECONDS
 from .context import RpcContext

@@ -8,7 +8,7 @@ from typing import Any
 
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, Failed
-from ...sections.features import require_feature
+from ...features import require_feature
 from ..messages import SERVICE
 from ..model.class_table import format_nodes
 from ..model.condition_definitions import Webhook

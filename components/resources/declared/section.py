@@ -14,8 +14,8 @@ from ....bus.rpc.client import Client
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, from_wire, resource_id
 from ....errors import BadAttribute, CoveyError, Refused
+from ...features import require_feature
 from ...registry.client import NODES_PREFIX, read_all
-from ...sections.features import require_feature
 from ...sections.plan import Change, ClusterFile, NodeChange, Plan, Stored
 from ...sections.service import revision_of
 from ..messages import SERVICE

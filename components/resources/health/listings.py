@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ...sections.departures import Departure
+from ...liveness.departures import Departure
 
 RESTART_GRACE_SECONDS = 300.0
 """How long a node whose daemon was stopped gracefully counts as offline. A reboot or an upgrade fits into it."""

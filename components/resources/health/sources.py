@@ -12,7 +12,7 @@ from typing import Any
 from ....bus import wall_clock
 from ....bus.rpc.component_context import ComponentContext
 from ....errors import CoveyError
-from ...sections.departures import Departure, delete_departure, read_departures, record_departure
+from ...liveness.departures import Departure, delete_departure, read_departures, record_departure
 from ..messages import SERVICE
 from ..model.health_classes import CLUSTER_NODE, CLUSTER_REGISTRY, FAILOVER_SERVICE, NODE_HEALTH
 from .listings import MAX_TEXT_LENGTH, Listing, Row, finding_listing, node_row, registry_listing, service_listing

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import Received, Send
+from covey.components.liveness.departures import Departure
 from covey.components.resources.health.classes import load_descriptions
 from covey.components.resources.health.listings import (
     Listing,
@@ -22,7 +23,6 @@ from covey.components.resources.messages import ConditionsChanged, ReadStored, S
 from covey.components.resources.model.condition_definitions import BUILT_IN_CONDITIONS, Condition
 from covey.components.resources.model.health_classes import CLUSTER_CLASSES
 from covey.components.resources.settings import Settings
-from covey.components.sections.departures import Departure
 from covey.config.conditions import load_conditions
 from covey.controllers.schema.selection import field_types
 

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from ...bus.rpc.client import Client
-from ...errors import CoveyError, KeyNotFound, NoVerb, Refused
-from ..registry.client import read_all
+from ..bus.rpc.client import Client
+from ..errors import CoveyError, KeyNotFound, NoVerb, Refused
+from .registry.client import read_all
 
 FEATURES = ("controllers", "resources", "quota", "webhooks", "backups")
 """The stored settings that this version supports and a release does not."""

@@ -17,9 +17,9 @@ from ....controllers.runtime.options import known_options
 from ....controllers.runtime.trial import SECTION, OptionProblem, read_section
 from ....errors import CoveyError, Refused
 from ....plugins.manager import PluginManager
+from ...features import require_feature
 from ...registry.client import read_all
 from ...resources.rpc.failover_rules import DEFINITIONS_PREFIX
-from ...sections.features import require_feature
 from ...sections.plan import GUARDS, Change, ClusterFile, Plan, PlannedClass, Stored
 from ...sections.service import revision_of
 from ..node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, as_entry

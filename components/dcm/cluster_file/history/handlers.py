@@ -6,14 +6,14 @@ from typing import Any
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.service import Request, verb
-from ....errors import Refused
-from ...sections.plan import Change, ClusterFile, Origin
-from ..history import versions
-from ..history.recorder import SettingsHistory
-from .cluster_file import ClusterFileHandlers
-from .context import RpcContext
+from .....bus.messages import Role
+from .....bus.rpc.service import Request, verb
+from .....errors import Refused
+from ....sections.plan import Change, ClusterFile, Origin
+from ...rpc.context import RpcContext
+from ..apply import ClusterFileHandlers
+from . import versions
+from .recorder import SettingsHistory
 
 
 class HistoryHandlers:

@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 
-from ....bus.messages import Role
-from ....bus.rpc.service import verb
-from ....errors import CoveyError, NoVerb
-from ..health.checks import Finding
-from ..model.join_token import NONCE_BYTES
-from ..node.state import LocalNode
+from .....bus.messages import Role
+from .....bus.rpc.service import verb
+from .....errors import CoveyError, NoVerb
+from ...health.checks import Finding
+from ...model.join_token import NONCE_BYTES
+from ...node.state import LocalNode
 from .comparison import Difference, Report, compare_reports
 from .local_report import CHECK_TIMEOUT_SECONDS, LocalReporter, ResourceCheck
 

@@ -8,7 +8,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from ....config.fields.quantities import format_seconds
+from .....config.fields.quantities import format_seconds
 
 Value = TypeVar("Value", bound=Hashable)
 

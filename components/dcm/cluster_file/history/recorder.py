@@ -16,20 +16,20 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....bus.rpc.retry_delay import RetryDelay
-from ....errors import Busy, CoveyError, NotFound
-from ...registry.client import read_all
-from ...registry.watch import RegistryBatch, RegistryWatch
-from ...resources.model.condition_definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
-from ...resources.timestamps import current_timestamp
-from ...sections.plan import GUARDS, Change, Origin
-from ..lifecycle.driver import Daemon
-from ..membership.update_driver import submit_transaction
-from ..model.node_transactions import Transaction
-from ..network.transactions import GUARD_KEY as NETWORKS_GUARD_KEY
-from ..node.cluster_queries import read_value
-from ..node.state import LocalNode
-from ..settings import LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
+from .....bus.rpc.retry_delay import RetryDelay
+from .....errors import Busy, CoveyError, NotFound
+from ....registry.client import read_all
+from ....registry.watch import RegistryBatch, RegistryWatch
+from ....resources.model.condition_definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
+from ....resources.timestamps import current_timestamp
+from ....sections.plan import GUARDS, Change, Origin
+from ...lifecycle.driver import Daemon
+from ...membership.update_driver import submit_transaction
+from ...model.node_transactions import Transaction
+from ...network.transactions import GUARD_KEY as NETWORKS_GUARD_KEY
+from ...node.cluster_queries import read_value
+from ...node.state import LocalNode
+from ...settings import LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
 from . import versions
 from .versions import CONTENTS_PREFIX, HEAD_KEY, SUMMARIES_PREFIX, UNKNOWN_AUTHOR, Head, Operation, Settings, Summary
 

@@ -20,13 +20,13 @@ from ....errors import Busy, CoveyError, Denied, InvalidFile, NoService, NotOnli
 from ...registry.settings import MAX_OPERATIONS
 from ...sections.plan import FUNCTION, Change, ClusterFile, Origin, Owner, Plan, hidden_sections
 from ...sections.service import RemoteOwner
-from ..history.recorder import SettingsHistory
-from ..history.versions import Settings
 from ..hosting.host import ComponentHost
 from ..membership.update_driver import compare_and_swap
 from ..model.node_transactions import Transaction
-from .context import RpcContext
+from ..rpc.context import RpcContext
 from .controller_section import check_failover_services
+from .history.recorder import SettingsHistory
+from .history.versions import Settings
 
 MAX_APPLY_ATTEMPTS = 8
 """How often a file is planned before concurrent changes make the call fail."""

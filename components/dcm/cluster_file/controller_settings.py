@@ -24,8 +24,8 @@ from ..hosting.inspector import call_in_new_process, call_on_thread
 from ..node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, overrides, own_entries
 from ..node.cluster_queries import read_value
 from ..node.plugin_status import PluginList
-from .context import RpcContext
-from .reload import ReloadHandlers
+from ..rpc.context import RpcContext
+from ..rpc.reload import ReloadHandlers
 
 log = logging.getLogger(__name__)
 

@@ -15,13 +15,13 @@ from typing import Any, Literal
 
 import msgspec
 
-from .... import __version__
-from ....bus.transport.keys import load_keys
-from ....config.install_hints import CURRENT_RUNTIME, is_packaged
-from ....errors import CoveyError, InvalidFile, Refused, SecretFileError
-from ..enrolment.local_state import LocalState
-from ..node.plugin_status import CONTROLLERS, PluginList
-from ..node.state import LocalNode
+from ..... import __version__
+from .....bus.transport.keys import load_keys
+from .....config.install_hints import CURRENT_RUNTIME, is_packaged
+from .....errors import CoveyError, InvalidFile, Refused, SecretFileError
+from ...enrolment.local_state import LocalState
+from ...node.plugin_status import CONTROLLERS, PluginList
+from ...node.state import LocalNode
 from .comparison import Correction, Difference, Report, compare_runtimes, compare_servers, enumerate_some
 
 CHECK_TIMEOUT_SECONDS = 12.0

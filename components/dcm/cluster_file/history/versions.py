@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
-from ...registry.settings import KIB, MAX_OPERATIONS, MAX_TRANSACTION_BYTES, MIB
-from ...sections.plan import Change, Plan
+from ....registry.settings import KIB, MAX_OPERATIONS, MAX_TRANSACTION_BYTES, MIB
+from ....sections.plan import Change, Plan
 
 HEAD_KEY = "/history/head"
 SUMMARIES_PREFIX = "/history/versions/"
