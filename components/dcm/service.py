@@ -103,7 +103,7 @@ async def main(context: DcmContext) -> None:
     nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover)
     # `files` is created below and needs `history`, so the lambda postpones the lookup.
     history = SettingsHistory(local_node, lambda wait: files.read_settings(wait))  # noqa: PLW0108
-    networks = NetworkHandlers(rpc, watcher, host.graphs, history)
+    networks = NetworkHandlers(rpc, watcher, host.graphs, history.commit)
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
     features = FeatureHandlers(rpc)
@@ -133,7 +133,7 @@ async def main(context: DcmContext) -> None:
         DoctorHandlers(rpc, plugins, nodes.cluster_status, networks.network_measure, host, drift.findings),
         LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
-        ReadinessHandlers(rpc, plugins, host, shared),
+        ReadinessHandlers(rpc, plugins, host, shared.pending_reason),
         ServerHandlers(rpc),
         SponsorHandlers(rpc, enrolment, definer, watcher),
         TrustHandlers(rpc, definer, undefiner, enrolment),

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Literal, Protocol
+from typing import Any, Protocol
 
 import msgspec
 
 from ...bus.messages import Role
 from ...config.loading.findings import Finding
 from ...controllers.schema.key_notation import key_text, names_resource
+from ..interfaces.cluster_file import Change, NodeChange
 
 FUNCTION = "section."
 """A component that offers the function `section.NAME` owns the section NAME."""
@@ -67,40 +68,6 @@ def hidden_sections(offered_by: Mapping[str, str]) -> dict[str, str]:
         for name in BUILT_IN_SECTIONS
         if FUNCTION + name in offered_by
     }
-
-
-class Change(msgspec.Struct, frozen=True):
-    """A change of one object. `before` and `after` are written as in the file, or None."""
-
-    section: str
-    name: str
-    action: Literal["create", "update", "delete"]
-    before: Any = None
-    after: Any = None
-
-
-class Origin(msgspec.Struct, frozen=True):
-    """The command that changes settings, and the user and node of its caller."""
-
-    command: str
-    uid: int
-    node: int
-
-
-class NodeChange(msgspec.Struct, frozen=True):
-    """What some nodes will do to a resource because of the entry `name`.
-
-    `skip` leaves a difference as it is, and `release` leaves a resource that is no longer declared. The
-    `note` of a release, if any, says why the resource must not be undefined after this apply.
-    """
-
-    section: str
-    name: str
-    nodes: list[str]
-    cls: str = msgspec.field(name="class")
-    key: str
-    action: Literal["define", "set", "skip", "release", "unknown"]
-    note: str
 
 
 class Plan(msgspec.Struct):

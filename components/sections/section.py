@@ -16,20 +16,9 @@ from ...config.cluster_file import Sections
 from ...config.fields.quantities import AS_WRITTEN
 from ...config.loading.error_locator import Problem
 from ..context import ComponentContext
+from ..interfaces.cluster_file import Change, Origin
 from ..registry.client import read_all
-from .plan import (
-    BUILT_IN_SECTIONS,
-    FUNCTION,
-    GUARDS,
-    SERVICE,
-    Change,
-    ClusterFile,
-    Origin,
-    Plan,
-    PlannedClass,
-    Stored,
-    changes_in,
-)
+from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, Stored, changes_in
 from .service import OwnerService, commit_settings, revision_of
 
 

@@ -11,7 +11,8 @@ from ...bus.messages import Role
 from ...bus.rpc.client import Client
 from ...bus.rpc.service import verb
 from ...errors import KeyNotFound
-from .plan import SERVICE, Change, ClusterFile, Origin, Owner, Plan
+from ..interfaces.cluster_file import Change, Origin
+from .plan import SERVICE, ClusterFile, Owner, Plan
 
 TIMEOUT_SECONDS = 60.0
 """Seconds that an owner may take to respond."""

@@ -17,8 +17,9 @@ from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....config.loading.findings import Finding, render_findings, sort_findings
 from ....errors import Busy, CoveyError, Denied, InvalidFile, NoService, NotOnline, TooLarge
+from ...interfaces.cluster_file import Change, Origin
 from ...registry.settings import MAX_OPERATIONS
-from ...sections.plan import FUNCTION, Change, ClusterFile, Origin, Owner, Plan, hidden_sections
+from ...sections.plan import FUNCTION, ClusterFile, Owner, Plan, hidden_sections
 from ...sections.service import RemoteOwner
 from ..hosting.host import ComponentHost
 from ..membership.update_driver import compare_and_swap

@@ -18,9 +18,10 @@ from ....controllers.runtime.trial import SECTION, OptionProblem, read_section
 from ....errors import CoveyError, Refused
 from ....plugins.manager import PluginManager
 from ...features import require_feature
+from ...interfaces.cluster_file import Change
 from ...registry.client import read_all
 from ...resources.rpc.failover_rules import DEFINITIONS_PREFIX
-from ...sections.plan import GUARDS, Change, ClusterFile, Plan, PlannedClass, Stored
+from ...sections.plan import GUARDS, ClusterFile, Plan, PlannedClass, Stored
 from ...sections.service import revision_of
 from ..node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, as_entry
 from ..node.cluster_queries import online_members

@@ -7,43 +7,15 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from ....bus.messages import Role
-from ...sections.plan import Change, ClusterFile, Plan
-from ..definitions import NetworkTable
+from ...interfaces.cluster_file import Change
+from ...sections.plan import ClusterFile, Plan
 from ..lifecycle.watcher import Watcher
+from ..network.as_sections import table_as_sections
 from ..network.topology import DEFAULT_NETWORK, Networks
 from ..network.transactions import GUARD_KEY, update_table
 from ..network.trial_driver import confirm_routes
 from ..node.cluster_queries import read_global, read_value
 from ..node.state import LocalNode, new_id
-
-
-def table_as_sections(table: NetworkTable) -> dict[str, dict[str, Any]]:
-    """Return a table as the two sections. The network `default` always exists, so it appears only with priorities."""
-    names = {subnet.prefix: subnet.name for subnet in table.subnets.values()}
-    return {
-        "networks": {
-            name: {"priorities": dict(sorted(network.priorities.items()))} if network.priorities else {}
-            for name, network in sorted(table.networks.items())
-            if name != DEFAULT_NETWORK or network.priorities
-        },
-        "subnets": {
-            subnet.name: {"prefix": subnet.prefix, "network": subnet.network}
-            | (
-                {"hops": {names.get(prefix, prefix): count for prefix, count in subnet.hops.items()}}
-                if subnet.hops
-                else {}
-            )
-            for subnet in sorted(table.subnets.values(), key=lambda subnet: subnet.name)
-        },
-    }
-
-
-def table_changes(old: NetworkTable, new: NetworkTable) -> list[Change]:
-    """Return the differences between two tables, as changes of the two sections."""
-    plan, before = Plan(), table_as_sections(old)
-    for section, after in table_as_sections(new).items():
-        plan.describe(section, before[section], after, None)
-    return plan.changes
 
 
 class NetworkSections:

@@ -7,7 +7,7 @@ result has `warnings` if some could not. Queries use the local copy, so they wor
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -16,16 +16,15 @@ import msgspec
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout, UsageError
+from ...interfaces.cluster_file import Change, Origin
 from ...sections.plan import SERVICE as SECTION_SERVICE
-from ...sections.plan import Change, Origin
-from ..cluster_file.history.recorder import SettingsHistory
-from ..cluster_file.network_sections import table_changes
 from ..definitions import NetworkTable, NodeDefinition, to_builtins
 from ..lifecycle.watcher import Watcher
 from ..membership.update_driver import modify_definition
 from ..model.dependencies import DependencyGraphs
 from ..model.node_transactions import Transaction, modify
 from ..network import validation as changes
+from ..network.as_sections import table_changes
 from ..network.topology import CORE_SERVICES, DEFAULT_NETWORK, Networks
 from ..network.traceroute import measure_hops
 from ..network.transactions import GUARD_KEY, update_table
@@ -42,12 +41,16 @@ Warnings = dict[str, list[str]]
 
 
 class NetworkHandlers:
-    """Manages networks, subnetworks and node addresses."""
+    """Manages networks, subnetworks and node addresses. `commit` is `SettingsHistory.commit`."""
 
     def __init__(
-        self, rpc: RpcContext, watcher: Watcher, graphs: Callable[[], DependencyGraphs], history: SettingsHistory
+        self,
+        rpc: RpcContext,
+        watcher: Watcher,
+        graphs: Callable[[], DependencyGraphs],
+        commit: Callable[..., Awaitable[int | None]],
     ) -> None:
-        self._history = history
+        self._commit = commit
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._watcher = watcher
@@ -384,7 +387,7 @@ class NetworkHandlers:
                 await self._confirm_routes(state[2], Networks(table, state[2].node_table().nodes), warnings)
 
             warnings: Warnings = {}
-            submit = partial(self._history.commit, changes=planned, origin=origin)
+            submit = partial(self._commit, changes=planned, origin=origin)
             table = await modify_definition(local_node, read, decide, "the networks", submit, confirm=confirm)
             await self._watcher.catch_up()
             return table, warnings

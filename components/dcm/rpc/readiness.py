@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from ....bus.rpc.service import verb
-from ..cluster_file.controller_settings import ControllerSettingsHandlers
 from ..hosting.host import ComponentHost
 from ..node.plugin_status import COMPONENTS, CONTROLLERS, PluginList
 from .context import RpcContext
@@ -20,18 +19,18 @@ class ReadinessHandlers:
     """Combines what the DCM and the Resource Manager know about this node's plugins."""
 
     def __init__(
-        self, rpc: RpcContext, plugins: PluginList, host: ComponentHost, settings: ControllerSettingsHandlers
+        self, rpc: RpcContext, plugins: PluginList, host: ComponentHost, pending_settings: Callable[[], Awaitable[str]]
     ) -> None:
         self._rpc = rpc
         self._plugins = plugins
         self._host = host
-        self._settings = settings
+        self._pending_settings = pending_settings
 
     @verb()
     async def readiness(self) -> list[Row]:
         """Return `{reason, failed}` for each controller or plugin component that should run here and is not ready."""
         self._rpc.require_online("check its readiness")
-        if reason := await self._settings.pending_reason():
+        if reason := await self._pending_settings():
             return [_obstacle(f"the cluster's controller settings are not applied yet: {reason}")]
         await self._host.wake_needed()
         discoveries = await self._rpc.local_node.bus.call("resources", "discover", wait=0)

@@ -13,8 +13,9 @@ from ....config.fields.quantities import format_seconds, validate_duration
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.selection import field_types
 from ....errors import Refused
+from ...interfaces.cluster_file import Change
 from ...registry.client import read_all
-from ...sections.plan import Change, ClusterFile, Plan, Stored, changes_in
+from ...sections.plan import ClusterFile, Plan, Stored, changes_in
 from ...sections.service import revision_of
 from ..model.condition_definitions import CONDITIONS_PREFIX, DEFINITIONS_GUARD_KEY, RESPONSES_PREFIX
 from .response_checks import exposure_warnings, find_unusable_files, needs_admin, require_support

@@ -15,8 +15,9 @@ from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, from_wire, resource_id
 from ....errors import BadAttribute, CoveyError, Refused
 from ...features import require_feature
+from ...interfaces.cluster_file import Change, NodeChange
 from ...registry.client import NODES_PREFIX, read_all
-from ...sections.plan import Change, ClusterFile, NodeChange, Plan, Stored
+from ...sections.plan import ClusterFile, Plan, Stored
 from ...sections.service import revision_of
 from ..messages import SERVICE
 from ..rpc.class_variants import ClassVariants

@@ -21,8 +21,9 @@ from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.key_notation import Key, names_resource, to_key_text
 from ....controllers.schema.selection import field_types
 from ....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
+from ...interfaces.cluster_file import Origin
 from ...registry.client import read_all
-from ...sections.plan import Origin, Stored
+from ...sections.plan import Stored
 from ...sections.service import commit_settings, revision_of
 from ..conditions.condition_sections import ConditionSections, definition_changes
 from ..conditions.definition_watch import decode_response

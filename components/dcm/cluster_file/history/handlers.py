@@ -9,7 +9,8 @@ import msgspec
 from .....bus.messages import Role
 from .....bus.rpc.service import Request, verb
 from .....errors import Refused
-from ....sections.plan import Change, ClusterFile, Origin
+from ....interfaces.cluster_file import Change, Origin
+from ....sections.plan import ClusterFile
 from ...rpc.context import RpcContext
 from ..apply import ClusterFileHandlers
 from . import versions

@@ -18,11 +18,12 @@ import msgspec
 
 from .....bus.rpc.retry_delay import RetryDelay
 from .....errors import Busy, CoveyError, NotFound
+from ....interfaces.cluster_file import Change, Origin
 from ....registry.client import read_all
 from ....registry.watch import RegistryBatch, RegistryWatch
 from ....resources.model.condition_definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
 from ....resources.timestamps import current_timestamp
-from ....sections.plan import GUARDS, Change, Origin
+from ....sections.plan import GUARDS
 from ...lifecycle.driver import Daemon
 from ...membership.update_driver import submit_transaction
 from ...model.node_transactions import Transaction

@@ -15,8 +15,9 @@ from typing import Any
 
 import msgspec
 
+from ....interfaces.cluster_file import Change
 from ....registry.settings import KIB, MAX_OPERATIONS, MAX_TRANSACTION_BYTES, MIB
-from ....sections.plan import Change, Plan
+from ....sections.plan import Plan
 
 HEAD_KEY = "/history/head"
 SUMMARIES_PREFIX = "/history/versions/"

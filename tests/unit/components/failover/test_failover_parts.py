@@ -23,12 +23,15 @@ from covey.components.failover.watchdog import Watchdog, inspect_watchdog
 
 
 def test_only_public_names_of_covey_are_used() -> None:
+    """The interfaces only give types to RPC methods that any plugin may call."""
     public = set(covey.__all__)
     for path in Path(failover.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             where = f"{path.name}:{getattr(node, 'lineno', 0)}"
             if isinstance(node, ast.ImportFrom):
-                assert node.level < 2 and not (node.module or "").startswith("covey"), where
+                module = node.module or ""
+                assert node.level < 2 or module.startswith(("interfaces.", "bus.rpc.results")), where
+                assert not module.startswith("covey"), where
             elif isinstance(node, ast.Import):
                 assert not [one for one in node.names if one.name.startswith("covey.")], where
             elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):

@@ -1,0 +1,39 @@
+"""The network table in the form of the cluster file."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ...interfaces.cluster_file import Change
+from ...sections.plan import Plan
+from ..definitions import NetworkTable
+from .topology import DEFAULT_NETWORK
+
+
+def table_as_sections(table: NetworkTable) -> dict[str, dict[str, Any]]:
+    """Return a table as the two sections. The network `default` always exists, so it appears only with priorities."""
+    names = {subnet.prefix: subnet.name for subnet in table.subnets.values()}
+    return {
+        "networks": {
+            name: {"priorities": dict(sorted(network.priorities.items()))} if network.priorities else {}
+            for name, network in sorted(table.networks.items())
+            if name != DEFAULT_NETWORK or network.priorities
+        },
+        "subnets": {
+            subnet.name: {"prefix": subnet.prefix, "network": subnet.network}
+            | (
+                {"hops": {names.get(prefix, prefix): count for prefix, count in subnet.hops.items()}}
+                if subnet.hops
+                else {}
+            )
+            for subnet in sorted(table.subnets.values(), key=lambda subnet: subnet.name)
+        },
+    }
+
+
+def table_changes(old: NetworkTable, new: NetworkTable) -> list[Change]:
+    """Return the differences between two tables, as changes of the two sections."""
+    plan, before = Plan(), table_as_sections(old)
+    for section, after in table_as_sections(new).items():
+        plan.describe(section, before[section], after, None)
+    return plan.changes
