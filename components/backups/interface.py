@@ -16,7 +16,7 @@ class Schedule(msgspec.Struct, frozen=True):
     keep: int
 
 
-class BackupFile(Result):
+class BackupFile(Result, frozen=True):
     """A file as its name and header describe it. `sequence` counts one node's backups, whatever its clock does."""
 
     file: str
@@ -32,7 +32,7 @@ class BackupFile(Result):
     bytes: int
 
 
-class NodeReport(Result):
+class NodeReport(Result, frozen=True):
     """What one writer has for a schedule.
 
     `age_seconds` is that of its newest backup if that was verified, and otherwise None. `running_seconds` is how long
@@ -50,7 +50,7 @@ class NodeReport(Result):
     files: tuple[BackupFile, ...] = ()
 
 
-class ScheduleReport(Result):
+class ScheduleReport(Result, frozen=True):
     """A schedule across the cluster. `copies` counts the nodes whose newest verified backup is not overdue."""
 
     name: str

@@ -12,14 +12,14 @@ from .messages import Definition, Digests, Hazard
 STATES = ("running", "failing", "starting", "stopping", "waiting", "stopped", "paused", "blocked", "unknown")
 
 
-class ServiceResource(Result):
+class ServiceResource(Result, frozen=True):
     """A resource that a service starts and stops."""
 
     cls: str = msgspec.field(name="class")
     key: str
 
 
-class Service(Result, kw_only=True):
+class Service(Result, frozen=True, kw_only=True):
     """A service and where it runs. `reason` explains any state but *running*."""
 
     name: str
@@ -38,20 +38,20 @@ class Service(Result, kw_only=True):
     pending_restart: Maybe[list[str]] = UNSET
 
 
-class ExplainedService(Service, kw_only=True):
+class ExplainedService(Service, frozen=True, kw_only=True):
     """A service, with sentences about its placement."""
 
     explanation: list[str]
 
 
-class UndefinedService(Result):
+class UndefinedService(Result, frozen=True):
     """A removed service. Unless it is `stopped`, a node that does not report may still run it."""
 
     name: str
     stopped: bool
 
 
-class ServiceEvent(Result):
+class ServiceEvent(Result, frozen=True):
     """An entry of a service's history."""
 
     service: str
@@ -61,7 +61,7 @@ class ServiceEvent(Result):
     detail: str
 
 
-class Dependent(Result):
+class Dependent(Result, frozen=True):
     """A service that needs a restart to follow these settings or controllers."""
 
     name: str
@@ -70,7 +70,7 @@ class Dependent(Result):
     hint: str
 
 
-class Inspection(Result):
+class Inspection(Result, frozen=True):
     """A node's version of failover, and its hazards and digests by service."""
 
     version: int

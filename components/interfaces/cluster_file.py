@@ -8,7 +8,7 @@ from msgspec import UNSET
 from ...bus.rpc.results import Maybe, Result, Time, one_of
 
 
-class Change(Result):
+class Change(Result, frozen=True):
     """A change of one object. `before` and `after` are written as in the file, or None."""
 
     section: str
@@ -18,7 +18,7 @@ class Change(Result):
     after: Any = None
 
 
-class NodeChange(Result):
+class NodeChange(Result, frozen=True):
     """What some nodes will do to a resource because of the entry `name`.
 
     `skip` leaves a difference as it is, and `release` leaves a resource that is no longer declared. The `note` of a
@@ -34,7 +34,7 @@ class NodeChange(Result):
     note: str
 
 
-class Applied(Result, kw_only=True):
+class Applied(Result, frozen=True, kw_only=True):
     """What an apply has changed, or would change. `kept` names the objects that the file omits, by section."""
 
     plan: bool
@@ -46,13 +46,13 @@ class Applied(Result, kw_only=True):
     warnings: Maybe[list[str]] = UNSET
 
 
-class RolledBack(Applied, kw_only=True):
+class RolledBack(Applied, frozen=True, kw_only=True):
     """The result of applying an earlier version."""
 
     version: int
 
 
-class Origin(Result):
+class Origin(Result, frozen=True):
     """The command that changes settings, and the user and node of its caller."""
 
     command: str
@@ -60,7 +60,7 @@ class Origin(Result):
     node: int
 
 
-class ChangeSummary(Result):
+class ChangeSummary(Result, frozen=True):
     """A change without its values."""
 
     section: str
@@ -68,7 +68,7 @@ class ChangeSummary(Result):
     action: Annotated[str, one_of("create", "update", "delete")]
 
 
-class VersionSummary(Result):
+class VersionSummary(Result, frozen=True):
     """Who changed what in a version of the settings. `changes` has the first ones, and `count` covers all."""
 
     version: int
@@ -79,7 +79,7 @@ class VersionSummary(Result):
     changes: list[ChangeSummary]
 
 
-class VersionDiff(Result):
+class VersionDiff(Result, frozen=True):
     """The changes between two versions. `to` is None for the current settings."""
 
     from_: int = msgspec.field(name="from")
@@ -88,7 +88,7 @@ class VersionDiff(Result):
     warnings: Maybe[list[str]] = UNSET
 
 
-class NodeDifference(Result):
+class NodeDifference(Result, frozen=True):
     """Something that differs on a node, or could not be checked. `name` tells those of one `kind` apart."""
 
     node: int
@@ -100,7 +100,7 @@ class NodeDifference(Result):
     state: Annotated[str, one_of("differs", "unknown")]
 
 
-class NodeCorrection(Result):
+class NodeCorrection(Result, frozen=True):
     """A declared resource that had drifted, and that its node has restored."""
 
     node: int
@@ -110,7 +110,7 @@ class NodeCorrection(Result):
     message: str
 
 
-class Drift(Result):
+class Drift(Result, frozen=True):
     """The comparison of all `nodes`. One that does not respond counts as a difference."""
 
     clean: bool
@@ -119,7 +119,7 @@ class Drift(Result):
     corrected: list[NodeCorrection]
 
 
-class SettingsStatus(Result):
+class SettingsStatus(Result, frozen=True):
     """The cluster's section `controllers` as a node runs it.
 
     `pending` says why that is not the newest. `overrides` names the settings in which the node file departs from it.
