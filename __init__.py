@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from .components.groups.client import Group as Group
     from .components.groups.client import GroupEvent as GroupEvent
     from .components.groups.client import GroupProposal as GroupProposal
+    from .components.interfaces.registry import RegistryEntry as RegistryEntry
     from .components.registry.api import Registry as Registry
-    from .components.registry.api import RegistryEntry as RegistryEntry
     from .components.registry.api import RegistryListing as RegistryListing
     from .components.registry.api import TransactionResult as TransactionResult
     from .components.registry.locks.client import Lease as Lease
@@ -96,7 +96,8 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Lease", "Lock"), "components.registry.locks.client"),
     "lease_clock": "components.registry.locks.clock",
     **dict.fromkeys(("LockHolder", "lock_prefix"), "components.registry.locks.queue"),
-    **dict.fromkeys(("Registry", "RegistryEntry", "RegistryListing", "TransactionResult"), "components.registry.api"),
+    "RegistryEntry": "components.interfaces.registry",
+    **dict.fromkeys(("Registry", "RegistryListing", "TransactionResult"), "components.registry.api"),
     **dict.fromkeys(("RegistryWatch", "RegistryChange", "RegistryBatch"), "components.registry.watch"),
     "Resources": "components.resource_client.api",
     **dict.fromkeys(

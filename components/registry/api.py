@@ -4,36 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
-from ...bus import models
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import CompareFailed
-from .messages import SERVICE, Consistency
+from ..interfaces.registry import Consistency, RegistryEntry
+from .messages import SERVICE
 from .watch import RegistryWatch, read_listing
-
-T = TypeVar("T")
-
-
-class RegistryEntry(msgspec.Struct, frozen=True):
-    """A key with its JSON value. `mod_revision` is that of its last change, and `lease` the lease that it ends with."""
-
-    key: str
-    value: Any
-    mod_revision: int
-    lease: str | None = None
-
-    def value_as(self, annotation: type[T]) -> T:
-        """Return the value as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
-        return models.convert(self.value, annotation, f"the value of '{self.key}'")
-
-    @property
-    def guard(self) -> dict[str, object]:
-        """A comparison for `txn` that is true until the key changes."""
-        return {"key": self.key, "mod_revision": self.mod_revision}
 
 
 class RegistryListing(list[RegistryEntry]):

@@ -9,7 +9,8 @@ from typing import Any
 from ...bus.rpc.client import Client
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import ConnectionLost, CoveyError, Overloaded, ServiceDied, Timeout, Unreachable
-from .messages import SERVICE, AppendSystem, Consistency, Leading, ReadSystem, SystemAppended, SystemRead, SystemRefused
+from ..interfaces.registry import Consistency, Prefix, RegistryEntry, call_registry
+from .messages import SERVICE, AppendSystem, Leading, ReadSystem, SystemAppended, SystemRead, SystemRefused
 
 log = logging.getLogger(__name__)
 
@@ -94,6 +95,20 @@ class SystemLog:
 def parse_leading(body: Mapping[str, Any]) -> Leading:
     """Build a `Leading` from a `registry.leading` event or a registry status."""
     return Leading(body["epoch"], body["primary"] or 0, body["phase"], body["writable"])
+
+
+async def read_prefix(
+    bus: Client, prefix: Prefix, consistency: Consistency = "linear", cause: str = ""
+) -> list[RegistryEntry]:
+    """Return every entry under one or more prefixes, reading page by page."""
+    registry = call_registry(bus, timeout=READ_TIMEOUT_SECONDS, cause=cause)
+    entries: list[RegistryEntry] = []
+    while True:
+        after = entries[-1].key if entries else ""
+        page = await registry.ls(prefix=prefix, consistency=consistency, after=after, limit=PAGE_SIZE)
+        entries += page.items
+        if not page.more:
+            return entries
 
 
 async def read_all(

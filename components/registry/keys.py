@@ -11,7 +11,7 @@ import msgspec
 
 from ...bus.codec import DECODE_ERRORS
 from ...errors import BadArguments, BadKey, ReservedKey, TooLarge
-from .messages import Prefix
+from ..interfaces.registry import Prefix
 from .settings import MAX_KEY_BYTES, MAX_PREFIXES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, MAX_VALUE_DEPTH, MIN_TTL_SECONDS
 
 USER_PREFIX = "/app/"

@@ -26,9 +26,10 @@ from ...errors import (
     StaleEpoch,
     UsageError,
 )
+from ..interfaces.registry import Phase
 from . import messages
 from .keys import check_prefixes
-from .messages import SERVICE, AppendSystem, Leading, Phase
+from .messages import SERVICE, AppendSystem, Leading
 from .raft import membership
 from .raft.interfaces import LeaderStatus, RandomSource
 from .raft.leader import Leadership

@@ -11,9 +11,11 @@ from typing import Any, ClassVar, Generic, Literal, NotRequired, TypedDict, Type
 import msgspec
 
 from ...bus.machine import Message
+from ..interfaces.registry import Comparison as Comparison  # noqa: PLC0414
+from ..interfaces.registry import Consistency as Consistency  # noqa: PLC0414
+from ..interfaces.registry import Operation as Operation  # noqa: PLC0414
+from ..interfaces.registry import Phase, Prefix
 
-Phase = Literal["offline", "stale", "reads", "writes"]
-Consistency = Literal["linear", "stale"]
 Change = Literal["define", "undefine", "start", "stop"]
 SERVICE = "registry"
 LEADING_TOPIC = "registry.leading"
@@ -297,25 +299,6 @@ class ServersChanged(msgspec.Struct, frozen=True):
 # --- client requests ---
 
 
-class Operation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """One operation of a transaction. `value` is any JSON value, and is ignored for a delete.
-
-    A put attaches the key to `lease`, or else detaches it. Defaults are omitted because older servers reject `lease`.
-    """
-
-    op: Literal["put", "delete"]
-    key: str
-    value: object = None
-    lease: str | None = None
-
-
-class Comparison(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """True if the key was last modified at `mod_revision`. Revision 0 matches a missing key."""
-
-    key: str
-    mod_revision: int
-
-
 class Transact(Write[TransactResult], frozen=True):
     """Atomically apply `then` if all comparisons match, else `otherwise`. Returns `{revision, succeeded}`.
 
@@ -406,10 +389,6 @@ class Get(StoreQuery[GetResult], frozen=True):
 
     key: str
     consistency: Consistency = "linear"
-
-
-Prefix = str | tuple[str, ...]
-"""One or more key prefixes."""
 
 
 class List(StoreQuery[ListResult], frozen=True):

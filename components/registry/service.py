@@ -17,10 +17,11 @@ from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.deadlines import clamp_wait
 from ...bus.rpc.service import Request, Requests, Seconds, verb
 from ...errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
+from ..interfaces.registry import Comparison, Consistency, Operation, Prefix
 from . import messages
 from .admin.backup_download import BackupDownload
 from .keys import USER_PREFIX, check_key, check_user_keys, pack_value
-from .messages import SERVICE, Caller, Change, Comparison, Consistency, Operation
+from .messages import SERVICE, Caller, Change
 from .runtime.engine_choice import usable_engines
 from .runtime.forwarding import RequestRouter
 from .runtime.lifecycle import GROUP, ReplicaLifecycle
@@ -87,7 +88,7 @@ class RegistryService:
         self,
         request: Request,
         *,
-        prefix: messages.Prefix,
+        prefix: Prefix,
         consistency: Consistency = "linear",
         after: str = "",
         limit: int = 0,
@@ -96,7 +97,7 @@ class RegistryService:
         return self._engine.execute(messages.List(prefix, consistency, after, limit), request)
 
     @verb()
-    def watch(self, request: Request, *, prefix: messages.Prefix, from_revision: int = 0, wait: Seconds = 0.0) -> Any:
+    def watch(self, request: Request, *, prefix: Prefix, from_revision: int = 0, wait: Seconds = 0.0) -> Any:
         """Wait for changes under one or more prefixes. Returns a contiguous batch; resume at its `to` + 1."""
         if request.budget:  # Return an empty batch before the caller times out.
             wait = clamp_wait(wait, max(request.budget - TIMEOUT_MARGIN_SECONDS, 0.0))

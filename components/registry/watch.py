@@ -16,7 +16,8 @@ from ...bus import models
 from ...bus.rpc.client import Client
 from ...bus.rpc.retry_delay import RetryDelay, jittered
 from ...errors import Compacted, CoveyError, Denied, UsageError, WrongCluster
-from .messages import SERVICE, Consistency
+from ..interfaces.registry import Consistency
+from .messages import SERVICE
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 from covey.bus.sim.simulation import Link
-from covey.components.registry.messages import Get, Operation, Transact
+from covey.components.interfaces.registry import Operation
+from covey.components.registry.messages import Get, Transact
 from covey.components.registry.raft.states import State
 from covey.errors import Busy, CoveyError, DiskFull
 from msgspec.structs import replace

@@ -18,8 +18,8 @@ import msgspec
 from ....bus.codec import DECODE_ERRORS
 from ....config.atomic_files import write_atomic
 from ....errors import BackupDamaged, CoveyError, Refused
+from ...interfaces.registry import Consistency
 from ..keys import unpack_value
-from ..messages import Consistency
 from ..raft.replay import recover
 from ..settings import NEWEST_FORMAT, Settings
 from ..state import records

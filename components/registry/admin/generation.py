@@ -15,8 +15,8 @@ from collections.abc import Iterable
 
 import msgspec
 
+from ...interfaces.registry import Comparison, Operation
 from ..keys import SERVERS_KEY, check_key, pack_value
-from ..messages import Comparison, Operation
 from ..raft.replay import encode_snapshot
 from ..state import entries, records
 from ..state.store import Store

@@ -18,6 +18,7 @@ from ....bus.rpc.driver import Outbox, settle
 from ....bus.rpc.retry_delay import RetryDelay, jittered
 from ....bus.rpc.service import Request
 from ....errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
+from ...interfaces.registry import Phase
 from .. import messages
 from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
 from ..raft.states import STALE_HINT
@@ -106,7 +107,7 @@ class EtcdEngine:
         ):
             return Leading(0, 0, "stale", False, mirror.index, mirror.generation)
         writable = election_key.record.writable and not session.no_space
-        phase: messages.Phase = "writes" if writable else "reads"
+        phase: Phase = "writes" if writable else "reads"
         return Leading(mirror.epoch, election_key.record.node, phase, writable, mirror.index, mirror.generation)
 
     @property

@@ -7,7 +7,7 @@ from mmap import mmap
 from typing import NamedTuple, Protocol
 
 from ....bus.machine import Effect
-from ..messages import Phase
+from ...interfaces.registry import Phase
 from ..settings import Settings
 from ..state.entries import Body, Entry
 from ..state.jobs import Job

@@ -13,7 +13,8 @@ from functools import cache
 from msgspec import field
 
 from ....bus.machine import Address, Message
-from ..messages import SERVICE, Phase
+from ...interfaces.registry import Phase
+from ..messages import SERVICE
 from ..settings import BASE_FORMAT
 
 

@@ -6,7 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ....errors import DiskFull, NotPrimary, ReadOnly
-from ..messages import Leading, Phase
+from ...interfaces.registry import Phase
+from ..messages import Leading
 from ..raft import membership
 from ..raft.node import Raft
 from ..raft.states import ESTABLISHED, READ_ONLY_REASONS, State

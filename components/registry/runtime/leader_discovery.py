@@ -14,8 +14,9 @@ from typing import Any
 import msgspec
 
 from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Publish, Received, Send
+from ...interfaces.registry import Phase
 from .. import messages
-from ..messages import SERVICE, FindPrimary, Leading, Phase
+from ..messages import SERVICE, FindPrimary, Leading
 from ..settings import Settings
 
 NO_PRIMARY = Leading(0, 0, "offline", False)

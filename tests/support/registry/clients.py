@@ -16,17 +16,8 @@ import msgspec
 from covey.bus.machine import Effect, Reply
 from covey.bus.sim.linearizability import Read, Register, Transaction
 from covey.bus.sim.simulation import World
-from covey.components.registry.messages import (
-    AppendSystem,
-    Comparison,
-    Get,
-    List,
-    ListSystem,
-    Operation,
-    Transact,
-    TransactionBatch,
-    Watch,
-)
+from covey.components.interfaces.registry import Comparison, Operation
+from covey.components.registry.messages import AppendSystem, Get, List, ListSystem, Transact, TransactionBatch, Watch
 from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
 from covey.errors import Compacted, CoveyError, KeyNotFound, NoQuorum, NotPrimary, RequestExpired
 

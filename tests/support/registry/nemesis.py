@@ -10,7 +10,8 @@ from collections import Counter
 from collections.abc import Callable
 
 from covey.bus.sim.simulation import Link
-from covey.components.registry.messages import Get, Operation, Transact
+from covey.components.interfaces.registry import Operation
+from covey.components.registry.messages import Get, Transact
 
 from support.registry.clients import KEYS, Call
 from support.registry.cluster import CLIENT_NODES, RegistryCluster

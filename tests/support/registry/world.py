@@ -14,10 +14,11 @@ from typing import Any
 import msgspec
 from covey.bus.machine import Effect, Reply
 from covey.bus.sim.simulation import Birth, Link, Operation, World
+from covey.components.interfaces.registry import Comparison
+from covey.components.interfaces.registry import Operation as Change
 from covey.components.registry import messages
 from covey.components.registry.machine import RegistryMachine
-from covey.components.registry.messages import AppendSystem, Comparison, Get, Leading, ListSystem, Transact, Watch
-from covey.components.registry.messages import Operation as Change
+from covey.components.registry.messages import AppendSystem, Get, Leading, ListSystem, Transact, Watch
 from covey.components.registry.raft.replay import recover
 from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
 from covey.components.registry.settings import Settings

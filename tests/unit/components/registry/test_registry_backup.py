@@ -10,10 +10,10 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.components.interfaces.registry import Comparison, Operation
 from covey.components.registry.admin import backup, generation
 from covey.components.registry.admin.backup_download import BackupDownload
 from covey.components.registry.keys import pack_value, unpack_value
-from covey.components.registry.messages import Comparison, Operation
 from covey.components.registry.raft.replay import encode_snapshot, recover
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, records

@@ -9,9 +9,10 @@ from random import Random
 from typing import Any
 
 import pytest
+from covey.components.interfaces.registry import Comparison, Operation
 from covey.components.registry import messages
 from covey.components.registry.machine import RegistryMachine
-from covey.components.registry.messages import AppendSystem, Comparison, Get, ListSystem, Operation, Transact
+from covey.components.registry.messages import AppendSystem, Get, ListSystem, Transact
 from covey.components.registry.raft.replay import recover
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import records

@@ -14,8 +14,9 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import Address, Persist, Received
+from covey.components.interfaces.registry import Operation
 from covey.components.registry import messages
-from covey.components.registry.messages import AppendSystem, Get, Operation, Status, Transact
+from covey.components.registry.messages import AppendSystem, Get, Status, Transact
 from covey.components.registry.raft.states import State
 from covey.components.registry.requests.status import blocked_election_reason, merge_reports
 from covey.components.registry.settings import Settings

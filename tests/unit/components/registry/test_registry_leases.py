@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from covey import errors
 from covey.bus.messages import Role
+from covey.components.interfaces.registry import Operation
 from covey.components.registry.admin import backup, generation
 from covey.components.registry.messages import (
     Backup,
@@ -18,7 +19,6 @@ from covey.components.registry.messages import (
     GrantLease,
     LeasedTransact,
     ListLeases,
-    Operation,
     RenewLease,
     RevokeLease,
     ShowLease,

@@ -9,18 +9,17 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import Address, ImpossibleTransition, Persist, Persisted, Publish, Received, Send
+from covey.components.interfaces.registry import Comparison, Operation
 from covey.components.registry import messages
 from covey.components.registry.machine import RegistryMachine
 from covey.components.registry.messages import (
     AppendSystem,
-    Comparison,
     FindPrimary,
     GenerationSeen,
     Get,
     Leading,
     List,
     ListSystem,
-    Operation,
     ReadSystem,
     Status,
     Transact,

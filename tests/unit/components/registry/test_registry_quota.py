@@ -6,16 +6,15 @@ from typing import Any
 
 import pytest
 from covey.bus.messages import Role
+from covey.components.interfaces.registry import Comparison, Operation
 from covey.components.registry.keys import QUOTA_KEY
 from covey.components.registry.locks.queue import MAX_LOCK_VALUE_BYTES
 from covey.components.registry.messages import (
     Caller,
-    Comparison,
     DiskSpaceExhausted,
     Get,
     GrantLease,
     LeasedTransact,
-    Operation,
     RenewLease,
     RevokeLease,
     Status,

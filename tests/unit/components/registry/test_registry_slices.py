@@ -8,9 +8,10 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.components.interfaces.registry import Operation
 from covey.components.registry import messages
 from covey.components.registry.machine import RegistryMachine
-from covey.components.registry.messages import Caller, Get, Operation, Transact
+from covey.components.registry.messages import Caller, Get, Transact
 from covey.components.registry.raft.replay import encode_snapshot
 from covey.components.registry.raft.states import State
 from covey.components.registry.requests.lease_timers import LeaseTimers
