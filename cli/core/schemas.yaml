@@ -44,16 +44,18 @@ answers:
     (enrolling): bool, view: {id~: [int], members: [int]},
     registry: {writable: bool, phase: &phase offline|stale|reads|writes, incarnation~: [int], revision~: int,
       primary~: int, (closed_because)~: text, (tolerates): int, (size_bytes)~: int, (quota_bytes)~: int,
+      (tolerates_now)~: int, (primary_name)~: text,
       (etcd): &etcd {endpoints: [text], endpoint: text, prefix: text, problem~: {message: text, hint: text,
         kind: unreachable|credentials|no_space|rolled_back|missing|obsolete|unconfigured}},
       servers: &servers [{number: int, state: primary|follower|learner|damaged|offline, voter: bool,
-        incarnation~: [int], lag~: int, (outdated): bool, (disk_full): text}]},
+        incarnation~: [int], lag~: int, (outdated): bool, (disk_full): text, (name): text}]},
     (services)~: [{name: text, state: text, node~: text, reason: text}],
     (alerts)~: [{condition: text, severity: text, node: text, key: {<name>: any}, since: time, stale: bool}],
     (failing_responses)~: [{response: text, condition: text, node: text, since: time, reason: text}],
     (failed_plugins): [{node: text, name: text, reason: text}], (unchecked): {<part>: text}}
   cluster.wait-for: *cluster
-  cluster.views: [{id: [int], members: [int], joined: [int], left: [int], at~: time, boot_ids: [text], hash: text}]
+  cluster.views: [{id: [int], members: [int], joined: [int], left: [int], at~: time, boot_ids: [text], hash: text,
+    (names): {<number>: text}}]
   cluster.define: {name: text, id: text, node: *definition, (created): bool}
   cluster.apply: &applied {plan: bool, changed: bool, revision~: int, kept: {<section>: [text]},
     (node_changes): [{section: text, name: text, nodes: [text], class: text, key: text,
@@ -81,7 +83,8 @@ answers:
     (state_hash): text, damaged: &damage [{path: text, position: int, reason: text}], repaired: *damage,
     (direct): [{number: int, up: bool, silence~: number, by_brokers: int, messages_out: int, bytes_out: int,
       messages_in: int, bytes_in: int, resent: int, lost: int, malformed: int, downs: int, reason: text}],
-    (direct_refused): {<reason>: int}, (engine): embedded|etcd, (etcd): *etcd, (size_bytes)~: int, (quota_bytes)~: int}
+    (direct_refused): {<reason>: int}, (engine): embedded|etcd, (etcd): *etcd, (size_bytes)~: int, (quota_bytes)~: int,
+    (tolerates_now)~: int, (primary_name)~: text}
   registry.quota: {size_bytes~: int, quota_bytes~: int}
   registry.accept-rollback: {generation: int, revision: int}
   registry.get: {key: text, value: any, revision: int, mod_revision: int, consistency: linear|stale, (lease): text}
@@ -91,8 +94,8 @@ answers:
   lease.grant: &lease {lease: text, ttl: number}
   lease.renew: *lease
   lease.revoke: {lease: text, revision: int}
-  lease.show: {<<: *lease, remaining: number, uid: int, node: int, keys: [text]}
-  lease.ls: [{<<: *lease, remaining: number, uid: int, node: int, key_count: int}]
+  lease.show: {<<: *lease, remaining: number, uid: int, node: int, keys: [text], (node_name): text}
+  lease.ls: [{<<: *lease, remaining: number, uid: int, node: int, key_count: int, (node_name): text}]
   registry.delete: *written
   registry.txn: *written
   registry.define-server: &listed {servers: *servers}
@@ -147,7 +150,7 @@ answers:
     networks: {<network>: int}, peers: [{number: int, state: text, silent_s: number}], probes: {<what>: int},
     not_understood: {<node>: int}}
   liveness.paths: [{network: text, from: text, to: text, from_node: int, to_node: int, state: ok|one-way|down|unknown,
-    arrives~: bool, rtt_ms~: number}]
+    arrives~: bool, rtt_ms~: number, (from_node_name): text, (to_node_name): text}]
 
   failover.ls: &services [&service {name: text,
     state: running|failing|starting|stopping|waiting|stopped|paused|blocked|unknown,
