@@ -1,12 +1,259 @@
-"""The methods and results of the service `resources`."""
+"""The methods and results of the service `resources`.
 
-from typing import Protocol
+`class_`, `ls`, `show`, `select_local` and `controllers` are declared in `controllers/schema/queries.py`, and the
+methods that only Resource Managers call in `components/resources/peers.py`.
+"""
+
+from typing import Annotated, Any, Protocol
+
+import msgspec
+from msgspec import UNSET
 
 from ...bus.rpc.interface import Interface
+from ...bus.rpc.results import Maybe, Result, Time, one_of
+from ...controllers.schema.key_notation import Key
+from ...controllers.schema.queries import LastKnown, Progress, ResourceQueries, Row, Scope
+from .conditions import ConditionMethods
+
+RunState = Annotated[str, one_of("queued", "running", "cancelling", "done", "failed", "cancelled", "timeout")]
 
 
-class ResourcesMethods(Protocol):
+class ClassSummary(msgspec.Struct):
+    """One version of a class and the nodes that have it."""
+
+    cls: str = msgspec.field(name="class")
+    version: int
+    controller: str
+    nodes: list[int]
+    scope: Maybe[Scope] = UNSET
+    node_names: Maybe[list[str]] = UNSET
+
+
+class ClassListing(Result, frozen=True):
+    """The classes of the cluster. `told` has the nodes that have reported theirs."""
+
+    items: list[ClassSummary]
+    warnings: list[str]
+    told: list[int]
+
+
+class ResourceEvent(Result, frozen=True):
+    """A change of a resource. `attributes` is its new state."""
+
+    type: Annotated[str, one_of("appeared", "changed", "gone", "deleted")]
+    cls: str = msgspec.field(name="class")
+    id: str
+    key: dict[str, Any]
+    node: int
+    attributes: dict[str, Any]
+
+
+class StoredEvent(ResourceEvent, frozen=True):
+    """A change in the registry: `changed`, `gone` or `deleted`."""
+
+    revision: int | None
+
+
+class StoredEvents(Result, frozen=True):
+    """The changes in a range of revisions. Resume from `to + 1`."""
+
+    start: int = msgspec.field(name="from")
+    to: int
+    events: list[StoredEvent]
+
+
+class LocalChange(ResourceEvent, frozen=True):
+    """A change that a node has seen: `appeared`, `changed` or `gone`. `changed` names the attributes."""
+
+    changed: list[str]
+    unreadable: Maybe[bool] = UNSET
+    unreadable_since: Maybe[Time] = UNSET
+    reason: Maybe[str] = UNSET
+    last_known: Maybe[dict[str, LastKnown]] = UNSET
+
+
+class LocalChanges(Result, frozen=True):
+    """A node's changes, and the least number that were `missed`. Resume with this `token` and `since=to`."""
+
+    token: str
+    to: int
+    missed: int
+    events: list[LocalChange]
+
+
+class DiscoveryOutcome(Result, frozen=True):
+    """How the discovery of one controller has ended."""
+
+    name: str
+    state: Annotated[str, one_of("done", "failed", "late")]
+    reason: str
+
+
+class DeclaredResource(Result, frozen=True):
+    """The name of a declaration in the cluster file, and its resource."""
+
+    name: str
+    cls: str = msgspec.field(name="class")
+    key: str
+
+
+class DeclaredDifference(DeclaredResource, frozen=True):
+    """A declared resource whose `state` is missing, different, failed, invalid or unknown."""
+
+    state: str
+    attributes: list[str]
+    message: str
+    hint: str
+
+
+class DeclaredCorrection(DeclaredResource, frozen=True):
+    """A correction of drift."""
+
+    message: str
+    at: Time
+
+
+class DeclaredStatus(Result, frozen=True):
+    """How a node's resources compare with the `count` declarations that concern it."""
+
+    count: int
+    items: list[DeclaredDifference]
+    corrected: list[DeclaredCorrection]
+
+
+class DeclaredChange(DeclaredResource, frozen=True):
+    """What a node would do about a declaration."""
+
+    action: str
+    note: str
+
+
+class RunError(Result, frozen=True):
+    """Why an action has failed."""
+
+    code: str
+    message: str
+    hint: str
+
+
+class ProgressReport(Result, frozen=True):
+    """A report of an action, numbered from 1."""
+
+    number: int
+    message: str
+    fraction: float | None
+
+
+class ActionOutcome(msgspec.Struct, kw_only=True):
+    """The response to `run`. Only that of a detached action has the fields that `ActionRun` requires.
+
+    `secret_fields` names the result's fields to hide although they are not declared sensitive.
+    """
+
+    run: Maybe[str] = UNSET
+    cls: str = msgspec.field(name="class")
+    id: str
+    key: dict[str, Any]
+    node: int
+    action: str
+    state: Maybe[RunState] = UNSET
+    who: Maybe[str] = UNSET
+    uid: Maybe[int] = UNSET
+    submitted: Maybe[Time] = UNSET
+    started: Maybe[Time | None] = UNSET
+    ended: Maybe[Time | None] = UNSET
+    progress: Maybe[Progress | None] = UNSET
+    result: dict[str, Any] | None
+    error: Maybe[RunError | None] = UNSET
+    secret_fields: Maybe[list[str]] = UNSET
+    warnings: Maybe[list[str]] = UNSET
+    node_name: Maybe[str] = UNSET
+
+
+class ActionRun(ActionOutcome, kw_only=True):
+    """A queued, running or finished action, with its sensitive results redacted. Only `action_wait` has `reports`."""
+
+    run: str
+    state: RunState
+    who: str
+    uid: int
+    submitted: Time
+    started: Time | None
+    ended: Time | None
+    progress: Progress | None
+    error: RunError | None
+    warnings: list[str]
+    reports: Maybe[list[ProgressReport]] = UNSET
+
+
+class ActionListing(Result, frozen=True):
+    """Actions in the order of submission."""
+
+    items: list[ActionRun]
+    warnings: list[str]
+
+
+class Purged(Result, frozen=True):
+    """The numbers of deleted resources and alerts, the `skipped` nodes, and the `conditions` that stay defined."""
+
+    name: str
+    classes: list[str]
+    resources: int
+    alerts: int
+    skipped: list[int]
+    conditions: list[str]
+
+
+class ResourcesMethods(ResourceQueries, ConditionMethods, Protocol):
     """The handlers are in `components/resources/`."""
+
+    # service.py
+    async def classes(self) -> ClassListing: ...
+    async def deadline(
+        self, *, cls: str = ..., key: Key = ..., of_node: int | None = ..., action: str = ...
+    ) -> float: ...
+    async def watch(
+        self,
+        *,
+        cls: str = ...,
+        from_revision: int | None = ...,
+        wait: float = ...,
+        select: str = ...,
+        of_node: int | None = ...,
+    ) -> StoredEvents: ...
+    async def watch_local(
+        self, *, cls: str, select: str = ..., token: str = ..., since: int = ..., wait: float = ...
+    ) -> LocalChanges: ...
+    async def declared(self, *, fresh: bool = ..., wait: float = ...) -> DeclaredStatus: ...
+    async def refresh(self, *, wait: float = ...) -> list[DiscoveryOutcome]: ...
+    async def discover(self, *, wait: float | None = ...) -> list[DiscoveryOutcome]: ...
+    async def set(
+        self, *, cls: str, key: Key, values: dict[str, Any], of_node: int | None = ..., as_text: bool = ...
+    ) -> Row: ...
+    async def define(
+        self, *, cls: str, values: dict[str, Any], of_node: int | None = ..., as_text: bool = ...
+    ) -> Row: ...
+    async def undefine(self, *, cls: str, key: Key, of_node: int | None = ..., force: bool = ...) -> Row: ...
+    async def run(
+        self,
+        *,
+        cls: str,
+        key: Key,
+        action: str,
+        arguments: dict[str, Any] = ...,
+        of_node: int | None = ...,
+        as_text: bool = ...,
+        detach: bool = ...,
+        force: bool = ...,
+    ) -> ActionOutcome: ...
+
+    # rpc/action_rpc.py
+    async def actions(self, *, cls: str = ..., of_node: int | None = ..., limit: int = ...) -> ActionListing: ...
+    async def action_wait(self, *, run: str, after: int | None = ..., wait: float = ...) -> ActionRun: ...
+    async def action_cancel(self, *, run: str) -> ActionRun: ...
+
+    # rpc/condition_rpc.py
+    async def purge(self, *, name: str, skip_offline: bool = ..., plan: bool = ...) -> Purged: ...
 
 
 call_resources = Interface("resources", ResourcesMethods)

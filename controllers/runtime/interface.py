@@ -1,0 +1,117 @@
+"""The methods and results of the services `controller.NAME`.
+
+What a controller's code has reported stays untyped: the Resource Manager validates it and discards only the bad parts.
+"""
+
+from typing import Any, Protocol
+
+import msgspec
+from msgspec import UNSET
+
+from ...bus.rpc.interface import Interface
+from ...bus.rpc.results import Maybe, Result
+from ...plugins.log_handlers import Level
+
+
+class ControllerStatus(Result, frozen=True):
+    """Whether a controller is `running` or has `failed`. `why` has the tracebacks."""
+
+    name: str
+    state: str
+    reason: str
+    why: str
+    classes: list[str]
+
+
+class Profile(Result, frozen=True):
+    """How to call a controller."""
+
+    discover_deadline: float | None
+    pushes: bool
+    single_threaded: bool
+
+
+class DiscoveryPage(Result, frozen=True):
+    """Resources as `{class, id, key, attributes}`. Here and below, `findings` describes discarded values."""
+
+    found: list[Any]
+    findings: list[Any] = []
+    more: Maybe[bool] = UNSET
+
+
+class PushedReports(Result, frozen=True):
+    """Reports as `{what, class, id, key, attributes}`. `lost` calls for a discovery.
+
+    `task_failure` says why background tasks are down. `reread` means that pushed values may have expired.
+    """
+
+    reports: list[Any]
+    findings: list[Any]
+    lost: bool
+    task_failure: str = ""
+    reread: bool = False
+
+
+class ReportedAttributes(Result, frozen=True):
+    """The attributes of a resource after a read or a change."""
+
+    attributes: Any
+    findings: list[Any] = []
+
+
+class ReportedResult(Result, frozen=True):
+    """The result of an action. `secret_fields` names the fields to hide although they are not declared sensitive."""
+
+    result: Any
+    findings: list[Any] = []
+    secret_fields: Maybe[list[str]] = UNSET
+
+
+class RunningOperation(Result, frozen=True):
+    """An action or a change in progress. `id` is empty unless it can be cancelled."""
+
+    id: str
+    cls: str = msgspec.field(name="class")
+    key: dict[str, Any]
+    action: str
+    seconds: float
+
+
+class ControllerMethods(Protocol):
+    """The handlers are in `controllers/runtime/rpc.py`."""
+
+    async def status(self) -> ControllerStatus: ...
+    async def classes(self) -> list[dict[str, Any]]: ...
+    async def revision(self) -> str: ...
+    async def log_level(self, *, level: Level | None = ...) -> str: ...
+    async def profile(self) -> Profile: ...
+    async def discover(self, *, paged: bool = ...) -> DiscoveryPage: ...
+    async def next_page(self) -> DiscoveryPage: ...
+    async def reports(self, *, wait: float = ...) -> PushedReports: ...
+    async def read(
+        self, *, cls: str, key: dict[str, Any], stored: dict[str, Any] | None = ...
+    ) -> ReportedAttributes: ...
+    async def set(
+        self, *, cls: str, key: dict[str, Any], values: dict[str, Any], stored: dict[str, Any] | None = ...
+    ) -> ReportedAttributes: ...
+    async def define(self, *, cls: str, key: dict[str, Any], values: dict[str, Any]) -> ReportedAttributes: ...
+    async def undefine(
+        self, *, cls: str, key: dict[str, Any], stored: dict[str, Any] | None = ...
+    ) -> ReportedAttributes: ...
+    async def action(
+        self,
+        *,
+        cls: str,
+        key: dict[str, Any],
+        name: str,
+        arguments: dict[str, Any] | None = ...,
+        stored: dict[str, Any] | None = ...,
+        run: str = ...,
+    ) -> ReportedResult: ...
+    async def running(self) -> list[RunningOperation]: ...
+    async def cancel(self, *, run: str) -> None: ...
+    async def drain(self, *, wait: float = ..., hold: float = ...) -> list[RunningOperation]: ...
+
+
+call_controller = Interface("controller", ControllerMethods)
+"""Needs `service="controller.NAME"`."""
