@@ -11,7 +11,7 @@ import msgspec
 
 from ...errors import Malformed
 from .. import codec
-from ..messages import Header, Kind
+from ..messages import Header, Kind, NodeInfo
 
 Key = tuple[Kind, str, str, str, str]
 """What all items of a message have in common: kind, topic, source, destination, direction."""
@@ -38,6 +38,27 @@ class Record(msgspec.Struct, frozen=True):
     compressed: bool = False
     budget: float = 0.0
     lost: int = 0
+
+
+class TapCounters(msgspec.Struct, frozen=True):
+    """A tap's counts of items. `past` is the number of recorded messages that are still to be scanned."""
+
+    passed: int
+    matched: int
+    fetched: int
+    dropped: int
+    sampled_out: int
+    waiting: int
+    past: int
+
+
+class TapState(msgspec.Struct, frozen=True):
+    """The context for a recording: the node, its peers' names, the resource classes and the retained events."""
+
+    node: NodeInfo
+    nodes: dict[int, str]
+    classes: list[dict[str, Any]]
+    records: list[Record]
 
 
 class CapturedMessage:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ...errors import Malformed, Unreachable
+from ..counters import Counters
 from ..messages import Kind
 from .endpoints import count_malformed
 from .session import (
@@ -34,7 +35,6 @@ from .session import (
     PING,
     RESUME,
     Closed,
-    Counters,
     Down,
     Effect,
     Session,

@@ -19,6 +19,7 @@ from typing import Any, Protocol
 import msgspec
 
 from ..backoff import backoff
+from ..counters import Counters
 from ..messages import Kind
 from .endpoints import LinkKey
 from .session import (
@@ -33,7 +34,6 @@ from .session import (
     PEER_TIMEOUT_SECONDS,
     RESUME,
     Closed,
-    Counters,
     Deliver,
     Down,
     Effect,

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from ...errors import Malformed, Overloaded
+from ..counters import Counters
 from ..messages import Kind
 from ..transport.flow_control import WINDOW_MESSAGES, Window
 from .endpoints import LinkKey
@@ -121,25 +122,6 @@ class Closed(msgspec.Struct, frozen=True):
 
 
 Effect = Transmit | Deliver | Up | Down | Closed
-
-
-class Counters(msgspec.Struct):
-    """A link's counters over all its sessions. `rtt` is the last heartbeat's round trip in seconds, or 0."""
-
-    messages_out: int = 0
-    bytes_out: int = 0
-    messages_in: int = 0
-    bytes_in: int = 0
-    resent: int = 0
-    duplicates: int = 0
-    gaps: int = 0
-    refused: int = 0
-    lost: int = 0
-    resumed: int = 0
-    downs: int = 0
-    malformed: int = 0
-    last_reason: str = ""
-    rtt: float = 0.0
 
 
 def encode_frame(type: int, session: int, sequence: int = 0, ack: int = 0, extra: int = 0) -> bytes:

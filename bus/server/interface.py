@@ -1,12 +1,152 @@
 """The methods and results of the broker's service, `bus`."""
 
-from typing import Protocol
+from typing import Annotated, Any, Literal, Protocol
 
+from msgspec import UNSET
+
+from ..capture.record import Record, TapCounters, TapState
+from ..counters import LinkStatus, SessionStatus, TrafficCounters
+from ..messages import NodeInfo, Peer, Role, SubnetRoute
 from ..rpc.interface import Interface
+from ..rpc.results import Maybe, Result, one_of
+
+Side = Literal["both", "caller", "provider"]
+"""Selects the requests that were made on this node, those that were served on it, or both."""
+
+
+class Security(Result, frozen=True):
+    """The security mode. Mode curve adds the public key, and the counters of the peer port and the join port."""
+
+    mode: Annotated[str, one_of("curve", "open")]
+    key: Maybe[str] = UNSET
+    trusted: Maybe[int] = UNSET
+    handshakes: Maybe[int] = UNSET
+    join_open: Maybe[int] = UNSET
+    join_sessions: Maybe[int] = UNSET
+
+
+class ClientStatus(Result, frozen=True):
+    """A local client. `waiting` counts its pending requests, and `queue` the messages that it has not acknowledged."""
+
+    name: str
+    services: list[str]
+    role: str
+    uid: int
+    pid: int
+    waiting: int
+    queue: int
+    queue_bytes: int
+    subscriptions: int
+    events_dropped: int
+
+
+class WorkerStatus(Result, frozen=True):
+    """A client that provides a shared service. `party` is its name."""
+
+    party: str
+    concurrency: int | None
+    active: int
+    requests: int
+
+
+class PoolStatus(Result, frozen=True):
+    """A shared service that has workers on this node."""
+
+    service: str
+    balanced: bool
+    capacity: int
+    queued: int
+    workers: list[WorkerStatus]
+
+
+class BrokerStatus(Result, frozen=True, kw_only=True):
+    """A broker's clients (`parties`), outbound `links`, inbound `sessions` and counters.
+
+    `plain_subscribers` counts the SUB sockets on `events.sock`, `waiting` all pending requests, and `last_events` the
+    retained events. `callers` are the nodes with an inbound session. `losses` are the counters of lost messages.
+    """
+
+    node: NodeInfo
+    security: Security
+    parties: list[ClientStatus]
+    pools: Maybe[list[PoolStatus]] = UNSET
+    plain_subscribers: Maybe[int] = UNSET
+    links: list[LinkStatus]
+    callers: list[int]
+    sessions: list[SessionStatus]
+    waiting: int
+    last_events: int
+    last_events_bytes: int
+    counters: dict[str, int]
+    losses: dict[str, int]
+
+
+class LatencyHistogram(Result, frozen=True):
+    """The responses to one method. `steps` are pairs of a bucket and its count."""
+
+    errors: int
+    unanswered: int
+    steps: list[tuple[int, int]]
+
+
+class TapAttached(Result, frozen=True):
+    """A new tap's id, and its node's number and time."""
+
+    tap: int
+    node: int
+    at: float
+
+
+class TapBatch(Result, frozen=True):
+    """The records since a tap's last fetch, and its node's time."""
+
+    records: list[Record]
+    counters: TapCounters
+    at: float
 
 
 class BrokerMethods(Protocol):
     """The handlers are in `broker_service.py`."""
+
+    async def status(self) -> BrokerStatus: ...
+    async def traffic(self) -> list[TrafficCounters]: ...
+    async def latencies(self, *, side: Side = ...) -> dict[str, LatencyHistogram]: ...
+    async def echo(self, *, data: bytes) -> bytes: ...
+    async def cut(self, *, out: tuple[str, ...], into: tuple[str, ...]) -> None: ...
+    async def heal(self) -> None: ...
+    async def configure(
+        self,
+        *,
+        info: NodeInfo,
+        peers: dict[int, Peer],
+        ways: dict[str, SubnetRoute] | None = ...,
+        revoked: tuple[str, ...] = ...,
+    ) -> None: ...
+    async def update_peers(self, *, peers: dict[int, Peer]) -> None: ...
+    async def listen(self, *, adapters: tuple[str, ...]) -> None: ...
+    async def know_roles(self, *, roles: dict[int, Role]) -> None: ...
+    async def know_classes(self, *, classes: list[dict[str, Any]]) -> None: ...
+    async def reserve(self, *, names: list[str]) -> None: ...
+    async def vouch(self, *, nodes: list[int], seconds: float) -> None: ...
+    async def count(self, *, grown: dict[str, int]) -> None: ...
+    async def tap_names(self) -> dict[int, str]: ...
+    async def tap_classes(self) -> list[dict[str, Any]]: ...
+    async def tap_attach(
+        self,
+        *,
+        filter: str = ...,
+        payload: bool = ...,
+        pairs: bool = ...,
+        sample: int = ...,
+        last: float = ...,
+        buffer: int = ...,
+        lease: float = ...,
+    ) -> TapAttached: ...
+    async def tap_next(self, *, tap: int, wait: float = ...) -> TapBatch: ...
+    async def tap_detach(self, *, tap: int) -> TapBatch: ...
+    async def tap_state(self) -> TapState: ...
+    async def tap_play(self, *, topic: str, body: bytes, cause: str = ...) -> bool: ...
+    async def tap_show(self, *, direction: Literal["in", "out"], header: bytes, body: bytes) -> None: ...
 
 
 call_broker = Interface("bus", BrokerMethods)

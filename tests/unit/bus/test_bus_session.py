@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from covey.bus.counters import Counters
 from covey.bus.messages import Kind
 from covey.bus.peers.session import (
     ACK,
@@ -20,7 +21,6 @@ from covey.bus.peers.session import (
     SLOW_PING,
     TIMEOUT_AFTER_SEND_SECONDS,
     TIMEOUT_AFTER_SUSPICION_SECONDS,
-    Counters,
     Deliver,
     Session,
     Transmit,

@@ -1,0 +1,55 @@
+"""The counters of links and networks, as the broker and the components with direct links report them."""
+
+import msgspec
+
+
+class Counters(msgspec.Struct, kw_only=True):
+    """A link's counters over all its sessions. `rtt` is the last heartbeat's round trip in seconds, or 0."""
+
+    messages_out: int = 0
+    bytes_out: int = 0
+    messages_in: int = 0
+    bytes_in: int = 0
+    resent: int = 0
+    duplicates: int = 0
+    gaps: int = 0
+    refused: int = 0
+    lost: int = 0
+    resumed: int = 0
+    downs: int = 0
+    malformed: int = 0
+    last_reason: str = ""
+    rtt: float = 0.0
+
+
+class SessionStatus(Counters):
+    """An inbound session. `peer` is the node's number, if known, and `waiting` counts unacknowledged messages."""
+
+    peer: str
+    up: bool
+    waiting: int
+    node_name: str | msgspec.UnsetType = msgspec.UNSET
+
+
+class LinkStatus(Counters):
+    """An outbound link. `peer` is a node's number or an address, and `calm` means that heartbeats are slow."""
+
+    peer: str
+    addresses: list[str]
+    address: str
+    up: bool
+    state: str
+    calm: bool
+    waiting: int
+    node_name: str | msgspec.UnsetType = msgspec.UNSET
+
+
+class TrafficCounters(msgspec.Struct, frozen=True):
+    """What a service has sent and received on a network since it started."""
+
+    network: str
+    service: str
+    messages_out: int
+    bytes_out: int
+    messages_in: int
+    bytes_in: int
