@@ -4,23 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
+from msgspec import UNSET
 
 from ...errors import CoveyError
 from ..messages import SubnetRoute
+from .interface import Interface
+from .results import Maybe, Result
 
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
     from .client import Client
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 FUNCTION_POLL_SECONDS = 5.0
 """Duration of one long poll for a function, in seconds."""
 
 
-class Local(msgspec.Struct, frozen=True):
+class Local(Result, frozen=True, kw_only=True):
     """The node's local configuration, as returned by `dcm.local`.
 
     `folder` is the current cluster's folder, `nodes` the node definitions by number, and `settings` the node's YAML
@@ -33,24 +36,48 @@ class Local(msgspec.Struct, frozen=True):
     folder: str
     cluster_id: str
     cluster_name: str
+    cluster: dict[str, str] | None = None
     node: int
     node_name: str
     node_id: str
+    definition_id: str = ""
     boot_id: str
     servers: tuple[int, ...]
-    nodes: dict[int, dict[str, Any]] = {}
-    settings: dict[str, Any] = {}
     learners: tuple[int, ...] = ()
     stopped: tuple[int, ...] = ()
+    primary_server: int | None = None
+    nodes: dict[int, dict[str, Any]] = {}
     ways: dict[str, SubnetRoute] = {}
     server_lists: dict[int, tuple[str, ...]] = {}
     server_order: tuple[int, ...] = ()
-    nodes_version: str = ""
+    settings: dict[str, Any] = {}
+    changed_nodes: Maybe[dict[int, dict[str, Any]]] = UNSET
+    """Takes the place of `nodes` if the request has named an earlier `nodes_version`."""
+    nodes_version: Maybe[str] = UNSET
+    options_withheld: Maybe[bool] = UNSET
 
     @property
     def registry_servers(self) -> tuple[int, ...]:
         """The nodes that run a registry server, voters first."""
         return tuple(node for node in (*self.servers, *self.learners) if node not in self.stopped)
+
+
+class FunctionState(Result, frozen=True):
+    """Whether a function became ready in time."""
+
+    ready: bool
+
+
+class ComponentMethods(Protocol):
+    """The methods of `dcm` that every component calls. The handlers are in `components/dcm/rpc/components.py`."""
+
+    async def local(self, *, since: str = ...) -> Local: ...
+    async def step(self, *, number: int, component: str, event: str, how: str = ...) -> None: ...
+    async def ready(self, *, component: str, functions: list[str]) -> None: ...
+    async def function_wait(self, *, function: str, component: str, wait: float) -> FunctionState: ...
+
+
+_call_dcm = Interface("dcm", ComponentMethods)
 
 
 class ComponentContext:
@@ -67,43 +94,38 @@ class ComponentContext:
 
     async def refresh(self) -> Local:
         """Reload the local configuration from the DCM, which sends only the nodes that changed."""
-        previous = self.local
-        since: dict[str, Any] = {"since": previous.nodes_version} if previous.nodes_version else {}
-        response = await self.bus.call("dcm", "local", **since)
-        self.local = msgspec.convert(response, Local)
-        if "changed_nodes" in response:
-            nodes = dict(sorted((previous.nodes | response["changed_nodes"]).items()))
-            self.local = msgspec.structs.replace(self.local, nodes=nodes)
+        previous, dcm = self.local, _call_dcm(self.bus)
+        local = await (dcm.local(since=previous.nodes_version) if previous.nodes_version else dcm.local())
+        if local.changed_nodes is not UNSET:
+            nodes = dict(sorted((previous.nodes | local.changed_nodes).items()))
+            local = msgspec.structs.replace(local, nodes=nodes, changed_nodes=UNSET)
+        self.local = local
         return self.local
 
     async def step(self, number: int, event: str, how: str = "done", *, heard: bool = False) -> None:
         """Record a step in the boot log. With `heard`, wait until it is written."""
-        deliver = self.bus.call if heard else self.bus.send
-        await deliver("dcm", "step", number=number, component=self.name, event=event, how=how)
+        if heard:
+            await _call_dcm(self.bus).step(number=number, component=self.name, event=event, how=how)
+        else:
+            await self.bus.send("dcm", "step", number=number, component=self.name, event=event, how=how)
 
     async def need(self, function: str) -> None:
         """Wait until a function is ready on this node. The DCM reports the dependency meanwhile."""
+        dcm = _call_dcm(self.bus, timeout=FUNCTION_POLL_SECONDS + 10)
         while True:
             try:
-                response = await self.bus.call(
-                    "dcm",
-                    "function_wait",
-                    function=function,
-                    component=self.name,
-                    wait=FUNCTION_POLL_SECONDS,
-                    timeout=FUNCTION_POLL_SECONDS + 10,
-                )
+                state = await dcm.function_wait(function=function, component=self.name, wait=FUNCTION_POLL_SECONDS)
             except CoveyError:
                 await asyncio.sleep(0.1)  # The DCM is restarting.
                 continue
-            if response["ready"]:
+            if state.ready:
                 return
 
     async def ready(self, *functions: str) -> None:
         """Tell the DCM that this component now offers these functions."""
-        await self.bus.call("dcm", "ready", component=self.name, functions=list(functions))
+        await _call_dcm(self.bus).ready(component=self.name, functions=list(functions))
 
     @staticmethod
-    async def run_blocking(function: Callable[..., Result], *arguments: Any) -> Result:
+    async def run_blocking(function: Callable[..., T], *arguments: Any) -> T:
         """Run a blocking function in a thread."""
         return await asyncio.to_thread(function, *arguments)

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from covey.bus.rpc.client import Client, connect
-from covey.bus.rpc.component_context import ComponentContext, Local
+from covey.bus.rpc.component_context import ComponentContext
 from covey.bus.server.broker_service import BrokerSettings, run_broker
 from covey.bus.virtual_clock import run_in_real_time
 from covey.controllers.runtime import runner
@@ -22,6 +22,7 @@ from covey.controllers.runtime.executor import Executor
 from covey.controllers.runtime.runner import list_builtin_controllers, run_controllers, serve_controllers
 from covey.errors import PluginError, Timeout
 from covey.plugins.manager import PluginManager
+from support.nodes.local import make_local
 from support.waiting import once_hung
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "controller-loadavg"
@@ -155,7 +156,9 @@ def test_hanging_import_fails_its_controller(site: Path, monkeypatch: pytest.Mon
 
 
 def context(bus: Client, **controllers: Any) -> ComponentContext:
-    local = Local("/s", "/s/c", "c", "lab", 1, "n1", "id", "boot", (1,), settings={"controllers": controllers})
+    local = make_local(
+        1, state_dir="/s", folder="/s/c", cluster_id="c", cluster_name="lab", settings={"controllers": controllers}
+    )
     return ComponentContext("controllers", bus, local)
 
 

@@ -11,11 +11,11 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import Address, Send
-from covey.bus.rpc.component_context import Local
 from covey.components.registry.messages import Leading
 from covey.components.registry.raft.peer_messages import AppendEntries, DirectEndpoints, PreVote
 from covey.components.registry.runtime import peer_transport
 from covey.components.registry.runtime.peer_transport import PeerTransport
+from support.nodes.local import make_local
 from support.nodes.with_fake_dcm import free_port
 from support.registry.real_nodes import node_definitions
 from support.waiting import wait_until
@@ -59,10 +59,11 @@ class Server:
         self.bus = FakeBus()
         self.received: list[tuple[int, Any, str]] = []
         self.transport = PeerTransport(self.bus, lambda *received: self.received.append(received))  # type: ignore[arg-type]
-        where = ("", "", "c1", "blue", number, f"n{number}", f"id{number}", "boot", (1, 2))
         nodes = node_definitions(7400, 2)
         nodes[number]["addresses"] = [address or f"127.1.0.{number}/16"]
-        self.local = Local(*where, nodes=nodes, settings={"security": {"mode": mode, "key": "/nowhere"}})
+        self.local = make_local(
+            number, servers=(1, 2), nodes=nodes, settings={"security": {"mode": mode, "key": "/nowhere"}}
+        )
 
     def send(self, message: Any, cause: str = "") -> None:
         self.transport.send(Send(Address("registry", 3 - self.number), message, cause))

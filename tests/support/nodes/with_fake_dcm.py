@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import msgspec
 from covey.bus.messages import NodeInfo, Peer
 from covey.bus.rpc.client import Client, connect
 from covey.bus.rpc.component_context import ComponentContext, Local
@@ -17,6 +16,8 @@ from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.cli.lab import ports
 from covey.components.registry import create
+
+from support.nodes.local import make_local
 
 CLUSTER = "c-1"
 Mains = dict[str, Callable[[ComponentContext], Coroutine[Any, Any, None]]]
@@ -43,18 +44,8 @@ class Node:
 
     def __init__(self, directory: Path, number: int, broker: Broker, mains: Mains, settings: dict[str, Any]) -> None:
         self.number, self.broker = number, broker
-        self.local = Local(
-            str(directory),
-            str(directory / CLUSTER),
-            CLUSTER,
-            "blue",
-            number,
-            f"n{number}",
-            f"id{number}",
-            f"b{number}",
-            (1,),
-        )
-        self.local = msgspec.structs.replace(self.local, settings=settings)
+        paths = {"state_dir": str(directory), "folder": str(directory / CLUSTER)}
+        self.local = make_local(number, **paths, cluster_id=CLUSTER, boot_id=f"b{number}", settings=settings)
         self.steps: list[int] = []
         self.functions = {"dcm.local"}
         self.changed = asyncio.Condition()

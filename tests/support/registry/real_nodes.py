@@ -22,6 +22,7 @@ from covey.components.registry.service import main
 from covey.components.registry.settings import Settings
 from covey.errors import CoveyError
 
+from support.nodes.local import make_local
 from support.nodes.with_fake_dcm import free_port
 
 CLUSTER = "c-1"
@@ -83,11 +84,10 @@ class Node:
 
     async def start(self, **lists: tuple[int, ...]) -> FakeContext:
         """Start the component; `servers`, `learners` and `stopped` are what the local configuration lists."""
-        lists = {"servers": (1,)} | lists
-        paths = (str(self.directory), str(self.directory / CLUSTER), CLUSTER)
-        local = Local(*paths, "blue", self.number, f"n{self.number}", "id", "boot", **lists)  # type: ignore[arg-type]
-        local = msgspec.structs.replace(
-            local, nodes=self.nodes, settings={"security": self.security, "registry": self.registry}
+        paths = {"state_dir": str(self.directory), "folder": str(self.directory / CLUSTER)}
+        settings = {"security": self.security, "registry": self.registry}
+        local = make_local(
+            self.number, **paths, **lists, cluster_id=CLUSTER, node_id="id", nodes=self.nodes, settings=settings
         )
         ready: asyncio.Future[FakeContext] = asyncio.get_running_loop().create_future()
 

@@ -1,0 +1,39 @@
+"""The methods of `dcm` that the `Network` controller calls. The layers above reach them through `call_dcm`."""
+
+from typing import Protocol
+
+from ...bus.counters import TrafficCounters
+from ...bus.rpc.interface import Interface
+from ...bus.rpc.results import Result
+
+
+class NetworkRow(Result, frozen=True):
+    """A network with the names of its subnetworks, and the priorities that are set, by service."""
+
+    name: str
+    id: str
+    subnets: list[str]
+    priorities: dict[str, int]
+
+
+class AddressRow(Result, frozen=True):
+    """An address with its prefix length `mask`, and the number and name of its node."""
+
+    id: str
+    address: str
+    mask: int
+    node: int
+    name: str
+    subnet: str
+    network: str
+
+
+class NetworkQueries(Protocol):
+    """The handlers are in `components/dcm/rpc/networks.py`."""
+
+    async def network_ls(self) -> list[NetworkRow]: ...
+    async def network_traffic(self, *, number: int | None = ...) -> list[TrafficCounters]: ...
+    async def address_ls(self, *, number: int | None = ...) -> list[AddressRow]: ...
+
+
+query_networks = Interface("dcm", NetworkQueries)
