@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from ...config.fields.quantities import format_seconds
-from ..dcm.health.checks import Finding
+from ..interfaces.health import Finding
 from .interface import BackupFile, NodeReport, Schedule, ScheduleReport
 
 MIN_WRITERS = 3

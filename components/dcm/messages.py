@@ -9,24 +9,8 @@ from __future__ import annotations
 import msgspec
 
 from ...bus.machine import Message
+from ..interfaces.health import NodeReport
 from .definitions import ClusterDefinition, NodeDefinition, Replica
-
-
-class ProbeResult(msgspec.Struct, frozen=True):
-    """The result of probing an endpoint. `problem` is empty on success; `node` 0 means any node."""
-
-    node: int
-    endpoint: str
-    problem: str = ""
-
-
-class NodeReport(msgspec.Struct, frozen=True):
-    """A node's version, Unix time and probe results. Must fit in a join port message."""
-
-    version: str = ""
-    protocol: int = 0
-    clock: float = 0.0
-    probes: tuple[ProbeResult, ...] = msgspec.field(default=(), name="ways")
 
 
 class Knock(Message, frozen=True):

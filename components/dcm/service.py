@@ -55,6 +55,7 @@ from .rpc.plugins import PluginHandlers
 from .rpc.readiness import ReadinessHandlers
 from .rpc.registry_servers import ServerHandlers
 from .rpc.reload import ReloadHandlers
+from .rpc.status import StatusHandlers
 from .rpc.trust import TrustHandlers
 from .settings import SHUTDOWN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS
 
@@ -100,7 +101,8 @@ async def main(context: DcmContext) -> None:
     adapters = AdapterMonitor(local_node, relocator.host_changed)
     rpc, undefiner = RpcContext(local_node, daemon), Undefiner(local_node, daemon)
     enrolment = LocalState(local_node, daemon)
-    nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover)
+    status = StatusHandlers(rpc)
+    nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover, status)
     # `files` is created below and needs `history`, so the lambda postpones the lookup.
     history = SettingsHistory(local_node, lambda wait: files.read_settings(wait))  # noqa: PLW0108
     networks = NetworkHandlers(rpc, watcher, host.graphs, history.commit)
@@ -120,6 +122,7 @@ async def main(context: DcmContext) -> None:
         shared,
         drift,
         features,
+        status,
         nodes,
         networks,
         relocator,
@@ -130,7 +133,7 @@ async def main(context: DcmContext) -> None:
         HistoryHandlers(rpc, history, files),
         ClusterHandlers(rpc, undefiner),
         ComponentHandlers(rpc, plugins, host),
-        DoctorHandlers(rpc, plugins, nodes.cluster_status, networks.network_measure, host, drift.findings),
+        DoctorHandlers(rpc, plugins, status.cluster_status, networks.network_measure, host, drift.findings),
         LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
         ReadinessHandlers(rpc, plugins, host, shared.pending_reason),

@@ -1,7 +1,146 @@
 """The methods and results of `dcm` for the status and health of the cluster."""
 
-from typing import Protocol
+from typing import Annotated, Literal, Protocol
+
+import msgspec
+from msgspec import UNSET
+
+from ...bus.rpc.results import Maybe, Result, one_of
+from .registry import RegistrySummary
+
+Severity = Literal["error", "warning"]
+
+
+class Finding(Result, frozen=True):
+    """An error or warning. `node` is None if it concerns no single node. `doctor` fills in `node_name`."""
+
+    code: str
+    severity: Severity
+    node: int | None
+    message: str
+    hint: str = ""
+    node_name: Maybe[str] = UNSET
+
+
+class NodeStatus(Result, frozen=True):
+    """A defined node. `health` is present where `state` would mislead: the node is down, or there is no quorum."""
+
+    number: int
+    name: str
+    id: str
+    boot_id: str | None
+    state: Annotated[str, one_of("online", "offline", "pending online", "pending offline")]
+    addresses: list[str]
+    port: int
+    definition_id: str
+    health: Maybe[Annotated[str, one_of("down", "unknown")]] = UNSET
+
+
+class ViewSummary(Result, frozen=True):
+    """The current view. `id` is None until this node has one."""
+
+    id: list[int] | None
+    members: list[int]
+
+
+class ClusterStatus(Result, frozen=True):
+    """The cluster as one node sees it. `node_state` and `reason` describe that node."""
+
+    name: str | None
+    id: str | None
+    quorate: bool
+    nodes: list[NodeStatus]
+    registry: RegistrySummary
+    view: ViewSummary
+    node_state: str
+    reason: str
+    enrolling: Maybe[bool] = UNSET
+
+    def node_names(self) -> dict[int, str]:
+        """Return the name of each node by its number."""
+        return {node.number: node.name for node in self.nodes}
+
+
+class ProbeResult(Result, frozen=True):
+    """The result of probing an endpoint. `problem` is empty on success; `node` 0 means any node."""
+
+    node: int
+    endpoint: str
+    problem: str = ""
+
+
+class NodeReport(Result, frozen=True):
+    """A node's version, Unix time and probe results. Must fit in a join port message."""
+
+    version: str = ""
+    protocol: int = 0
+    clock: float = 0.0
+    probes: tuple[ProbeResult, ...] = msgspec.field(default=(), name="ways")
+
+
+class MtuMismatch(Result, frozen=True):
+    """A network path whose MTU (`path_mtu`) is below that of the interface (`size`)."""
+
+    source: str
+    target: str
+    size: int
+    path_mtu: int = msgspec.field(name="carries")
+
+
+class Health(Result, frozen=True):
+    """A node's health report. The caller fills in `skew`, the seconds by which the node's clock is ahead.
+
+    `mtus` maps addresses to interface MTUs; `mtu_mismatches` lists the paths with a lower MTU. `absent` explains each
+    entry of `node.adapters` that the host lacks. `moving` means that the node has yet to record its new addresses.
+    `operator` means that an operator took it offline, and `identity` is the code of its last identity check. `defined`
+    and `listens` are the endpoints in its definition and in use. `number` is 0 for a node in no cluster.
+    `free` and `used` are bytes on the file system of the state directory. `linked` has the nodes that failed every
+    probe, but responded over the link that the bus ordinarily uses.
+    """
+
+    number: int
+    name: str
+    report: NodeReport = msgspec.field(name="here")
+    state: str
+    reason: str = ""
+    operator: bool = False
+    problem: str = ""
+    identity: str = ""
+    addresses: tuple[str, ...] = ()
+    port: int = 0
+    defined: tuple[str, ...] = ()
+    listens: tuple[str, ...] = ()
+    free: int = 0
+    crashed: dict[str, str] = {}
+    plugins: tuple[tuple[str, str], ...] = ()
+    skew: float = 0.0
+    mtus: dict[str, int] = {}
+    mtu_mismatches: tuple[MtuMismatch, ...] = msgspec.field(default=(), name="narrow")
+    open_files: int = 0
+    enrolment: str = ""
+    absent: dict[str, str] = {}
+    moving: bool = False
+    unit_findings: tuple[Finding, ...] = ()
+    other_clusters: tuple[str, ...] = ()
+    used: int | None = None
+    linked: tuple[int, ...] = ()
+
+
+class DoctorReport(Result, frozen=True):
+    """The findings of `doctor`. `checked` says whether each component that was asked gave its own."""
+
+    findings: list[Finding]
+    checked: dict[str, bool]
 
 
 class HealthMethods(Protocol):
     """The handlers are in `components/dcm/rpc/`."""
+
+    # status.py
+    async def cluster_status(self) -> ClusterStatus: ...
+    async def node_ls(self) -> list[NodeStatus]: ...
+
+    # doctor.py
+    async def health(self) -> Health: ...
+    async def doctor(self) -> list[Finding]: ...
+    async def doctor_report(self) -> DoctorReport: ...

@@ -176,7 +176,7 @@ def test_the_doctor_recommends_a_forced_recovery_if_most_replicas_are_corrupt(cl
         """Return no hints if node 3 was too slow to answer this doctor, which can happen on a busy host."""
         findings = node.covey("doctor", "-o", "json").data
         hints = [finding["hint"] for finding in findings if finding["code"] == "doctor.server"]
-        return [] if any("bring back node 3" in hint for hint in hints) else hints
+        return [] if any("bring back n3" in hint for hint in hints) else hints
 
     for node in (one, three, client):
         node.wait("the state of each server", shows_damage, ask=("registry", "status"))

@@ -8,18 +8,15 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 
 from ....bus.server import open_files
 from ....bus.transport.traffic import host_of
 from ....errors import Preflight
+from ...interfaces.health import ClusterStatus, Finding, Health, NodeReport, ProbeResult, Severity
 from ..identity.join_check import REMEDIES
-from ..messages import NodeReport, ProbeResult
-from ..node.lifecycle_events import State
-
-Severity = Literal["error", "warning"]
 
 CLOCK_SKEW_LIMITS_SECONDS = (2.0, 300.0)
 """Clock skew in seconds that is a warning (logs are hard to correlate) and an error (token expiry is unreliable)."""
@@ -38,64 +35,6 @@ NEW_ADDRESSES_HINT = (
 )
 
 
-class Finding(msgspec.Struct, frozen=True):
-    """An error or warning. `node` is None if it concerns no single node."""
-
-    code: str
-    severity: Severity
-    node: int | None
-    message: str
-    hint: str = ""
-
-
-class MtuMismatch(msgspec.Struct, frozen=True):
-    """A network path whose MTU (`path_mtu`) is below that of the interface (`size`)."""
-
-    source: str
-    target: str
-    size: int
-    path_mtu: int = msgspec.field(name="carries")
-
-
-class Health(msgspec.Struct, frozen=True):
-    """A node's health report. The caller fills in `skew`, the seconds by which the node's clock is ahead.
-
-    `mtus` maps addresses to interface MTUs; `mtu_mismatches` lists the paths with a lower MTU. `absent` explains each
-    entry of `node.adapters` that the host lacks. `moving` means that the node has yet to record its new addresses.
-    `operator` means that an operator took it offline, and `identity` is the code of its last identity check. `defined`
-    and `listens` are the endpoints in its definition and in use. `number` is 0 for a node in no cluster.
-    `free` and `used` are bytes on the file system of the state directory. `linked` has the nodes that failed every
-    probe, but responded over the link that the bus ordinarily uses.
-    """
-
-    number: int
-    name: str
-    report: NodeReport = msgspec.field(name="here")
-    state: State
-    reason: str = ""
-    operator: bool = False
-    problem: str = ""
-    identity: str = ""
-    addresses: tuple[str, ...] = ()
-    port: int = 0
-    defined: tuple[str, ...] = ()
-    listens: tuple[str, ...] = ()
-    free: int = 0
-    crashed: dict[str, str] = {}
-    plugins: tuple[tuple[str, str], ...] = ()
-    skew: float = 0.0
-    mtus: dict[str, int] = {}
-    mtu_mismatches: tuple[MtuMismatch, ...] = msgspec.field(default=(), name="narrow")
-    open_files: int = 0
-    enrolment: str = ""
-    absent: dict[str, str] = {}
-    moving: bool = False
-    unit_findings: tuple[Finding, ...] = ()
-    other_clusters: tuple[str, ...] = ()
-    used: int | None = None
-    linked: tuple[int, ...] = ()
-
-
 class Survey(msgspec.Struct, frozen=True):
     """Facts about the whole cluster, collected by node `own_number`.
 
@@ -107,11 +46,15 @@ class Survey(msgspec.Struct, frozen=True):
     names: dict[int, str]
     health: tuple[Health, ...]
     silent: dict[int, str]
-    status: dict[str, Any]
+    status: ClusterStatus
     elsewhere: frozenset[int] = frozenset()
     networks: dict[str, str] = {}
     subnets: dict[str, str] = {}
     hops: tuple[dict[str, Any], ...] = ()
+
+    def name_of(self, number: int) -> str:
+        """Return a node's name, or its number if this node does not know the definition."""
+        return self.names.get(number, f"node {number}")
 
 
 class PreflightFacts(msgspec.Struct, frozen=True):
@@ -275,11 +218,12 @@ def raise_on_errors(address: str, findings: Iterable[Finding]) -> None:
 
 def _check_responses(survey: Survey) -> Iterator[Finding]:
     for number, reason in sorted(survey.silent.items()):
+        name = survey.name_of(number)
         hint = (
-            f"check its daemon, the network and `covey node show {number}`; after a reinstall or disk replacement, "
+            f"check its daemon, the network and `covey node show {name}`; after a reinstall or disk replacement, "
             "run `covey node verdict` on that host"
         )
-        message = f"{survey.names.get(number, number)} does not respond: {reason}"
+        message = f"{name} does not respond: {reason}"
         yield Finding("doctor.silent", "error", number, message, hint)
 
 
@@ -324,7 +268,7 @@ def _check_node_states(survey: Survey) -> Iterator[Finding]:
             yield Finding("doctor.no_cluster", "warning", None, f"{health.name} is in no cluster", hint)
         elif health.state == "offline":
             reason = "an operator took it offline" if health.operator else health.reason or "it left"
-            hint = f"`covey node online {health.number}`"
+            hint = f"`covey node online {health.name}`"
             yield Finding("doctor.offline", "warning", health.number, f"{health.name} is offline: {reason}", hint)
         elif health.state != "online":
             reason = health.reason or "in progress"
@@ -348,39 +292,39 @@ ETCD_CODES = {
 def _check_registry(survey: Survey) -> Iterator[Finding]:
     """Report lost quorum, a read-only registry, damaged or offline servers, and a lack of fault tolerance."""
     status = survey.status
-    if survey.own_number == 0 or status.get("node_state") in ("offline", "failed", "undefined"):
+    if survey.own_number == 0 or status.node_state in ("offline", "failed", "undefined"):
         # A node that is not in contact with the cluster knows nothing about it.
         return
-    registry = status["registry"]
-    recovery = _recovery_hint(registry)
-    if problem := registry.get("etcd", {}).get("problem"):
-        yield Finding(ETCD_CODES[problem["kind"]], "error", None, problem["message"], problem["hint"])
+    registry = status.registry
+    recovery = _recovery_hint(survey)
+    if registry.etcd and (problem := registry.etcd.problem):
+        yield Finding(ETCD_CODES[problem.kind], "error", None, problem.message, problem.hint)
         # The lost quorum and the offline servers are only consequences.
         return
     # On etcd the servers do not vote, so a single one is enough to have a primary.
-    if not status["quorate"] and "etcd" in registry:
+    if not status.quorate and registry.etcd:
         hint = "start any one registry server; see `covey registry status`"
         yield Finding("doctor.no_quorum", "error", None, "this node is in contact with no primary", hint)
-    elif not status["quorate"]:
+    elif not status.quorate:
         yield _describe_lost_quorum(survey, recovery)
-    elif not registry["writable"]:
-        reason = registry.get("closed_because") or f"it is in phase {registry['phase']}"
+    elif not registry.writable:
+        reason = registry.closed_because or f"it is in phase {registry.phase}"
         hint = recovery or "`covey registry status`"
         yield Finding("doctor.read_only", "error", None, f"the registry is read-only: {reason}", hint)
     running = {health.number for health in survey.health if health.state == "online"}
-    for server in registry["servers"]:
-        number, state = server["number"], server["state"]
-        message = f"the registry server of node {number} is {state}"
+    for server in registry.servers:
+        number, name, state = server.number, survey.name_of(server.number), server.state
+        message = f"the registry server of {name} is {state}"
         if state == "damaged":
             hint = recovery or "it is rebuilt automatically, given a majority of other servers and enough disk space"
             yield Finding("doctor.server", "error", number, message, hint)
-        elif state == "offline" and status["quorate"]:
-            hint = f"`covey registry online {number}`" if number in running else "bring its node back"
-            if "etcd" in registry and number in running:
+        elif state == "offline" and status.quorate:
+            hint = f"`covey registry online {name}`" if number in running else "bring its node back"
+            if registry.etcd and number in running:
                 hint += ", or run `covey doctor` on that node: it may be unable to use etcd"
             yield Finding("doctor.server", "warning", number, message, hint)
     # Tolerating a failure takes three servers, so a smaller cluster could not follow the advice.
-    if registry.get("tolerates") == 0 and registry["writable"] and len(survey.names) >= 3:
+    if registry.tolerates == 0 and registry.writable and len(survey.names) >= 3:
         hint = (
             "three servers tolerate one failure. Hosts in `cluster.servers` normally become servers by themselves once "
             "they are online, so see `covey registry status` first; add others with `covey registry define-server`"
@@ -391,8 +335,8 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
 def _describe_lost_quorum(survey: Survey, recovery: str) -> Finding:
     """Report that the embedded registry has no primary. `recovery` is the remedy for corrupt replicas, if any."""
     message = "this side of the cluster has no quorum"
-    voters = {server["number"]: server for server in survey.status["registry"]["servers"] if server.get("voter", True)}
-    if full := ", ".join(survey.names.get(number, str(number)) for number in voters if "disk_full" in voters[number]):
+    voters = {server.number: server for server in survey.status.registry.servers if server.voter}
+    if full := ", ".join(survey.name_of(number) for number in voters if voters[number].disk_full):
         message += f": a registry server cannot vote while its disk is full, as on {full}"
         recovery = recovery or f"free disk space on {full}, and start any registry server that is down"
     if any(health.moving for health in survey.health):
@@ -408,8 +352,8 @@ def _describe_lost_quorum(survey: Survey, recovery: str) -> Finding:
 
 
 def _check_quota(survey: Survey) -> Iterator[Finding]:
-    registry = survey.status.get("registry", {})
-    size, quota = registry.get("size_bytes"), registry.get("quota_bytes")
+    registry = survey.status.registry
+    size, quota = registry.size_bytes, registry.quota_bytes
     if size and quota and size >= quota * QUOTA_USE_LIMITS[0]:
         severity: Severity = "error" if size >= quota * QUOTA_USE_LIMITS[1] else "warning"
         message = f"the registry uses {size * 100 // quota}% of its quota of {quota / 2**20:,.0f} MiB"
@@ -417,20 +361,22 @@ def _check_quota(survey: Survey) -> Iterator[Finding]:
         yield Finding("doctor.quota", severity, None, message, hint)
 
 
-def _recovery_hint(registry: dict[str, Any]) -> str:
+def _recovery_hint(survey: Survey) -> str:
     """Return the remedy if too many replicas are corrupt for a majority to rebuild them, or ""."""
-    voters = [server for server in registry["servers"] if server.get("voter", True)]
-    if sum(server["state"] == "damaged" for server in voters) <= registry.get("tolerates", len(voters)):
+    registry = survey.status.registry
+    voters = [server for server in registry.servers if server.voter]
+    damaged = sum(server.state == "damaged" for server in voters)
+    if registry.tolerates is msgspec.UNSET or damaged <= registry.tolerates:
         return ""
     # `incarnation` is a replica's log position, so the highest one loses the fewest writes.
-    if intact := [server for server in voters if server.get("incarnation")]:
-        best = max(intact, key=lambda server: server["incarnation"])["number"]
+    if positions := {server.number: server.incarnation for server in voters if server.incarnation}:
+        best = survey.name_of(max(positions, key=positions.__getitem__))
         return (
             "too few intact replicas remain for a majority: restore the corrupt files, or run `covey registry force` "
-            f"on node {best} to recover from its replica"
+            f"on {best} to recover from its replica"
         )
-    if offline := [str(server["number"]) for server in voters if server["state"] == "offline"]:
-        return f"no intact replica responds: bring back node {' and node '.join(offline)}, which may have one"
+    if offline := [survey.name_of(server.number) for server in voters if server.state == "offline"]:
+        return f"no intact replica responds: bring back {' and '.join(offline)}, which may have one"
     return "no replica is intact: recover from a backup with `covey registry restore`"
 
 
@@ -444,9 +390,7 @@ def _check_reachability(survey: Survey) -> Iterator[Finding]:
         ]
         # Every report reached the surveying node over one of its own links.
         linked = [each.number for each in survey.health] if health.number == survey.own_number else health.linked
-        yield from _check_probes(
-            health.number, health.name, probes, lambda number: survey.names.get(number, f"node {number}"), linked
-        )
+        yield from _check_probes(health.number, health.name, probes, survey.name_of, linked)
 
 
 def _check_networks(survey: Survey) -> Iterator[Finding]:
@@ -553,10 +497,10 @@ def _address_hint(node: Health, survey: Survey) -> str:
             "it records its new addresses by itself once it reaches a majority of the registry servers; "
             f"{NEW_ADDRESSES_HINT}"
         )
-    if survey.status.get("node_state") != "online" or not survey.status.get("registry", {}).get("writable"):
+    if survey.status.node_state != "online" or not survey.status.registry.writable:
         return "correct `node.adapters` in its YAML, and restart it"
     options = " ".join(f"--address {address}" for address in node.addresses)
-    return f"correct its YAML, or: covey node modify {node.number} {options} --port {node.port}"
+    return f"correct its YAML, or: covey node modify {node.name} {options} --port {node.port}"
 
 
 def _check_hosts(survey: Survey) -> Iterator[Finding]:

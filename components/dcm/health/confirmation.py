@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from .checks import Health, Survey
+from ...interfaces.health import Health
+from .checks import Survey
 
 
 async def confirm_failures(survey: Survey, query: Callable[[int], Awaitable[object]]) -> Survey:
@@ -15,7 +16,7 @@ async def confirm_failures(survey: Survey, query: Callable[[int], Awaitable[obje
 
     A silent node is asked again only if it is in the view. Otherwise liveness has already confirmed its failure.
     """
-    members = {node["number"] for node in survey.status["nodes"] if node["state"] != "offline"}
+    members = {node.number for node in survey.status.nodes if node.state != "offline"}
     late = await _query_all(sorted(survey.silent.keys() & members), query)
     silent = {number: reason for number, reason in survey.silent.items() if number not in late}
     reports, absent = (*survey.health, *late.values()), silent.keys() | survey.elsewhere

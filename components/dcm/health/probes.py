@@ -25,14 +25,15 @@ from ....bus.messages import PROTOCOL
 from ....bus.rpc.client import Client
 from ....config.host import interfaces
 from ....errors import ConnectionLost, CoveyError, LocalDamaged, Overloaded, Timeout, Unreachable
+from ...interfaces.health import Finding, MtuMismatch, NodeReport, ProbeResult
 from ..definitions import NodeDefinition, PendingDefine
-from ..messages import NodeReport, Prepared, ProbeResult
+from ..messages import Prepared
 from ..model.endpoints import join_endpoints
 from ..network.path_mtu import measure_path_mtu
 from ..settings import PROBE_TIMEOUT_SECONDS
 from ..storage.layout import Layout
 from ..storage.store import Store, read_document
-from .checks import Finding, MtuMismatch, check_disk_space, check_file_limit
+from .checks import check_disk_space, check_file_limit
 
 NO_RESPONSE_ERRORS = (Unreachable, Timeout, ConnectionLost, Overloaded)
 """Errors that mean no response arrived."""

@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from .checks import Finding, Severity
+from ...interfaces.health import Finding, Severity
 
 ORDERED_AFTER = ("network-online.target", "resource-agents-deps.target")
 """Units that must outlast the node at shutdown, because stopping a service can need them. So must D-Bus."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 from ....bus.rpc.client import Client
 from ....bus.transport.traffic import host_of
 from ....errors import CoveyError
-from .checks import Finding, Survey
+from ...interfaces.health import Finding
+from ...interfaces.liveness import call_liveness
+from .checks import Survey
 
 PATHS_TIMEOUT_SECONDS = 3.0
 """Timeout in seconds for the path matrix."""
@@ -32,11 +33,11 @@ async def blocked_paths(bus: Client) -> set[Path]:
 
 async def _read_blocked_paths(bus: Client) -> set[Path]:
     try:
-        rows: list[dict[str, Any]] = await bus.call("liveness", "paths", timeout=PATHS_TIMEOUT_SECONDS)
+        paths = await call_liveness(bus, timeout=PATHS_TIMEOUT_SECONDS).paths()
     except CoveyError:
         return set()
     # `arrives` is None while a path's state is unknown, which is not a fault.
-    return {(row["from_node"], row["to_node"], row["to"]) for row in rows if row["arrives"] is False}
+    return {(path.from_node, path.to_node, path.to) for path in paths if path.arrives is False}
 
 
 def check_udp_paths(survey: Survey, paths: Iterable[Path]) -> Iterator[Finding]:

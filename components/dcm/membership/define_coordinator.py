@@ -19,8 +19,8 @@ import msgspec
 
 from ....bus.machine import ImpossibleTransition, Message
 from ....errors import CompareFailed, CoveyError, Refused, Timeout, TokenRefused, from_wire
+from ...interfaces.health import Finding
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica
-from ..health.checks import Finding
 from ..messages import Abort, Aborted, Admitted, Commit, Committed, Declined, Knock, Prepare, Prepared
 from ..model.join_token import Transcript, make_proof, verify_proof
 from ..model.node_transactions import NodeEntry

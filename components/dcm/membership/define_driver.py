@@ -37,6 +37,7 @@ from ....errors import (
     UsageError,
     from_wire,
 )
+from ...interfaces.health import Finding
 from ...registry.keys import SERVERS_KEY
 from ..definitions import Clusters, IssuedToken, NodeDefinition, PendingDefine
 from ..health import checks, probes
@@ -94,7 +95,7 @@ class DefineDriver:
 
     # --- coordinator ------------------------------------------------------------------------------------------
 
-    async def define(self, request: DefineRequest) -> tuple[NodeDefinition, tuple[checks.Finding, ...]]:
+    async def define(self, request: DefineRequest) -> tuple[NodeDefinition, tuple[Finding, ...]]:
         """Define a node and return it with the preflight warnings. On failure, roll back and raise."""
         if self._local_node.curve and (request.token is None or not request.token.key):
             raise TokenNeeded(
@@ -109,7 +110,7 @@ class DefineDriver:
         finally:
             self._addresses_in_progress.discard(request.address)
 
-    async def _define(self, request: DefineRequest) -> tuple[NodeDefinition, tuple[checks.Finding, ...]]:
+    async def _define(self, request: DefineRequest) -> tuple[NodeDefinition, tuple[Finding, ...]]:
         """Run one define's coordinator to its end. Return the new definition and the preflight findings."""
         replica = self._local_node.require_replica()
         # The new node asks these members for the outcome if it hears no more from this one.

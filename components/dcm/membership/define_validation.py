@@ -10,8 +10,9 @@ from collections.abc import Iterable
 import msgspec
 
 from ....errors import AlreadyDefined, IdentityClone, IdentityConflict, Refused, TokenRefused
+from ...interfaces.health import Finding
 from ..definitions import NodeDefinition, ServerList, check_name
-from ..health.checks import Finding, raise_on_errors
+from ..health.checks import raise_on_errors
 from ..messages import Prepared
 from ..model.join_token import Token
 from ..model.node_transactions import NodeEntry

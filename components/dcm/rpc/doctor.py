@@ -16,11 +16,12 @@ from ....bus.transport.prefix_table import Prefixes
 from ....bus.transport.traffic import host_of
 from ....config.host.adapter_selection import is_fixed
 from ....errors import CoveyError, Timeout
+from ...interfaces.dcm import call_dcm
+from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport
 from ...sections.plan import hidden_sections
 from ..health import checks, probes, systemd_unit, udp_paths
 from ..health.confirmation import confirm_failures
 from ..hosting.host import ComponentHost
-from ..messages import NodeReport
 from ..model.endpoints import peer_endpoints
 from ..network.routes import compute_paths
 from ..node.plugin_status import PluginList
@@ -41,10 +42,10 @@ class DoctorHandlers:
         self,
         rpc: RpcContext,
         plugins: PluginList,
-        status: Callable[[], Awaitable[dict[str, Any]]],
+        status: Callable[[], Awaitable[ClusterStatus]],
         measure: Callable[[], Awaitable[list[dict[str, Any]]]],
         host: ComponentHost,
-        drift: Callable[[Collection[int], Collection[int]], Awaitable[list[checks.Finding]]],
+        drift: Callable[[Collection[int], Collection[int]], Awaitable[list[Finding]]],
     ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
@@ -56,19 +57,17 @@ class DoctorHandlers:
         self._drift = drift
 
     @verb(Role.COMPONENT)
-    async def health(self) -> dict[str, Any]:
+    async def health(self) -> Health:
         """Return this node's health, including its connectivity to the next nodes by number."""
-        report: dict[str, Any] = msgspec.to_builtins(await self._local_health())
-        return report
+        return await self._local_health()
 
     @verb()
-    async def doctor(self) -> list[dict[str, Any]]:
+    async def doctor(self) -> list[Finding]:
         """Check the whole cluster. Returns `{code, severity, node, message, hint}` per finding, errors first."""
-        findings: list[dict[str, Any]] = (await self.doctor_report())["findings"]
-        return findings
+        return (await self.doctor_report()).findings
 
     @verb(Role.COMPONENT)
-    async def doctor_report(self) -> dict[str, Any]:
+    async def doctor_report(self) -> DoctorReport:
         """Return the `findings` of `doctor`, and in `checked` whether each component that was asked gave its own."""
         checked: dict[str, bool] = {}
         survey, blocked, resource_findings, plugin_findings = await asyncio.gather(
@@ -79,29 +78,29 @@ class DoctorHandlers:
         )
         findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey), *resource_findings]
         # Without a quorum, a node's own claim to be online may be out of date.
-        online = [each.number for each in survey.health if each.state == "online" and survey.status["quorate"]]
+        online = [each.number for each in survey.health if each.state == "online" and survey.status.quorate]
         findings += await self._drift([each.number for each in survey.health], online)
         findings += [
-            checks.Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
+            Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
             for message in hidden_sections(self._host.graphs().offered_by).values()
         ]
         errors = [finding for finding in plugin_findings if finding.severity == "error"]
         findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
         findings.sort(key=lambda finding: finding.severity != "error")
-        return {"findings": msgspec.to_builtins(findings), "checked": checked}
+        return DoctorReport(findings, checked)
 
-    async def _plugin_findings(self, checked: dict[str, bool]) -> list[checks.Finding]:
+    async def _plugin_findings(self, checked: dict[str, bool]) -> list[Finding]:
         """Call `findings` on the service NAME of each plugin component that has the function `doctor.NAME` ready."""
 
-        async def query(service: str) -> list[checks.Finding]:
+        async def query(service: str) -> list[Finding]:
             try:
                 response = await self._local_node.bus.call(service, "findings", timeout=HEALTH_TIMEOUT_SECONDS)
-                findings = msgspec.convert(response, list[checks.Finding])
+                findings = msgspec.convert(response, list[Finding])
                 checked[service] = True
                 return findings
             except (CoveyError, msgspec.ValidationError) as error:
                 message = f"{service} could not be checked: {error}"
-                return [checks.Finding("doctor.plugin", "warning", None, message, "see `covey plugin ls`")]
+                return [Finding("doctor.plugin", "warning", None, message, "see `covey plugin ls`")]
 
         services = sorted(
             name.removeprefix(FUNCTION_PREFIX)
@@ -109,23 +108,23 @@ class DoctorHandlers:
             if name.startswith(FUNCTION_PREFIX)
         )
         checked |= dict.fromkeys(services, False)
-        if not services or not (await self._status())["quorate"]:
+        if not services or not (await self._status()).quorate:
             return []
         return [finding for findings in await asyncio.gather(*map(query, services)) for finding in findings]
 
-    async def _resource_findings(self, checked: dict[str, bool]) -> list[checks.Finding]:
+    async def _resource_findings(self, checked: dict[str, bool]) -> list[Finding]:
         """Return the Resource Manager's warnings. The other checks report why it is not running."""
-        if self._daemon.machine.state != "online" or not (await self._status())["quorate"]:
+        if self._daemon.machine.state != "online" or not (await self._status()).quorate:
             return []
         try:
             response = await self._local_node.bus.call("resources", "findings", timeout=RESOURCES_TIMEOUT_SECONDS)
         except Timeout as error:
             message = f"conditions and resources could not be checked: {error.message}"
-            return [checks.Finding("doctor.condition", "warning", None, message, "run `covey condition ls`")]
+            return [Finding("doctor.condition", "warning", None, message, "run `covey condition ls`")]
         except CoveyError:
             return []
         checked["resources"] = True
-        return msgspec.convert(response, list[checks.Finding])
+        return msgspec.convert(response, list[Finding])
 
     async def _survey(self) -> checks.Survey:
         """Collect the facts that the checks evaluate, from all nodes at once."""
@@ -139,7 +138,7 @@ class DoctorHandlers:
             *(self._query_health(number) for number in names if number != own_number),
         )
         # The type of each result tells its outcome; see `_query_health`.
-        health = (own_health, *(result for result in results if isinstance(result, checks.Health)))
+        health = (own_health, *(result for result in results if isinstance(result, Health)))
         silent = {number: reason for result in results if isinstance(result, tuple) for number, reason in [result]}
         elsewhere = frozenset(result for result in results if isinstance(result, int))
         networks, subnets = self._address_topology()
@@ -166,19 +165,16 @@ class DoctorHandlers:
         subnet_names = {host: subnet.name for host, subnet in subnets.items()}
         return network_names, subnet_names
 
-    async def _query_health(self, number: int) -> checks.Health | tuple[int, str] | int:
+    async def _query_health(self, number: int) -> Health | tuple[int, str] | int:
         """Return another node's health.
 
         If it does not respond, return its number and the error, or only its number if it is in another cluster.
         """
         sent_at = time.time()
         try:
-            response = await self._local_node.bus.call("dcm", "health", node=number, timeout=HEALTH_TIMEOUT_SECONDS)
-            health = msgspec.convert(response, checks.Health)
+            health = await call_dcm(self._local_node.bus, node=number, timeout=HEALTH_TIMEOUT_SECONDS).health()
         except CoveyError as error:
             return number if await self._rpc.other_cluster(number) else (number, error.message)
-        except msgspec.ValidationError as error:
-            return number, f"invalid response: {error}"
         return msgspec.structs.replace(health, skew=probes.clock_skew(health.report.clock, sent_at, time.time()))
 
     def _reached_paths(self, report: NodeReport) -> list[tuple[str, str]]:
@@ -203,7 +199,7 @@ class DoctorHandlers:
             absent |= {address: f"its defined address {address} is not available on this host" for address in gone}
         return absent
 
-    async def _local_health(self) -> checks.Health:
+    async def _local_health(self) -> Health:
         """Collect this node's facts for `covey doctor`, and probe the paths to the next nodes by number."""
         local_node, machine = self._local_node, self._daemon.machine
         replica = local_node.replica
@@ -228,7 +224,7 @@ class DoctorHandlers:
         verdict = machine.verdict
         plugins = self._plugins.rows(self._daemon.crashed, machine.running)
         number, name = (replica.node.number, replica.node.name) if replica else (0, local_node.name)
-        return checks.Health(
+        return Health(
             number=number,
             name=name,
             report=report,

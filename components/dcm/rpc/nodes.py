@@ -22,16 +22,22 @@ from ..move.driver import Mover
 from ..node import lifecycle_events
 from ..node.cluster_queries import read_global
 from ..node.state import new_id
-from ..node.status import cluster_status
-from ..settings import CONTROL_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS
+from ..settings import CONTROL_TIMEOUT_SECONDS
 from .context import RpcContext
+from .status import StatusHandlers
 
 
 class NodeHandlers:
     """Reports on nodes, defines and moves them, and takes them online or offline."""
 
     def __init__(
-        self, rpc: RpcContext, definer: DefineDriver, undefiner: Undefiner, watcher: Watcher, mover: Mover
+        self,
+        rpc: RpcContext,
+        definer: DefineDriver,
+        undefiner: Undefiner,
+        watcher: Watcher,
+        mover: Mover,
+        status: StatusHandlers,
     ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
@@ -40,43 +46,25 @@ class NodeHandlers:
         self._undefiner = undefiner
         self._watcher = watcher
         self._mover = mover
+        self._status = status
 
     # --- queries ----------------------------------------------------------------------------------------------
-
-    @verb()
-    async def cluster_status(self) -> dict[str, Any]:
-        """Return the cluster as this node sees it."""
-        liveness, registry = await asyncio.gather(
-            self._component_status("liveness"), self._component_status("registry")
-        )
-        machine = self._daemon.machine
-        reason = self._enrolment_wait_reason() or machine.reason
-        status = cluster_status(
-            self._local_node.replica, liveness, registry, machine.state, reason, self._local_node.boot_id
-        )
-        return status | {"enrolling": bool(self._enrolment_wait_reason())}
-
-    @verb()
-    async def node_ls(self) -> list[dict[str, Any]]:
-        """Return the nodes of the cluster with their states."""
-        nodes: list[dict[str, Any]] = (await self.cluster_status())["nodes"]
-        return nodes
 
     @verb()
     async def node_show(self, *, number: int | None = None) -> dict[str, Any]:
         """Return one node: by default this one."""
         target = self._local_node.require_replica().node.number if number is None else number
-        for node in await self.node_ls():
+        for node in msgspec.to_builtins(await self._status.node_ls()):
             if node["number"] == target:
                 if target == self._local_node.require_replica().node.number:
                     machine = self._daemon.machine
-                    return node | {
+                    return dict(node) | {
                         "phase": machine.state,
                         "reason": machine.reason,
                         "code": machine.verdict.code if machine.verdict and machine.state == "failed" else "",
                         "waiting_for": machine.waiting_for if node["state"] == "pending online" else [],
                     }
-                return node
+                return dict(node)
         raise NotFound(f"no node has the number {target}", "`covey node ls` lists the nodes")
 
     @verb()
@@ -109,7 +97,7 @@ class NodeHandlers:
         if self._rpc.is_remote(number):
             return list(await self._local_node.bus.call("dcm", "node_boot_log", node=number, timeout=5.0))
         timeline = self._local_node.boot_log.timeline(self._daemon.waiting())
-        if reason := self._enrolment_wait_reason():
+        if reason := self._status.enrolment_wait_reason():
             step = {"step": 0, "component": "dcm", "event": "enrol in the cluster", "at": None, "ms": None}
             timeline.insert(0, step | {"how": "waiting", "waiting_for": reason.removeprefix("waiting for ")})
         return timeline
@@ -235,18 +223,6 @@ class NodeHandlers:
         return self._mover.progress()
 
     # --- helpers ----------------------------------------------------------------------------------------------
-
-    def _enrolment_wait_reason(self) -> str:
-        """Return what keeps this node from entering a cluster. A member's wait for promotion does not count."""
-        return self._rpc.waiting_for if self._daemon.machine.state == "undefined" else ""
-
-    async def _component_status(self, service: str) -> dict[str, Any] | None:
-        if self._daemon.machine.state in (*IDLE_STATES, "new"):
-            return None
-        try:
-            return dict(await self._local_node.bus.call(service, "status", timeout=STATUS_TIMEOUT_SECONDS))
-        except CoveyError:
-            return None
 
     def _own_state(self) -> dict[str, Any]:
         replica = self._local_node.require_replica()

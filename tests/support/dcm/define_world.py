@@ -22,7 +22,6 @@ from covey.components.dcm.definitions import (
     Replica,
     ServerList,
 )
-from covey.components.dcm.health.checks import Finding
 from covey.components.dcm.membership import define_coordinator as member
 from covey.components.dcm.membership import define_participant
 from covey.components.dcm.membership.admission import AdmissionContext
@@ -30,6 +29,7 @@ from covey.components.dcm.membership.define_validation import DefineRequest, Reg
 from covey.components.dcm.model import node_transactions
 from covey.components.dcm.model.join_token import Token, mark_used
 from covey.components.dcm.model.node_transactions import NodeEntry
+from covey.components.interfaces.health import Finding
 from covey.errors import Timeout
 
 CLUSTER = ClusterDefinition("lab", "c" * 32)

@@ -12,7 +12,7 @@ import msgspec
 from .....bus.messages import Role
 from .....bus.rpc.service import verb
 from .....errors import CoveyError, NoVerb
-from ...health.checks import Finding
+from ....interfaces.health import Finding
 from ...model.join_token import NONCE_BYTES
 from ...node.state import LocalNode
 from .comparison import Difference, Report, compare_reports

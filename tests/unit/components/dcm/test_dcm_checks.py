@@ -11,8 +11,6 @@ import pytest
 from covey.components.dcm.definitions import ClusterDefinition, NodeTable, Replica, ServerList
 from covey.components.dcm.health.checks import (
     FREE_SPACE_LIMITS_BYTES,
-    Health,
-    MtuMismatch,
     PreflightFacts,
     Survey,
     check_disk_space,
@@ -21,13 +19,15 @@ from covey.components.dcm.health.checks import (
     run_preflight,
 )
 from covey.components.dcm.health.probes import check_stopped_node, clock_skew, disk_space, without_offline_nodes
-from covey.components.dcm.messages import NodeReport, Prepared, ProbeResult
+from covey.components.dcm.messages import Prepared
 from covey.components.dcm.settings import MAX_COMMIT_BYTES, MAX_RESOLVERS
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
+from covey.components.interfaces.health import ClusterStatus, Health, MtuMismatch, NodeReport, ProbeResult
 from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import Preflight
 from support.dcm.define_world import node
+from support.status import cluster_status, registry_summary, server_status
 
 REPORT = NodeReport("1.0", 2, 100.0)
 FACTS = PreflightFacts("10.0.0.2:7400", REPORT, REPORT, 0.0, ("10.0.0.2/24",), ("10.0.0.1/24",))
@@ -109,19 +109,16 @@ def health(number: int = 1, **changes: Any) -> Health:
     return msgspec.structs.replace(healthy, **changes)
 
 
-HEALTHY_STATUS = {
-    "quorate": True,
-    "node_state": "online",
-    "registry": {"writable": True, "phase": "writes", "tolerates": 1, "servers": [{"number": 1, "state": "primary"}]},
-}
+def registry(quorate: bool = True, node_state: str = "online", **changes: Any) -> ClusterStatus:
+    summary = registry_summary(tolerates=1) | changes
+    return msgspec.convert(cluster_status(quorate=quorate, node_state=node_state, registry=summary), ClusterStatus)
 
 
-def registry(**changes: Any) -> dict[str, Any]:
-    return {**HEALTHY_STATUS, "registry": {**HEALTHY_STATUS["registry"], **changes}}  # type: ignore[dict-item]
+HEALTHY_STATUS = registry()
 
 
 def doctor_codes(
-    *nodes: Health, status: dict[str, Any] = HEALTHY_STATUS, silent: dict[int, str] | None = None
+    *nodes: Health, status: ClusterStatus = HEALTHY_STATUS, silent: dict[int, str] | None = None
 ) -> list[Any]:
     survey = Survey(1, {1: "n1", 2: "n2", 3: "n3"}, nodes or (health(),), silent or {}, status)
     findings = run_doctor(survey)
@@ -211,12 +208,12 @@ REPORT_WITH_FAILURES = NodeReport(
         ((health(2, crashed={"groups": "why"}),), {}, [("crash", "warning", 2)]),
         ((health(2, plugins=(("gpu", "no library"),)),), {}, [("plugin", "warning", 2)]),
         ((health(2, listens=("b:1",), addresses=("b/8",), port=1),), {}, [("address", "error", 2)]),
-        ((), {"status": {**HEALTHY_STATUS, "quorate": False}}, [("no_quorum", "error", None)]),
+        ((), {"status": registry(quorate=False)}, [("no_quorum", "error", None)]),
         ((), {"status": registry(writable=False)}, [("read_only", "error", None)]),
-        ((), {"status": registry(servers=[{"number": 2, "state": "damaged"}])}, [("server", "error", 2)]),
-        ((), {"status": registry(servers=[{"number": 2, "state": "offline"}])}, [("server", "warning", 2)]),
+        ((), {"status": registry(servers=[server_status(2, "damaged")])}, [("server", "error", 2)]),
+        ((), {"status": registry(servers=[server_status(2, "offline")])}, [("server", "warning", 2)]),
         ((), {"status": registry(tolerates=0)}, [("no_spare", "warning", None)]),
-        ((), {"status": {**HEALTHY_STATUS, "quorate": False, "node_state": "offline"}}, []),
+        ((), {"status": registry(quorate=False, node_state="offline")}, []),
     ],
 )
 def test_the_doctor_reports_the_expected_findings(
@@ -231,19 +228,19 @@ def test_the_doctor_reports_the_expected_findings(
         ("primary follower damaged", ["rebuilt automatically"]),
         ("primary follower offline", ["bring its node back"]),
         # Node 1 is online, so an operator stopped its server.
-        ("offline primary follower", ["covey registry online 1"]),
-        ("follower damaged damaged", ["registry force` on node 1"] * 3),
-        ("offline damaged damaged", ["bring back node 1"] * 3),
+        ("offline primary follower", ["covey registry online n1"]),
+        ("follower damaged damaged", ["registry force` on n1"] * 3),
+        ("offline damaged damaged", ["bring back n1"] * 3),
         ("damaged damaged damaged", ["registry restore"] * 4),
     ],
 )
 def test_the_hint_for_a_registry_server_depends_on_the_other_replicas(states: str, hints: list[str]) -> None:
     servers = [
-        {"number": number, "state": state, "incarnation": [0, 2, 9] if state in ("primary", "follower") else None}
+        server_status(number, state, incarnation=[0, 2, 9] if state in ("primary", "follower") else None)
         for number, state in enumerate(states.split(), 1)
     ]
     has_primary = "primary" in states
-    status = {**registry(servers=servers, writable=has_primary), "quorate": has_primary or "offline" not in states}
+    status = registry(servers=servers, writable=has_primary, quorate=has_primary or "offline" not in states)
     actual = [text.hint for text in run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))]
     assert len(actual) == len(hints) and all(hint in text for hint, text in zip(hints, actual, strict=True)), actual
 
@@ -258,8 +255,8 @@ def test_a_small_disk_is_reported_only_when_it_fills(free: int, used: int, sever
     [({"state": "follower", "disk_full": "no space"}, "free disk space on n3"), ({"state": "offline"}, "first run")],
 )
 def test_the_hint_for_a_lost_quorum_depends_on_its_cause(third: dict[str, str], hint: str) -> None:
-    servers = [{"number": 1, "state": "follower"}, {"number": 2, "state": "offline"}, {"number": 3, **third}]
-    status = {**registry(servers=servers, writable=False), "quorate": False}
+    servers = [server_status(1, "follower"), server_status(2, "offline"), server_status(3, **third)]
+    status = registry(servers=servers, writable=False, quorate=False)
     (finding,) = run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))
     assert finding.hint.startswith(hint)
 

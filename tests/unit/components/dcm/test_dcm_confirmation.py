@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
-from covey.components.dcm.health.checks import Health, Survey, run_doctor
+from covey.components.dcm.health.checks import Survey, run_doctor
 from covey.components.dcm.health.confirmation import confirm_failures
 from covey.components.dcm.health.probes import find_linked_nodes
-from covey.components.dcm.messages import NodeReport, ProbeResult
+from covey.components.interfaces.health import ClusterStatus, Health, NodeReport, ProbeResult
 from covey.errors import Timeout
+from support.status import cluster_status, node_status
 
 
 def health(number: int, failed: int = 0, linked: tuple[int, ...] = ()) -> Health:
@@ -21,12 +23,8 @@ def health(number: int, failed: int = 0, linked: tuple[int, ...] = ()) -> Health
 
 async def diagnose(first: list[Health], later: list[Health], state_of_n3: str = "online") -> list[tuple[str, str]]:
     """Return the findings of node 1. Each of the `later` reports must be requested; other requests time out."""
-    status = {
-        "quorate": True,
-        "node_state": "online",
-        "nodes": [{"number": number, "state": state_of_n3 if number == 3 else "online"} for number in (1, 2, 3)],
-        "registry": {"writable": True, "phase": "writes", "tolerates": 1, "servers": []},
-    }
+    nodes = [node_status(1), node_status(2), node_status(3, state_of_n3)]
+    status = msgspec.convert(cluster_status(nodes), ClusterStatus)
 
     async def query(number: int) -> Health | None:
         assert state_of_n3 == "online", "a node that is down must not delay the result"

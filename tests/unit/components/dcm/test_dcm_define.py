@@ -14,7 +14,6 @@ import msgspec
 import pytest
 from covey.bus.machine import ImpossibleTransition
 from covey.components.dcm.definitions import ClusterDefinition, NodeTable, PendingDefine, Replica, ServerList
-from covey.components.dcm.health.checks import Finding
 from covey.components.dcm.membership import define_coordinator as member
 from covey.components.dcm.membership import define_participant
 from covey.components.dcm.membership.define_validation import DefineRequest, RegistryState
@@ -24,14 +23,13 @@ from covey.components.dcm.messages import (
     Commit,
     Committed,
     Declined,
-    NodeReport,
     Prepare,
     Prepared,
-    ProbeResult,
 )
 from covey.components.dcm.model import node_transactions
 from covey.components.dcm.model.node_transactions import NodeEntry
 from covey.components.dcm.settings import DEFINE_PROBE_RETRY_SECONDS, MAX_CACHED_OUTCOMES
+from covey.components.interfaces.health import Finding, NodeReport, ProbeResult
 from covey.errors import (
     AlreadyDefined,
     CoveyError,
