@@ -9,36 +9,12 @@ from typing import Any, Literal
 import msgspec
 
 from ...errors import UsageError
+from ..interfaces.nodes import ClusterDefinition as ClusterDefinition  # noqa: PLC0414
+from ..interfaces.nodes import NodeDefinition as NodeDefinition  # noqa: PLC0414
+from ..interfaces.nodes import endpoint as endpoint  # noqa: PLC0414
 
 _NAME_PATTERN = re.compile(r"(?!\d+$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
 _ID_PATTERN = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)
-
-
-class ClusterDefinition(msgspec.Struct, frozen=True):
-    """A cluster's name and unique id."""
-
-    name: str
-    id: str
-
-
-class NodeDefinition(msgspec.Struct, frozen=True):
-    """One node of one cluster. `definition_id` is new at every define; addresses are `ADDRESS/PREFIX`."""
-
-    number: int
-    name: str
-    id: str
-    definition_id: str
-    addresses: tuple[str, ...] = ()
-    port: int = 0
-    key: str = ""
-
-    def hosts(self) -> list[str]:
-        """Return every address without its prefix length."""
-        return [address.partition("/")[0] for address in self.addresses]
-
-    def endpoints(self) -> list[str]:
-        """Return `HOST:PORT` of every address, IPv6 in brackets."""
-        return [endpoint(address, self.port) for address in self.addresses]
 
 
 class ServerList(msgspec.Struct, frozen=True):
@@ -188,6 +164,11 @@ class Replica(msgspec.Struct, frozen=True):
     nodes: NodeTable
     networks: NetworkTable = NetworkTable()
 
+    def name_of(self, number: int) -> str:
+        """Return a node's name for a message, or its number if it is unknown."""
+        node = self.nodes.nodes.get(number)
+        return node.name if node else str(number)
+
     def merged_with(self, old: Replica) -> Replica:
         """Return this configuration with the node id of `old`, or `old` if that is newer or another definition."""
         same_definition = self.node.definition_id == old.node.definition_id
@@ -211,12 +192,6 @@ def check_name_not_id(text: str, kind: str) -> str:
     if _ID_PATTERN.fullmatch(text):
         raise UsageError(f"{text!r} looks like an id, so it cannot be a {kind}", "use anything but 32 hex digits")
     return check_name(text, kind)
-
-
-def endpoint(address: str, port: int) -> str:
-    """Return `HOST:PORT` of an address with or without prefix length."""
-    host = address.partition("/")[0]
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def normalize_endpoint(text: str, default_port: int) -> str:
