@@ -10,18 +10,15 @@ from ..bus.rpc.client import Client
 from ..errors import CoveyError, KeyNotFound, NoVerb, Refused
 from .registry.client import read_all
 
-FEATURES = ("controllers", "resources", "quota", "webhooks", "backups")
-"""The stored settings that this version supports and a release does not."""
-
 FEATURES_PREFIX = "/features/"
 """Each node stores its features here under its number, for the times when it does not respond."""
 
 QUERY_TIMEOUT_SECONDS = 3.0
 
 
-async def advertise_features(bus: Client, node: int, definition_id: str) -> None:
+async def advertise_features(bus: Client, node: int, definition_id: str, features: list[str]) -> None:
     """Store this node's features, unless the registry has them."""
-    key, value = f"{FEATURES_PREFIX}{node}", {"definition_id": definition_id, "features": list(FEATURES)}
+    key, value = f"{FEATURES_PREFIX}{node}", {"definition_id": definition_id, "features": features}
     try:
         stored = (await bus.call("registry", "get", key=key))["value"]
     except KeyNotFound:

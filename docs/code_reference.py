@@ -16,19 +16,8 @@ import covey.testing
 from covey.bus.messages import Role
 from covey.bus.rpc.service import Verb
 from covey.plugins import hookspecs
+from covey.plugins.manager import PluginManager
 from markup import code, prose, table
-
-SERVICES = {
-    "registry": "covey.components.registry",
-    "resources": "covey.components.resources",
-    "groups": "covey.components.groups",
-    "liveness": "covey.components.liveness",
-    "failover": "covey.components.failover",
-    "backups": "covey.components.backups",
-    "dcm": "covey.components.dcm",
-    "bus": "covey.bus",
-}
-"""The package that implements the RPC methods of each service."""
 
 
 def pages() -> Iterator[tuple[str, str]]:
@@ -143,22 +132,43 @@ def hooks() -> Iterator[str]:
 
 
 def services() -> Iterator[str]:
-    """Yield the RPC methods of the built-in services, except those reserved for components."""
+    """Yield the RPC methods of the bus and the components, except those reserved for components."""
     yield from ("# Services", "", "Call these RPC methods with `bus.call(SERVICE, METHOD, ...)`.", "")
-    for service, package in SERVICES.items():
+    packages = {component.name: package_of(component) for component in installed_components()}
+    for service, package in (packages | {"bus": "covey.bus"}).items():
         yield from (f"## {service}", "")
         verbs = [verb for verb in _verbs(package) if verb.role < Role.COMPONENT]
         rows = ((f"`{verb.usage()}`", verb.role.name.lower(), prose(verb.summary)) for verb in verbs)
         yield from table(("Method", "Required role", "Description"), rows)
 
 
+def installed_components() -> list[covey.Component]:
+    """Return the declarations of all installed components."""
+    plugins = PluginManager()
+    plugins.load("covey.components")
+    return [component for _, component in plugins.call("covey_component")]
+
+
+def package_of(component: covey.Component) -> str:
+    """Return the package that has a component's `main`, or its module if that is in no package."""
+    module = import_module(component.main.partition(":")[0])
+    return module.__package__ or module.__name__
+
+
+def classes_in(package: str) -> Iterator[type]:
+    """Yield the classes that a package and its modules define."""
+    modules = pkgutil.walk_packages(getattr(import_module(package), "__path__", ()), f"{package}.")
+    for name in (package, *(module.name for module in modules if not module.name.endswith("__main__"))):
+        yield from (
+            cls for cls in vars(import_module(name)).values() if inspect.isclass(cls) and cls.__module__ == name
+        )
+
+
 def _verbs(package: str) -> Iterator[Verb]:
-    for module in pkgutil.walk_packages(import_module(package).__path__, f"{package}."):
-        for cls in vars(import_module(module.name)).values():
-            if inspect.isclass(cls) and cls.__module__ == module.name:
-                for name, function in list(vars(cls).items()):
-                    if hasattr(function, "__covey_role__"):
-                        yield Verb(name, getattr(object.__new__(cls), name), function.__covey_role__)
+    for cls in classes_in(package):
+        for name, function in list(vars(cls).items()):
+            if hasattr(function, "__covey_role__"):
+                yield Verb(name, getattr(object.__new__(cls), name), function.__covey_role__)
 
 
 def messages(module_name: str, level: str = "##") -> str:

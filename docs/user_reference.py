@@ -9,15 +9,14 @@ from typing import Any
 import click
 import covey
 import yaml
+from code_reference import classes_in, installed_components, package_of
 from covey.cli.core.command_types import Command
 from covey.cli.core.options import GlobalOption
 from covey.cli.diagnostics import explain
 from covey.cli.lab.scenario import Scenario
 from covey.cli.registry.file_formats import Transaction
 from covey.cli.root import COMMANDS, root
-from covey.components.backups.section import ScheduleEntry
 from covey.components.dcm.move.balance_file import BalanceFile
-from covey.components.failover.definition import ServiceEntry
 from covey.config import node_schema
 from covey.config.conditions import ConditionsFile
 from covey.controllers.builtin.exec.description import ExecFile
@@ -101,7 +100,7 @@ def codes() -> Iterator[str]:
     """Yield the exit codes and error codes."""
     yield from ("# Errors and exit codes", "", "`covey explain CODE` prints these descriptions offline.", "")
     yield from table(("Exit code", "Meaning"), ((f"`{number}`", text) for number, text in EXIT_CODES.items()))
-    entries = [entry for code, entry in explain.entries().items() if "." in code]
+    entries = [entry for code, entry in explain.entries(explain.installed_findings()).items() if "." in code]
     for namespace in dict.fromkeys(entry["code"].partition(".")[0] for entry in entries):
         yield from (f"## {namespace}", "")
         rows = (entry for entry in entries if entry["code"].startswith(f"{namespace}."))
@@ -140,16 +139,7 @@ def files() -> Iterator[str]:
             "Read by `covey condition define FILE`. See [Conditions and responses](../conditions.md).",
             _fields(ConditionsFile.model_json_schema()),
         ),
-        (
-            "Failover service",
-            "An entry of `failover`, read by `covey failover define FILE`. See [Failover](../failover.md).",
-            _fields(ServiceEntry.model_json_schema()),
-        ),
-        (
-            "Backup schedule",
-            "An entry of `backups` in the cluster file. See [Backups](../backups.md).",
-            _fields(ScheduleEntry.model_json_schema()),
-        ),
+        *_component_sections(),
         (
             "Node pools",
             "Read by `covey cluster balance FILE`. See [Clusters](../clusters.md).",
@@ -164,6 +154,16 @@ def files() -> Iterator[str]:
     ):
         yield from (f"## {title}", "", introduction, "")
         yield from table(("Key", "Description"), ((f"`{path}`", text) for path, text in keys))
+
+
+def _component_sections() -> Iterator[tuple[str, str, Iterator[tuple[str, str]]]]:
+    """Yield the title, introduction and keys of each section that a component adds to the cluster file."""
+    for component in installed_components():
+        link = f" See [{component.name}]({component.manual})." if component.manual else ""
+        for cls in classes_in(package_of(component)):
+            if issubclass(cls, covey.Section) and hasattr(cls, "entry"):
+                introduction = f"An entry of `{cls.name}` in the cluster file.{link}"
+                yield f"Section `{cls.name}`", introduction, _fields(cls.entry.model_json_schema())
 
 
 def _controller_options() -> Iterator[tuple[str, str]]:

@@ -32,6 +32,14 @@ class Component:
 
     With a registry prefix as `on_demand`, it has no process until a key exists under that prefix, a cluster file has
     its section, `dcm.component_wake` is called, or the node file lists it.
+
+    `features` names what this version can do and an earlier one could not, for `covey.require_feature`. Each is the
+    component's name, or starts with that name and a dot. `findings` maps the codes of its findings, which start with
+    `doctor.`, to the texts that `covey explain` prints. While a registry key exists under one of the prefixes `in_use`,
+    the component is expected to report, so its findings are unknown rather than resolved if it does not.
+
+    `public_settings` are the paths in its sections of the cluster file whose values a support bundle shows, such as
+    `greetings.*.every,text`. Each covers everything below it. The generated reference links to `manual`.
     """
 
     name: str
@@ -44,6 +52,11 @@ class Component:
     start_timeout: float | None = None
     stop_timeout: float = 5.0
     on_demand: str = ""
+    features: tuple[str, ...] = ()
+    findings: dict[str, str] = field(default_factory=dict)
+    in_use: tuple[str, ...] = ()
+    public_settings: tuple[str, ...] = ()
+    manual: str = ""
 
 
 @dataclass(frozen=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Mapping
 from typing import Any
 
 import click
@@ -14,9 +15,11 @@ from ..core.command_types import standalone_command
 from ..core.output import Block, Table, to_json
 from ..core.session import print_local_result
 
+FINDINGS_EXIT_CODE = 3
 
-def entries() -> dict[str, dict[str, Any]]:
-    """Return all explanations by code."""
+
+def entries(component_findings: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+    """Return the explanations by code. A component cannot replace one of covey's own."""
     explanations: dict[str, dict[str, Any]] = {}
     for code, error_class in errors.by_code.items():
         explanations[code] = {
@@ -24,21 +27,35 @@ def entries() -> dict[str, dict[str, Any]]:
             "exit_code": error_class.exit_code,
             "meaning": inspect.cleandoc(error_class.__doc__ or ""),
         }
-    for code, meaning in FINDINGS.items():
+    for code, meaning in (*FINDINGS.items(), *component_findings.items()):
         explanations.setdefault(
-            code, {"code": code, "exit_code": 3 if code.startswith("doctor.") else 10, "meaning": meaning}
+            code,
+            {"code": code, "exit_code": FINDINGS_EXIT_CODE if code.startswith("doctor.") else 10, "meaning": meaning},
         )
     for number, meaning in errors.EXIT_CODES.items():
         explanations[str(number)] = {"code": str(number), "exit_code": number, "meaning": meaning}
     return explanations
 
 
+def installed_findings() -> dict[str, str]:
+    """Return the finding codes that the installed components declare, with their texts."""
+    import asyncio
+
+    from ...components.dcm.hosting.inspector import inspect_installed
+
+    components = asyncio.run(inspect_installed())
+    return {code: text for component in reversed(components) for code, text in component.findings.items()}
+
+
+def _complete_code(_context: click.Context, _parameter: click.Parameter, prefix: str) -> list[str]:
+    known = entries(installed_findings() if prefix.startswith("doctor.") else {})
+    return [code for code in known if code.startswith(prefix)]
+
+
 @standalone_command(
     "explain", examples=["covey explain registry.read_only", "covey explain 6", "covey explain covey/node.ls/1"]
 )
-@click.argument(
-    "code", required=False, shell_complete=lambda _, __, prefix: [c for c in entries() if c.startswith(prefix)]
-)
+@click.argument("code", required=False, shell_complete=_complete_code)
 def command(code: str | None) -> int:
     """Explain an error code, an exit code or a JSON output schema.
 
@@ -47,15 +64,18 @@ def command(code: str | None) -> int:
     Pass the `schema` field of -o json output, such as covey/node.ls/1 or covey/error/1, to print its JSON Schema. Later
     releases may add fields, so validate output against the schemas of the release that produced it.
     """
-    known = entries()
     if code is None:
-        return print_local_result(list(known.values()), _render_list)
+        return print_local_result(list(entries(installed_findings()).values()), _render_list)
     key = code.strip("[]")
     if key.startswith("covey/"):
         from ..core.schemas import schemas
 
         entry = _look_up(schemas(), key, "schema")
         return print_local_result(entry, lambda schema: [to_json(schema, indent=2)])
+    known = entries({})
+    # The components are loaded only if the code may be theirs, or if their codes are listed.
+    if key not in known or key == str(FINDINGS_EXIT_CODE):
+        known = entries(installed_findings())
     entry = _look_up(known, key, "error or exit code")
     if key.isdecimal():
         entry = {**entry, "errors": sorted(c for c, e in known.items() if "." in c and e["exit_code"] == int(key))}

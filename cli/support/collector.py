@@ -14,9 +14,12 @@ import msgspec
 
 from ...bus.capture.record import Record
 from ...components.dcm.health.probes import stopped_node_findings
+from ...components.dcm.hosting.declaration import contributions_of
 from ...components.dcm.hosting.inspector import run_on_daemon_thread
+from ...components.dcm.hosting.loading import shipped_components
 from ...components.dcm.support.node_report import NodeReport, describe_failure, read_node
-from ...components.dcm.support.settings import CLUSTER_FILE, NODE_FILE, redact_settings
+from ...components.dcm.support.settings import NODE_FILE, cluster_file_paths, redact_settings
+from ...components.interfaces.dcm import call_dcm
 from ...errors import Denied, NoService, NotFound, NoVerb, WrongCluster
 from ..config.daemon_view import as_daemon
 from ..core.options import Settings
@@ -246,7 +249,12 @@ class Collector:
             bundle.not_searched_for.append(f"values under /app/ ({bundle.redactor.clean(bundle.missing.pop(name))})")
 
     async def _cluster_file(self) -> Any:
-        return redact_settings(await self._call(None, "dcm", "cluster_dump"), CLUSTER_FILE, self._bundle.redactor)
+        dcm = call_dcm((await self._connections.session(True, CALL_TIMEOUT_SECONDS)).bus, timeout=CALL_TIMEOUT_SECONDS)
+        try:
+            components = await dcm.contributions()
+        except NoVerb:  # The daemon has not been restarted since the upgrade.
+            components = [contributions_of(component) for component in shipped_components()]
+        return redact_settings(await dcm.cluster_dump(), cluster_file_paths(components), self._bundle.redactor)
 
     async def _component_settings(self, target: int | None) -> Any:
         """Return the part of a node's settings that its components get."""

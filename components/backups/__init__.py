@@ -10,6 +10,15 @@ import covey
 
 SCHEDULES_PREFIX = "/backups/"
 
+FINDINGS = {
+    "doctor.backup_failing": "A node's last attempt at a scheduled backup failed. It keeps retrying, and deletes no "
+    "older backup meanwhile. Fix the cause that the message gives.",
+    "doctor.backup_overdue": "No node that responds has a verified backup from the schedule's last interval. See "
+    "`covey registry backups`.",
+    "doctor.backup_single_copy": "Only one node is known to have a current backup, which would be lost with that host. "
+    "See `covey registry backups`.",
+}
+
 
 @covey.hookimpl
 def covey_component() -> covey.Component:
@@ -22,4 +31,9 @@ def covey_component() -> covey.Component:
         offers={"backups": needs, "section.backups": needs, "doctor.backups": needs},
         data=("dcm", "registry"),
         on_demand=SCHEDULES_PREFIX,
+        features=("backups",),
+        findings=FINDINGS,
+        in_use=(SCHEDULES_PREFIX,),
+        public_settings=("backups",),
+        manual="../backups.md",
     )

@@ -108,7 +108,7 @@ async def main(context: DcmContext) -> None:
     networks = NetworkHandlers(rpc, watcher, host.graphs, history.commit)
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
-    features = FeatureHandlers(rpc)
+    features = FeatureHandlers(rpc, host)
     drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins))
     shared = ControllerSettingsHandlers(rpc, plugins, reload)
     files: ClusterFileHandlers = ClusterFileHandlers(
@@ -156,7 +156,7 @@ async def main(context: DcmContext) -> None:
             relocator.run(),
             adapters.run(),
             shared.follow_cluster(),
-            features.advertise_at_each_join(),
+            features.advertise(),
             reload.reload_on_request(context.spawner.reload),
             Enroller(rpc, enrolment, definer).run(),
         )

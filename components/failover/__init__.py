@@ -7,6 +7,28 @@ from __future__ import annotations
 
 import covey
 
+FEATURE = "failover.2"
+"""Version 2 of the registry values, whose fields an older node would drop or ignore."""
+
+FINDINGS = {
+    "doctor.failover_blocked": "A failover service could not be stopped, so no node starts it. Stop its resources on "
+    "that node, then run `covey failover clear NAME`.",
+    "doctor.failover_degraded": "A failover service has failed on a node, no other node can take it over, or it was "
+    "undefined and may still be active. See `covey failover why NAME`.",
+    "doctor.failover_down": "No node is known to run a failover service. See `covey failover why NAME`.",
+    "doctor.failover_paused": "A failover service is neither monitored nor moved. Run `covey failover resume NAME`.",
+    "doctor.failover_pending_restart": "A failover service runs with settings or controller code that have changed "
+    "since it started. They apply at its next start.",
+    "doctor.failover_slow_stop": "A failover service took longer to stop than its `stop_timeout`, so in a partition it "
+    "would be killed before it has shut down. Raise `stop_timeout`.",
+    "doctor.failover_standby": "A node runs no failover services. Run `covey failover unstandby NODE`.",
+    "doctor.failover_stopped": "An operator has stopped a failover service. Run `covey failover start NAME`.",
+    "doctor.failover_unprotected": "A node cannot enforce the stop of a failover service: it has no way to kill it, no "
+    "watchdog and no fence command. If the stop hangs during a partition, the service runs on two nodes.",
+    "doctor.failover_unsafe": "A resource of a failover service can be active without covey knowing, for example "
+    "because systemd starts it at boot, or the node's watchdog does not protect it.",
+}
+
 
 @covey.hookimpl
 def covey_component() -> covey.Component:
@@ -21,4 +43,13 @@ def covey_component() -> covey.Component:
         options="covey.components.failover.options:Options",
         stop_timeout=10.0,
         on_demand="/failover/",
+        features=(FEATURE,),
+        findings=FINDINGS,
+        in_use=("/failover/services/", "/failover/state/"),
+        public_settings=(
+            "failover.*.nodes,requires,stop_timeout,lease,monitor,failures,restarts,failure_window,fence_timeout",
+            "failover.*.resources.*.class,key",
+            "failover.*.fence.0",
+        ),
+        manual="../failover.md",
     )

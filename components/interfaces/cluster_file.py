@@ -131,8 +131,18 @@ class SettingsStatus(Result, frozen=True):
     not_installed: list[str]
 
 
+class Contributions(Result, frozen=True):
+    """What a component adds to covey's own functions. `covey.Component` describes the fields."""
+
+    name: str
+    features: tuple[str, ...] = ()
+    findings: dict[str, str] = {}
+    in_use: tuple[str, ...] = ()
+    public_settings: tuple[str, ...] = ()
+
+
 class ClusterFileMethods(Protocol):
-    """The handlers are in `components/dcm/cluster_file/`, except for the last two."""
+    """The handlers are in `components/dcm/cluster_file/`, except for the last three."""
 
     # apply.py
     async def cluster_apply(
@@ -160,3 +170,4 @@ class ClusterFileMethods(Protocol):
     # components/dcm/rpc/features.py
     async def version(self) -> str: ...
     async def features(self) -> list[str]: ...
+    async def contributions(self) -> list[Contributions]: ...

@@ -27,6 +27,7 @@ def covey_component() -> Component:
             "registry.reads": (),
             "registry.writes": ("registry.log", "groups"),
         },
+        features=("quota",),
     )
 
 

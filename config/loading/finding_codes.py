@@ -1,4 +1,4 @@
-"""Finding codes and their `covey explain` texts. Exception codes are in `covey.errors`."""
+"""Finding codes and their `covey explain` texts. Those of exceptions and plugin components are declared with them."""
 
 from __future__ import annotations
 
@@ -194,28 +194,6 @@ FINDINGS: dict[str, str] = {
     "that has a new address updates its definition by itself once it reaches a majority of the registry servers.",
     "doctor.crash": "A component or controller crashed since the node joined. It restarts automatically. See the log "
     "and `core/` for the cause.",
-    "doctor.backup_failing": "A node's last attempt at a scheduled backup failed. It keeps retrying, and deletes no "
-    "older backup meanwhile. Fix the cause that the message gives.",
-    "doctor.backup_overdue": "No node that responds has a verified backup from the schedule's last interval. See "
-    "`covey registry backups`.",
-    "doctor.backup_single_copy": "Only one node is known to have a current backup, which would be lost with that host. "
-    "See `covey registry backups`.",
-    "doctor.failover_blocked": "A failover service could not be stopped, so no node starts it. Stop its resources on "
-    "that node, then run `covey failover clear NAME`.",
-    "doctor.failover_degraded": "A failover service has failed on a node, no other node can take it over, or it was "
-    "undefined and may still be active. See `covey failover why NAME`.",
-    "doctor.failover_down": "No node is known to run a failover service. See `covey failover why NAME`.",
-    "doctor.failover_paused": "A failover service is neither monitored nor moved. Run `covey failover resume NAME`.",
-    "doctor.failover_pending_restart": "A failover service runs with settings or controller code that have changed "
-    "since it started. They apply at its next start.",
-    "doctor.failover_slow_stop": "A failover service took longer to stop than its `stop_timeout`, so in a partition it "
-    "would be killed before it has shut down. Raise `stop_timeout`.",
-    "doctor.failover_standby": "A node runs no failover services. Run `covey failover unstandby NODE`.",
-    "doctor.failover_stopped": "An operator has stopped a failover service. Run `covey failover start NAME`.",
-    "doctor.failover_unprotected": "A node cannot enforce the stop of a failover service: it has no way to kill it, no "
-    "watchdog and no fence command. If the stop hangs during a partition, the service runs on two nodes.",
-    "doctor.failover_unsafe": "A resource of a failover service can be active without covey knowing, for example "
-    "because systemd starts it at boot, or the node's watchdog does not protect it.",
     "doctor.plugin": "A plugin is not running on a node. Run `covey plugin why NAME` on that node for details.",
     "doctor.condition": "A condition cannot be evaluated, so it would not fire. `covey condition show NAME` says why.",
     "doctor.delivery": "A response fails or lacks a file, so alerts may reach nobody. See `covey response show`.",

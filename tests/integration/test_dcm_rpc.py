@@ -14,6 +14,7 @@ from covey.testing import Cluster, running_cluster
 
 ROLES = {
     "look": """
+        contributions
         features version settings_status readiness
         stop_extensions
         address_ls called cluster_ls cluster_places cluster_status components definition_gone describe doctor

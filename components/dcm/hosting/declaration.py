@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from ....plugins.hookspecs import Component
+from ...interfaces.cluster_file import Contributions
 
 COMPONENTS_GROUP = "covey.components"
 
@@ -24,6 +25,10 @@ class Declaration(msgspec.Struct, frozen=True):
     start_timeout: float | None = None
     stop_timeout: float = 5.0
     on_demand: str = ""
+    features: tuple[str, ...] = ()
+    findings: dict[str, str] = {}
+    in_use: tuple[str, ...] = ()
+    public_settings: tuple[str, ...] = ()
 
     @property
     def needs(self) -> set[str]:
@@ -43,6 +48,11 @@ class Inspection(msgspec.Struct, frozen=True):
     detail: str = ""
     incompatible: bool = False
     invalid_options: bool = False
+
+
+def contributions_of(component: Component | Declaration) -> Contributions:
+    """Return the part of a declaration that other processes need."""
+    return msgspec.convert(component, Contributions, from_attributes=True)
 
 
 def unmet_dependencies(

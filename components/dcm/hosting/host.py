@@ -15,15 +15,16 @@ from ....errors import CoveyError, NotFound
 from ....plugins import debugger
 from ....plugins.discovery import Candidate
 from ....plugins.hookspecs import Component
+from ...interfaces.cluster_file import Contributions
 from ..lifecycle.driver import JOINED_STATES, Daemon
 from ..model import dependencies
 from ..node import lifecycle_events
 from ..node.plugin_status import PluginList, PluginReport
 from ..node.state import LocalNode
-from .declaration import Declaration, Inspection
+from .declaration import Declaration, Inspection, contributions_of
 from .demand import has_key, wait_for_key
 from .inspector import ThreadInspector, inspect_in_new_process
-from .loading import InspectionRequest
+from .loading import InspectionRequest, shipped_components
 from .machine import Effect, Failure, HostMachine, Inspect, PluginSettings, Start, Stop
 
 log = logging.getLogger(__name__)
@@ -108,6 +109,23 @@ class ComponentHost:
     def dormant(self) -> dict[str, Declaration]:
         """Return the components that start on demand and have not been needed yet, by plugin."""
         return {plugin: hosted.declared for plugin, hosted in self.machine.plugins.items() if hosted.dormant}
+
+    def contributions(self) -> list[Contributions]:
+        """Return those of covey's own components, even if they are blocked, and of the plugins that have loaded."""
+        by_name = {component.name: contributions_of(component) for component in shipped_components()}
+        for hosted in self.machine.plugins.values():
+            if declaration := hosted.inspection.declaration:
+                by_name.setdefault(declaration.name, contributions_of(declaration))
+        return list(by_name.values())
+
+    async def loaded(self, seconds: float | None = None) -> None:
+        """Wait up to `seconds` until no plugin is being inspected."""
+        plugins = self.machine.plugins
+        await self._changed.until(lambda: all(hosted.phase != "inspecting" for hosted in plugins.values()), seconds)
+
+    async def wait_for_change(self) -> None:
+        """Wait until the state of the node or of a plugin component may have changed."""
+        await self._changed.wait()
 
     def wake(self, plugin: str) -> None:
         """Let a dormant component start."""

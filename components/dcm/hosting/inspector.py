@@ -20,9 +20,11 @@ import msgspec
 
 from ....bus.threads import thread_policy
 from ....errors import PluginError
+from ....plugins.manager import PluginManager
+from ...interfaces.cluster_file import Contributions
 from ..settings import INSPECT_TIMEOUT_SECONDS
-from .declaration import Inspection
-from .loading import InspectionRequest, inspect_plugin
+from .declaration import COMPONENTS_GROUP, Inspection, contributions_of
+from .loading import InspectionRequest, inspect_plugin, shipped_components
 
 T = TypeVar("T")
 Request = TypeVar("Request")
@@ -36,6 +38,14 @@ async def inspect_in_new_process(request: InspectionRequest) -> Inspection:
         return await call_in_new_process(inspect_plugin, request)
     except PluginError as error:
         return Inspection(problem=error.message)
+
+
+async def inspect_installed() -> list[Contributions]:
+    """Return what the installed components contribute, starting with covey's own. One that fails to load is omitted."""
+    plugins = [candidate.name for candidate in PluginManager().loadable(COMPONENTS_GROUP) if not candidate.shipped]
+    inspections = await asyncio.gather(*(inspect_in_new_process(InspectionRequest(plugin)) for plugin in plugins))
+    declarations = [inspection.declaration for inspection in inspections if inspection.declaration]
+    return [*map(contributions_of, shipped_components()), *map(contributions_of, declarations)]
 
 
 async def call_in_new_process(function: Callable[[Request], T], request: Request) -> T:

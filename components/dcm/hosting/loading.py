@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Collection, Mapping
+from functools import cache
 from pkgutil import resolve_name
 from typing import Any
 
@@ -15,10 +16,13 @@ from ....plugins.discovery import CORE, RESERVED, RESERVED_PREFIXES
 from ....plugins.hookspecs import Component
 from ....plugins.manager import PluginManager
 from ....plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
+from ...sections.plan import BUILT_IN_SECTIONS, FUNCTION
 from ..settings import MAX_PLUGIN_STOP_SECONDS
 from .declaration import COMPONENTS_GROUP, Declaration, Inspection
 
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+_FINDING_PATTERN = re.compile(r"doctor\.[\w.-]+")
+_SETTING_PATTERN = re.compile(r"[\w-]+(\.[\w*,-]+)*")
 _TARGET_PATTERN = re.compile(r"[\w.]+:[\w.]+")
 
 
@@ -64,6 +68,14 @@ def inspect_plugin(request: InspectionRequest) -> Inspection:
     return inspection
 
 
+@cache
+def shipped_components() -> tuple[Component, ...]:
+    """Return the declarations of covey's own components. No other plugin is imported."""
+    plugins = PluginManager(safe=True)
+    plugins.load(COMPONENTS_GROUP)
+    return tuple(component for _, component in plugins.call("covey_component"))
+
+
 def read_declaration(plugin: str, wrappers: Collection[str] = ()) -> Inspection:
     """Import a plugin and call its hook, inside the wrappers of the named hook plugins."""
     plugins = PluginManager()
@@ -105,7 +117,27 @@ def _validate_declaration(component: Component) -> Declaration:
         raise ValueError("start_timeout must be above 0 and at most 86400 seconds")
     if not 0 < declaration.stop_timeout <= MAX_PLUGIN_STOP_SECONDS:
         raise ValueError(f"stop_timeout must be above 0 and at most {MAX_PLUGIN_STOP_SECONDS:g} seconds")
+    _validate_contributions(declaration)
     return declaration
+
+
+def _validate_contributions(declaration: Declaration) -> None:
+    """A component must not claim another's feature, or reveal another's settings."""
+    name = declaration.name
+    for feature in declaration.features:
+        if feature != name and not feature.startswith(f"{name}."):
+            raise ValueError(f"the feature {feature!r} must be {name!r} or start with '{name}.'")
+    for code, text in declaration.findings.items():
+        if not _FINDING_PATTERN.fullmatch(code) or not text.strip():
+            raise ValueError(f"the finding {code!r} needs a code of the form doctor.NAME, and a text")
+    for prefix in declaration.in_use:
+        if not prefix.startswith("/"):
+            raise ValueError(f"in_use must list registry prefixes, which start with '/', not {prefix!r}")
+    for path in declaration.public_settings:
+        section = path.partition(".")[0]
+        is_own = FUNCTION + section in declaration.offers and section not in BUILT_IN_SECTIONS
+        if not is_own or not _SETTING_PATTERN.fullmatch(path):
+            raise ValueError(f"the public setting {path!r} must be a path in a section that the component offers")
 
 
 def load_options_model(declaration: Declaration) -> Any:

@@ -1,4 +1,4 @@
-"""Tells other nodes which version this node runs, and which stored settings it supports."""
+"""Tells other nodes which version this node runs, and what its components declare."""
 
 from __future__ import annotations
 
@@ -8,17 +8,23 @@ from .... import __version__
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.service import verb
 from ....errors import CoveyError
-from ...features import FEATURES, advertise_features
+from ...features import advertise_features
+from ...interfaces.cluster_file import Contributions
+from ..hosting.host import ComponentHost
 from ..settings import WATCH_BACKOFF_SECONDS
 from .context import RpcContext
 
 log = logging.getLogger(__name__)
 
+LOAD_WAIT_SECONDS = 2.0
+"""How long a request waits for plugins that are loading. It is less than `require_feature` waits for a node."""
+
 
 class FeatureHandlers:
-    """Reports this node's features on request, and stores them at each join."""
+    """Reports this node's features on request, and keeps a copy in the registry."""
 
-    def __init__(self, rpc: RpcContext) -> None:
+    def __init__(self, rpc: RpcContext, host: ComponentHost) -> None:
+        self._host = host
         self._local_node = rpc.local_node
         self._daemon = rpc.daemon
 
@@ -28,22 +34,36 @@ class FeatureHandlers:
         return __version__
 
     @verb()
-    def features(self) -> list[str]:
-        """Return the names of the stored settings that this node supports and a release does not."""
-        return list(FEATURES)
+    async def features(self) -> list[str]:
+        """Return the features that this node's components declare."""
+        await self._host.loaded(LOAD_WAIT_SECONDS)
+        return self._declared_features()
 
-    async def advertise_at_each_join(self) -> None:
-        """Run until cancelled."""
-        machine, retry, advertised_boot = self._daemon.machine, RetryDelay(*WATCH_BACKOFF_SECONDS), ""
+    @verb()
+    async def contributions(self) -> list[Contributions]:
+        """Return the features, finding codes and public settings of each component."""
+        await self._host.loaded(LOAD_WAIT_SECONDS)
+        return self._host.contributions()
+
+    async def advertise(self) -> None:
+        """Store the features at each join, and when a plugin changes them, until cancelled."""
+        machine, retry = self._daemon.machine, RetryDelay(*WATCH_BACKOFF_SECONDS)
+        advertised: tuple[str, list[str]] | None = None
         while True:
-            while machine.state not in ("configuring", "online") or machine.boot_id == advertised_boot:
-                await self._daemon.wait_for_change()
-            boot_id, node = machine.boot_id, self._local_node.require_replica().node
+            await self._host.loaded()
+            boot_id, features = machine.boot_id, self._declared_features()
+            if machine.state not in ("configuring", "online") or (boot_id, features) == advertised:
+                await self._host.wait_for_change()
+                continue
+            node = self._local_node.require_replica().node
             try:
-                await advertise_features(self._local_node.bus, node.number, node.definition_id)
+                await advertise_features(self._local_node.bus, node.number, node.definition_id, features)
             except CoveyError as error:
                 log.debug("cannot advertise this node's features: %s", error)
                 await retry.wait()
             else:
-                advertised_boot = boot_id
+                advertised = boot_id, features
                 retry.reset()
+
+    def _declared_features(self) -> list[str]:
+        return sorted({feature for component in self._host.contributions() for feature in component.features})

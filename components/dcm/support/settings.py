@@ -1,15 +1,16 @@
 """The settings that a support bundle shows. Of any other, it shows only the name.
 
 A path has one pattern per key or list index, and covers everything below it. A new setting is withheld until it is
-listed here.
+listed here or, for a plugin component, in its `public_settings`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ....config.known_secrets import REDACTED
+from ...interfaces.cluster_file import Contributions
 from .redactor import Redactor
 
 Path = tuple[str, ...]
@@ -31,14 +32,17 @@ NODE_FILE = _paths(f"""
     isolation liveness {_CONTROLLERS}
 """)
 
-CLUSTER_FILE = _paths(f"""
-    covey networks subnets conditions backups {_CONTROLLERS}
+_CORE_SECTIONS = _paths(f"""
+    covey networks subnets conditions {_CONTROLLERS}
     resources.*.class,nodes,drift
-    failover.*.nodes,requires,stop_timeout,lease,monitor,failures,restarts,failure_window,fence_timeout
-    failover.*.resources.*.class,key failover.*.fence.0
     responses.*.event,log,on,days,hours,deadline,summary,repeat,retry_for responses.*.command.0
     responses.*.webhook.content_type,escape,format,ca_file responses.*.webhook.url.file
 """)
+
+
+def cluster_file_paths(components: Iterable[Contributions]) -> tuple[Path, ...]:
+    """Return the settings of the cluster file that are shown."""
+    return _CORE_SECTIONS + _paths(" ".join(path for each in components for path in each.public_settings))
 
 
 def redact_settings(value: Any, shown: Sequence[Path], redactor: Redactor, path: Path = ()) -> Any:

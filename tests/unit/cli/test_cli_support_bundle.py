@@ -11,9 +11,11 @@ from typing import Any
 
 import pytest
 from covey.cli.support import archive
+from covey.components.dcm.hosting.declaration import contributions_of
+from covey.components.dcm.hosting.loading import shipped_components
 from covey.components.dcm.model.join_token import Token
 from covey.components.dcm.support.redactor import Redactor
-from covey.components.dcm.support.settings import CLUSTER_FILE, redact_settings
+from covey.components.dcm.support.settings import cluster_file_paths, redact_settings
 from covey.testing import Answer, run_covey
 from support.nodes.bundles import OpenedBundle
 
@@ -171,4 +173,5 @@ def test_parts_of_a_withheld_value_are_found_and_covey_s_own_words_are_kept() ->
 )
 def test_a_cluster_setting_that_is_not_listed_shows_only_its_name(settings: dict[str, Any]) -> None:
     expected = json.loads(json.dumps(settings).replace("SECRET", "<redacted>"))
-    assert redact_settings(settings, CLUSTER_FILE, Redactor()) == expected
+    shown = cluster_file_paths(map(contributions_of, shipped_components()))
+    assert redact_settings(settings, shown, Redactor()) == expected
