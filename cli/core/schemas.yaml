@@ -264,7 +264,7 @@ answers:
       workers: [{party: text, concurrency~: int, active: int, requests: int}]}],
     sessions: [&session {peer: text, up: bool, waiting: int, messages_out: int, bytes_out: int, messages_in: int,
       bytes_in: int, resent: int, duplicates: int, gaps: int, refused: int, lost: int, resumed: int, downs: int,
-      malformed: int, last_reason: text, rtt: number}],
+      malformed: int, last_reason: text, rtt: number, (node_name): text}],
     links: [{<<: *session, addresses: [text], address: text, state: text, calm: bool}]}
   log.audit: [{node~: int, at: time, who: text, uid~: int, what: text, outcome: text, (with): {<name>: any}}]
   log.show: [&line {node~: int, at: time, component: text, level: text, message: text, logger: text, (cause): text,
@@ -276,7 +276,7 @@ answers:
     text: text, dot: text, ready: [text], running: [text], waiting: *needs, crashed: {<process>: text}}
   call: any
   publish: {topic: text}
-  ping: {service: text, node: int, rtt_ms: [number], route: [text], lost: {<broker>: {<what>: int}}}
+  ping: {service: text, node: int, rtt_ms: [number], route: [text], lost: {<broker>: {<what>: int}}, (node_name): text}
   tap --explain: &filter {broker: {by_header: [text], by_message: [text], sample: int}, here: [text]}
   tap.read --explain: *filter
   tap.hist: [{topic: text, count: int, errors: int, unanswered: int, p50_ms~: number, p90_ms~: number, p99_ms~: number,
@@ -333,11 +333,11 @@ lines:
   tap: &message {at: time, node: int, direction: in|out, kind: request|reply|error|event|control, source: text,
     destination: text, topic: text, id: int, cause: text, size: int, (skew_ms): number, (body): any,
     (classes): {<class>: int}, (undecodable): text, (binary): *binary, (lost): int, (latency_ms): number,
-    (gap): &gap {node: int, since: time, until: time, reason: text, counted: bool}}
+    (gap): &gap {node: int, since: time, until: time, reason: text, counted: bool, (node_name): text}, (node_name): text}
   tap --pairs: &pair {<<: [*message, &answered {(late): bool, (answer_size): int,
     (answer_body): any}], answer: &how reply|error|none|awaited|unseen}
   tap --trace: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int], from: text, to: text,
-    (error): *error}
+    (error): *error, node_names: [text]}
   tap (summary): &summary {summary: {passed: int, matched: int, shown: int, dropped: int, undecodable: int,
     sampled_out: int, (unread): int}, (gaps): [*gap]}
   tap.read: *message
