@@ -20,7 +20,7 @@ from ...errors import InvalidFile, Malformed
 from .. import codec
 from ..messages import Header, Kind, NodeInfo
 from . import pcapng
-from .record import CapturedMessage, Record
+from .record import CapturedMessage, Record, TapCounters, TapState
 
 APPLICATION = "covey tap 1"
 """The application name and format version in each section header."""
@@ -103,14 +103,16 @@ class Segments:
         self._opened_at = 0.0
         self._file: BinaryIO | None = None
         self._interfaces: dict[int, int] = {}
+        self._names: dict[int, str] = {}
 
     @property
     def full(self) -> bool:
         """Whether the next segment should be opened."""
         return self._written > self._limits[0] or time.monotonic() - self._opened_at > self._limits[1]
 
-    def open(self, states: Mapping[int, Mapping[str, Any]]) -> None:
+    def open(self, given: Mapping[int, TapState | Mapping[str, Any]]) -> None:
         """Start a segment with each node's `bus.tap_state`; raises OSError, and never overwrites a file."""
+        states = {node: msgspec.convert(state, TapState) for node, state in given.items()}
         number = len(self.paths) + 1
         path = self._path if number == 1 else self._path.with_stem(f"{self._path.stem}-{number}")
         # It is private, because it contains bodies.
@@ -121,11 +123,14 @@ class Segments:
         self._interfaces = {}
         self._write(pcapng.section(APPLICATION, "Messages that passed covey's brokers. `covey tap read` shows them."))
         for node, state in states.items():
-            self._add_interface(node, str(state["node"]["name"]))
+            self._names |= {**state.nodes, node: state.node.name}
+            self._add_interface(node)
         for node, state in states.items():
-            self._write_metadata(node, STATE_TOPIC, {name: state[name] for name in ("node", "nodes", "classes")})
-            for fields in state["records"]:
-                self._write_record(Record(**fields), is_metadata=True)
+            self._write_metadata(
+                node, STATE_TOPIC, {"node": state.node, "nodes": state.nodes, "classes": state.classes}
+            )
+            for record in state.records:
+                self._write_record(record, is_metadata=True)
         # The snapshot does not count. If it exceeded the limit, every message would start a new segment.
         self._written = 0
 
@@ -134,10 +139,10 @@ class Segments:
         self.lost += record.lost
         self._write_record(record)
 
-    def end(self, node: int, counters: Mapping[str, int], lost: int) -> None:
+    def end(self, node: int, counters: TapCounters | Mapping[str, int], lost: int) -> None:
         """Write a node's final counters and the number of messages lost after its last one."""
         self.lost += lost
-        self._write_metadata(node, END_TOPIC, {"counters": dict(counters)}, lost)
+        self._write_metadata(node, END_TOPIC, {"counters": counters}, lost)
 
     def gap(self, node: int, gap: Mapping[str, Any]) -> None:
         """Mark a time during which a node could not be reached."""
@@ -148,9 +153,9 @@ class Segments:
         if self._file:
             self._file.close()
 
-    def _add_interface(self, node: int, name: str = "") -> None:
+    def _add_interface(self, node: int) -> None:
         self._interfaces[node] = len(self._interfaces)
-        self._write(pcapng.interface(f"node {node}", name))
+        self._write(pcapng.interface(f"node {node}", self._names.get(node, "")))
 
     def _write_metadata(self, node: int, topic: str, body: dict[str, Any], lost: int = 0) -> None:
         data = codec.encode_item(body)

@@ -43,13 +43,13 @@ class Record(msgspec.Struct, frozen=True):
 class TapCounters(msgspec.Struct, frozen=True):
     """A tap's counts of items. `past` is the number of recorded messages that are still to be scanned."""
 
-    passed: int
-    matched: int
-    fetched: int
-    dropped: int
-    sampled_out: int
-    waiting: int
-    past: int
+    passed: int = 0
+    matched: int = 0
+    fetched: int = 0
+    dropped: int = 0
+    sampled_out: int = 0
+    waiting: int = 0
+    past: int = 0
 
 
 class TapState(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ from ...errors import Denied, NotFound, Overloaded, UsageError
 from .. import codec
 from ..messages import Kind, Role
 from .flight_recorder import Replay
-from .record import CapturedMessage, Key, Record
+from .record import CapturedMessage, Key, Record, TapCounters
 from .redaction import Redaction
 
 DEFAULT_LEASE_SECONDS = 15.0
@@ -313,17 +313,17 @@ class Tap:
         self.fetched += len(records)
         return records
 
-    def counters(self) -> dict[str, int]:
-        """Return the counters. The last is the number of recorded messages still to be scanned."""
-        return {
-            "passed": self._matcher.passed,
-            "matched": self._matcher.matched,
-            "fetched": self.fetched,
-            "dropped": self.dropped,
-            "sampled_out": self._matcher.sampled_out,
-            "waiting": self._buffered_records,
-            "past": len(self._replay or ()),
-        }
+    def counters(self) -> TapCounters:
+        """Return the counters."""
+        return TapCounters(
+            passed=self._matcher.passed,
+            matched=self._matcher.matched,
+            fetched=self.fetched,
+            dropped=self.dropped,
+            sampled_out=self._matcher.sampled_out,
+            waiting=self._buffered_records,
+            past=len(self._replay or ()),
+        )
 
 
 class Taps:
@@ -372,7 +372,7 @@ class Taps:
             raise NotFound(f"no tap {number} is attached to this broker", "its lease expired; attach again")
         return self._taps[number]
 
-    def detach(self, number: int, owner: str = "") -> dict[str, int]:
+    def detach(self, number: int, owner: str = "") -> TapCounters:
         """Remove a tap and return its final counters."""
         counters = self.get(number, owner).counters()
         del self._taps[number]

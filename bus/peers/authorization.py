@@ -10,7 +10,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Any
 
 from ..messages import NodeInfo, Peer
 from ..transport.keys import Keys
@@ -35,7 +34,7 @@ class Authorizer:
         self._refusals = Refusals(counters)
         self._on_refusal = on_refusal
         self._configured = False
-        self._handshakes = 0
+        self.handshakes = 0
         self._loop = asyncio.get_running_loop()
         self.peer_policy = AccessPolicy(
             keys, partial(self._check_handshake, self._check_peer_handshake), self.record_refusal, self._is_peer_refused
@@ -54,10 +53,6 @@ class Authorizer:
         self._configured = True
         own_key = {node.number: self.keys.public} if node.number else {}
         return self.trust.set_keys({number: peer.key for number, peer in peers.items()} | own_key)
-
-    def state(self) -> dict[str, Any]:
-        """Return this node's public key and the numbers of trusted keys and handshakes."""
-        return {"key": self.keys.public, "trusted": self.trust.key_count, "handshakes": self._handshakes}
 
     # --- messages -----------------------------------------------------------------------------------------------
 
@@ -84,7 +79,7 @@ class Authorizer:
     # --- handshakes ---------------------------------------------------------------------------------------------
 
     def _check_handshake(self, check: Callable[[str, str], str], key: str, address: str) -> str:
-        self._handshakes += 1
+        self.handshakes += 1
         try:
             return check(key, address)
         except Exception as error:

@@ -186,8 +186,9 @@ class DirectLinks:
     def state(self, number: int) -> dict[str, Any]:
         """Return the `session.Counters` of the session with a node, if there is one."""
         if number in self._inbound_sessions:
-            return self._inbound.state()[self._inbound_sessions[number]]
-        return next((link for link in self._outbound_links.state() if link["peer"] == str(number)), {})
+            return msgspec.structs.asdict(self._inbound.state()[self._inbound_sessions[number]])
+        links = (link for link in self._outbound_links.state() if link.peer == str(number))
+        return next(map(msgspec.structs.asdict, links), {})
 
     @property
     def refused(self) -> Counter[str]:
@@ -281,7 +282,7 @@ class DirectLinks:
             public_key or "", number, self._inbound.host(key)
         ):
             return False
-        self._inbound.end(key, f"its key is not that of node {number}")
+        self._inbound.end(key, f"its key is not that of node #{number}")
         return True
 
     def _on_inbound_down(self, key: bytes, reason: str) -> None:

@@ -14,6 +14,7 @@ import msgspec
 import zmq
 
 from .. import codec
+from ..counters import SessionStatus
 from ..messages import Kind
 from ..transport import loopback, zap
 from ..transport.keys import Keys
@@ -153,14 +154,15 @@ class InboundLinks:
         inbound = self._acceptor.sessions.get(int.from_bytes(key, "big"))
         return inbound.session.last_heard_at if inbound and inbound.connection is not None else None
 
-    def state(self) -> dict[bytes, dict[str, Any]]:
-        """Return each session's state and counters."""
+    def state(self) -> dict[bytes, SessionStatus]:
+        """Return each session's state and counters. `peer` is empty, since only the owner knows who has connected."""
         return {
-            inbound.key: {
-                "up": inbound.connection is not None,
-                "waiting": inbound.session.unacknowledged,
+            inbound.key: SessionStatus(
+                peer="",
+                up=inbound.connection is not None,
+                waiting=inbound.session.unacknowledged,
                 **msgspec.structs.asdict(inbound.session.counters),
-            }
+            )
             for inbound in self._acceptor.sessions.values()
         }
 

@@ -67,9 +67,15 @@ class JoinPort:
             body = codec.join_items([generic_error] * header.count)
         self._inbound.send(session, kind, [codec.encode_header(header), body])
 
-    def state(self) -> dict[str, int]:
-        """Return the numbers of connections and sessions."""
-        return {"open": self._inbound.connection_count, "sessions": len(self._inbound.public_keys())}
+    @property
+    def connection_count(self) -> int:
+        """The number of open connections."""
+        return self._inbound.connection_count
+
+    @property
+    def session_count(self) -> int:
+        """The number of sessions."""
+        return len(self._inbound.public_keys())
 
     def _on_message(self, session: bytes, frames: list[bytes], public_key: str | None) -> None:
         """Pass on a request that the join filter allows. The filter returns a string as the reason for a refusal."""

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from ...errors import CoveyError, KeyMalformed, Malformed, Overloaded, Unreachable, UsageError
+from ..counters import LinkStatus
 from ..messages import Kind, Peer
 from ..transport import zap
 from ..transport.keys import Keys, is_key
@@ -338,19 +339,20 @@ class Links:
         if link:
             link.perform(link.dialer.stop(link._loop.time(), reason=reason))
 
-    def state(self) -> list[dict[str, Any]]:
+    def state(self) -> list[LinkStatus]:
         """Return each link's peer, state and counters."""
         return [
-            {
-                "peer": str(key),
-                "addresses": list(link.peer.addresses),
-                "address": link.dialer.address,
-                "up": link.dialer.up,
-                "state": link.dialer.state.value,
-                "calm": link.dialer.wants_slow,
-                "waiting": link.dialer.session.unacknowledged if link.dialer.session else 0,
+            LinkStatus(
+                peer=str(key),
+                addresses=list(link.peer.addresses),
+                address=link.dialer.address,
+                up=link.dialer.up,
+                state=link.dialer.state.value,
+                calm=link.dialer.wants_slow,
+                waiting=link.dialer.session.unacknowledged if link.dialer.session else 0,
+                node_name=link.peer.name or msgspec.UNSET,
                 **msgspec.structs.asdict(link.dialer.counters),
-            }
+            )
             for key, link in self.links.items()
         ]
 

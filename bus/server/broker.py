@@ -49,6 +49,7 @@ from ..transport.inproc import listeners
 from ..transport.keys import Keys, is_key
 from ..transport.traffic import Traffic, service_of
 from ..transport.trust import Refusal
+from .interface import Security
 from .local_sockets import LocalSockets
 from .names import read_names
 from .open_files import OpenFiles
@@ -211,12 +212,19 @@ class Broker:
         """The number of SUB sockets connected to `events.sock`."""
         return len(self._local.publisher.blocked)
 
-    def security(self) -> dict[str, Any]:
+    def security(self) -> Security:
         """Return the security mode, and in curve mode the public key and port counters."""
-        if self.authorizer is None:
-            return {"mode": "open"}
-        join = self.join_port.state() if self.join_port else {}
-        return {"mode": "curve", **self.authorizer.state(), **{f"join_{name}": value for name, value in join.items()}}
+        authorizer, join_port = self.authorizer, self.join_port
+        if authorizer is None:
+            return Security(mode="open")
+        return Security(
+            mode="curve",
+            key=authorizer.keys.public,
+            trusted=authorizer.trust.key_count,
+            handshakes=authorizer.handshakes,
+            join_open=join_port.connection_count if join_port else msgspec.UNSET,
+            join_sessions=join_port.session_count if join_port else msgspec.UNSET,
+        )
 
     def publish(self, topic: str, body: dict[str, Any]) -> None:
         """Publish an event from the broker itself."""
@@ -316,7 +324,7 @@ class Broker:
             public_key or "", number, self.inbound.host(key)
         ):
             return False
-        self.inbound.end(key, f"its key is not that of node {number}")
+        self.inbound.end(key, f"its key is not that of node {self.router.exchange.labels.node(number)}")
         return True
 
     def _on_join_request(self, key: bytes, header: Header, body: bytes) -> None:
@@ -516,7 +524,8 @@ class Broker:
         if number is not None and (state, previous) != ("down", "down"):
             self._peer_states[number] = state
             if "down" in (state, previous):
-                log.info("node %d %s", number, f"is unreachable: {reason}" if state == "down" else "is reachable again")
+                change = f"is unreachable: {reason}" if state == "down" else "is reachable again"
+                log.info("node %s %s", self.router.exchange.labels.node(number), change)
             self.publish(PEER_TOPIC, {"node": number, "state": state, "reason": reason})
 
     def _report_recovery(self, number: int) -> None:

@@ -12,8 +12,9 @@ import msgspec
 
 from ...errors import Denied, Malformed, Refused
 from .. import codec
-from ..capture.record import Record
+from ..capture.record import TapState
 from ..capture.tap import MAX_FETCH_BYTES, Tap, TapOptions
+from ..counters import SessionStatus, TrafficCounters
 from ..messages import CUT_TOPIC, TAPPED_TOPIC, NodeInfo, Peer, Role, SubnetRoute, Subscribe
 from ..peers.endpoints import add_to_counter
 from ..rpc.client import Client, connect
@@ -21,7 +22,7 @@ from ..rpc.deadlines import clamp_wait
 from ..rpc.service import Request, Seconds, verb
 from .broker import Broker, BrokerSettings
 from .fanout import check_topic
-from .latencies import Side
+from .interface import BrokerStatus, ClientStatus, LatencyHistogram, Side, TapAttached, TapBatch
 from .router import is_loss
 
 MAX_RECORDS_PER_FETCH = 1000
@@ -42,7 +43,7 @@ class BrokerService:
         self._blocked_inbound: set[str] = set()
 
     @verb()
-    def status(self) -> dict[str, Any]:
+    def status(self) -> BrokerStatus:
         """Return the clients, links, pending requests, and counters of refusals and losses."""
         return _build_status(self._broker)
 
@@ -70,9 +71,9 @@ class BrokerService:
         return events
 
     @verb()
-    def traffic(self) -> list[dict[str, Any]]:
+    def traffic(self) -> list[TrafficCounters]:
         """Return messages and bytes exchanged with other brokers since startup, by network and service."""
-        return self._broker.traffic.state()
+        return self._broker.traffic.counters()
 
     @verb()
     def cancel(self, request: Request, *, id: int) -> None:
@@ -156,7 +157,7 @@ class BrokerService:
             add_to_counter(self._broker.router.counters, name, increment)
 
     @verb()
-    def latencies(self, *, side: Side = "both") -> dict[str, Any]:
+    def latencies(self, *, side: Side = "both") -> dict[str, LatencyHistogram]:
         """Return latency histograms by method since startup. `side` selects the requests made here or served here."""
         return self._broker.router.exchange.latencies.state(side)
 
@@ -167,6 +168,11 @@ class BrokerService:
         A class that differs between nodes is listed once per variant, with its `nodes`.
         """
         self._broker.taps.redact.set_classes(classes)
+
+    @verb()
+    def tap_names(self) -> dict[int, str]:
+        """Return the names of the cluster's nodes by number. Like the other methods of taps, it is never captured."""
+        return self._broker.router.exchange.labels.names
 
     @verb()
     def tap_classes(self) -> list[dict[str, Any]]:
@@ -185,7 +191,7 @@ class BrokerService:
         last: Seconds = 0.0,
         buffer: int = 0,
         lease: Seconds = 0.0,
-    ) -> dict[str, Any]:
+    ) -> TapAttached:
         """Start a tap and return its id, the node number and the node's time. Fetch at least every 15 s to keep it.
 
         `filter` is a tap expression. `payload` includes bodies and needs the admin role. `last` replays that many
@@ -201,14 +207,14 @@ class BrokerService:
         announcement = {"by": request.source, "uid": request.uid, "filter": filter, "payload": payload, "last": last}
         self._broker.publish(TAPPED_TOPIC, announcement)
         self._broker.announce_taps()
-        return {"tap": tap, "node": number, "at": time.time()}
+        return TapAttached(tap=tap, node=number, at=time.time())
 
     @verb()
-    async def tap_next(self, request: Request, *, tap: int, wait: float = 1.0) -> dict[str, Any]:
+    async def tap_next(self, request: Request, *, tap: int, wait: float = 1.0) -> TapBatch:
         """Return the records since the last fetch and the node's time, waiting up to `wait` seconds for the first."""
         attached = self._find_tap(request, tap)
         records = await attached.take(MAX_RECORDS_PER_FETCH, clamp_wait(wait, MAX_FETCH_WAIT_SECONDS), time.monotonic())
-        return {"records": _records_to_builtins(records), "counters": attached.counters(), "at": time.time()}
+        return TapBatch(records=records, counters=attached.counters(), at=time.time())
 
     def _tap_owner(self, request: Request) -> str:
         """Identify a tap's reader. A local one stays the same when a starting node learns its number."""
@@ -222,24 +228,24 @@ class BrokerService:
         return attached
 
     @verb()
-    def tap_detach(self, request: Request, *, tap: int) -> dict[str, Any]:
+    def tap_detach(self, request: Request, *, tap: int) -> TapBatch:
         """End a tap, and return its final counters and the remaining records that fit."""
         records = self._find_tap(request, tap).take_now(MAX_RECORDS_PER_FETCH)
         counters = self._broker.taps.detach(tap, self._tap_owner(request))
         self._broker.announce_taps()
-        return {"records": _records_to_builtins(records), "counters": counters, "at": time.time()}
+        return TapBatch(records=records, counters=counters, at=time.time())
 
     @verb()
-    def tap_state(self, request: Request) -> dict[str, Any]:
+    def tap_state(self, request: Request) -> TapState:
         """Return the context for a recording: node, peer names, classes, and up to 4 MiB of retained events."""
         _require_admin(request)
         broker = self._broker
-        return {
-            "node": msgspec.to_builtins(broker.router.node),
-            "nodes": {number: peer.name for number, peer in broker.router.peers.items()},
-            "classes": broker.taps.redact.classes,
-            "records": _records_to_builtins(broker.retained_records(MAX_FETCH_BYTES)),
-        }
+        return TapState(
+            node=broker.router.node,
+            nodes={number: peer.name for number, peer in broker.router.peers.items()},
+            classes=broker.taps.redact.classes,
+            records=broker.retained_records(MAX_FETCH_BYTES),
+        )
 
     @verb(Role.ADMIN)
     def tap_play(self, *, topic: str, body: bytes, cause: str = "") -> bool:
@@ -265,61 +271,48 @@ def _require_admin(request: Request) -> None:
         raise Denied(f"seeing message bodies needs the role admin, you have {actual}", "omit payload")
 
 
-def _build_status(broker: Broker) -> dict[str, Any]:
-    """Return the broker's status. The keys are a released interface, so the unclear ones are explained here."""
+def _build_status(broker: Broker) -> BrokerStatus:
     router = broker.router
     clients = sorted(router.clients.values(), key=lambda client: client.name)
-    return {
-        "node": msgspec.to_builtins(router.node),
-        "security": broker.security(),
-        # The local clients.
-        "parties": [
-            {
-                "name": client.name,
-                "services": list(client.services),
-                "role": client.role.name.lower(),
-                "uid": client.uid,
-                "pid": client.pid,
-                # The requests of this client that have no response yet.
-                "waiting": client.in_flight,
-                # The messages sent to this client that it has not acknowledged.
-                "queue": client.window.messages if client.window else 0,
-                "queue_bytes": client.window.bytes if client.window else 0,
-                "subscriptions": len(client.subscriptions),
-                "events_dropped": client.dropped,
-            }
+    return BrokerStatus(
+        node=router.node,
+        security=broker.security(),
+        parties=[
+            ClientStatus(
+                name=client.name,
+                services=list(client.services),
+                role=client.role.name.lower(),
+                uid=client.uid,
+                pid=client.pid,
+                waiting=client.in_flight,
+                queue=client.window.messages if client.window else 0,
+                queue_bytes=client.window.bytes if client.window else 0,
+                subscriptions=len(client.subscriptions),
+                events_dropped=client.dropped,
+            )
             for client in clients
         ],
-        # The shared services that have workers on this node.
-        "pools": router.exchange.pools.state(),
-        # The SUB sockets connected to `events.sock`.
-        "plain_subscribers": broker.plain_subscribers,
-        # The outbound connections to other nodes.
-        "links": broker.links.state(),
-        # The nodes that have an inbound connection to this broker.
-        "callers": sorted(caller.node.number for caller in router.inbound_peers.values()),
-        "sessions": _inbound_session_states(broker),
-        # The requests of all clients and nodes that have no response yet.
-        "waiting": sum(endpoint.in_flight for endpoint in (*clients, *router.inbound_peers.values())),
-        # The retained events: the latest one of each source and topic.
-        "last_events": len(router.fanout.retained.events),
-        "last_events_bytes": router.fanout.retained.bytes,
-        "counters": dict(sorted(router.counters.items())),
-        "losses": {name: count for name, count in sorted(router.counters.items()) if count and is_loss(name)},
-    }
+        pools=router.exchange.pools.state(),
+        plain_subscribers=broker.plain_subscribers,
+        links=broker.links.state(),
+        callers=sorted(caller.node.number for caller in router.inbound_peers.values()),
+        sessions=_inbound_sessions(broker),
+        waiting=sum(endpoint.in_flight for endpoint in (*clients, *router.inbound_peers.values())),
+        last_events=len(router.fanout.retained.events),
+        last_events_bytes=router.fanout.retained.bytes,
+        counters=dict(sorted(router.counters.items())),
+        losses={name: count for name, count in sorted(router.counters.items()) if count and is_loss(name)},
+    )
 
 
-def _inbound_session_states(broker: Broker) -> list[dict[str, Any]]:
-    """Return the counters of the inbound sessions."""
-    callers = broker.router.inbound_peers
-    return [
-        {"peer": str(callers[key].node.number) if key in callers else "", **state}
-        for key, state in broker.inbound.state().items()
-    ]
-
-
-def _records_to_builtins(records: list[Record]) -> list[dict[str, Any]]:
-    return [msgspec.to_builtins(record, builtin_types=(bytes,)) for record in records]
+def _inbound_sessions(broker: Broker) -> list[SessionStatus]:
+    """Return the inbound sessions, each with the node that has introduced itself on it."""
+    sessions = broker.inbound.state()
+    for key, session in sessions.items():
+        if peer := broker.router.inbound_peers.get(key):
+            session.peer = str(peer.node.number)
+            session.node_name = peer.node.name or msgspec.UNSET
+    return list(sessions.values())
 
 
 @asynccontextmanager

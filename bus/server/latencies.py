@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING
+
+from .interface import LatencyHistogram, Side
 
 if TYPE_CHECKING:
     from ..peers.endpoints import Route
@@ -20,9 +22,6 @@ MAX_TOPICS = 1000
 
 OTHER = "(other)"
 _BITS = BUCKETS_PER_DOUBLING.bit_length()
-
-Side = Literal["both", "caller", "provider"]
-"""Selects the requests that were made on this node, those that were served on it, or both."""
 
 _ROUTES: dict[Side, tuple[Route, ...]] = {
     "both": ("local", "inbound", "outbound"),
@@ -67,19 +66,19 @@ class Latencies:
         """Count requests that got no response."""
         (self._routes[route].get(topic) or self._add_topic(route, topic)).unanswered += count
 
-    def state(self, side: Side = "both") -> dict[str, dict[str, Any]]:
-        """Return `{errors, unanswered, steps}` by topic. The steps are (bucket, count) pairs."""
+    def state(self, side: Side = "both") -> dict[str, LatencyHistogram]:
+        """Return the histograms by topic."""
         state = {}
         for topic in sorted(self._topics):
             if parts := [self._routes[route][topic] for route in _ROUTES[side] if topic in self._routes[route]]:
                 buckets: Counter[int] = Counter()
                 for part in parts:
                     buckets.update(part.buckets)
-                state[topic] = {
-                    "errors": sum(part.errors for part in parts),
-                    "unanswered": sum(part.unanswered for part in parts),
-                    "steps": sorted(buckets.items()),
-                }
+                state[topic] = LatencyHistogram(
+                    errors=sum(part.errors for part in parts),
+                    unanswered=sum(part.unanswered for part in parts),
+                    steps=sorted(buckets.items()),
+                )
         return state
 
     def _add_topic(self, route: Route, topic: str) -> Histogram:

@@ -32,6 +32,7 @@ from ..messages import (
     WorkerOptions,
 )
 from ..peers.endpoints import Connection, Endpoint, LinkKey, LocalClient, Output
+from .interface import PoolStatus, WorkerStatus
 from .jobs import Job, JobKey
 
 MAX_QUEUED_REQUESTS = 10_000
@@ -190,24 +191,24 @@ class Pools:
         pool = self.by_service.get(service)
         return pool is not None and bool(pool.balanced_capacity if pool.workers else pool.available_nodes)
 
-    def state(self) -> list[dict[str, Any]]:
+    def state(self) -> list[PoolStatus]:
         """Return the pools that have workers on this node, for `bus.status`."""
         return [
-            {
-                "service": service,
-                "balanced": bool(pool.balanced_capacity),
-                "capacity": sum(worker.capacity for worker in pool.workers),
-                "queued": pool.queued,
-                "workers": [
-                    {
-                        "party": worker.client.name,
-                        "concurrency": worker.options.concurrency or None,
-                        "active": len(worker.active),
-                        "requests": worker.requests,
-                    }
+            PoolStatus(
+                service=service,
+                balanced=bool(pool.balanced_capacity),
+                capacity=sum(worker.capacity for worker in pool.workers),
+                queued=pool.queued,
+                workers=[
+                    WorkerStatus(
+                        party=worker.client.name,
+                        concurrency=worker.options.concurrency or None,
+                        active=len(worker.active),
+                        requests=worker.requests,
+                    )
                     for worker in pool.workers
                 ],
-            }
+            )
             for service, pool in sorted(self.by_service.items())
             if pool.workers
         ]

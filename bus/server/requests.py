@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from ...config.node_labels import NodeLabels
 from ...errors import (
     Cancelled,
     CoveyError,
@@ -110,6 +111,7 @@ class Exchange:
         self.pools: Pools = Pools(self, self.locator.is_surveying)
         self._find_client, self._is_reserved = find_client, is_reserved
         self.node_numbers: dict[str, int] = {}  # By node name.
+        self.labels = NodeLabels()
         self.pending: dict[str, dict[int, Pending]] = {}
         self.counters = counters
         self._error_codes: set[str] = set()  # The codes that have their own counter.
@@ -164,7 +166,8 @@ class Exchange:
             self.pools.set_capacities(number, {})
         self.node, self.peers = node, peers
         self.node_numbers = {peer.name: number for number, peer in peers.items()} | {node.name: node.number}
-        self.locator.reset(sorted(peers.keys() - {node.number}))
+        self.labels = NodeLabels({number: peer.name for number, peer in peers.items()} | {node.number: node.name})
+        self.locator.reset(sorted(peers.keys() - {node.number}), self.labels)
         self._routes.clear()
         # Services with the same address list share a link, which is named after the first of them.
         self._lanes = {
@@ -174,6 +177,15 @@ class Exchange:
             for number, peer in peers.items()
             for service, addresses in peer.lists.items()
         }
+
+    @property
+    def own_label(self) -> str:
+        """How an error refers to this node."""
+        return f"node {self.labels.node(self.node.number)}" if self.node.number else "this node"
+
+    def unknown_node_error(self, number: int) -> UnknownNode:
+        """Return the error for a number that no peer has."""
+        return UnknownNode(f"{self.own_label} does not know node #{number}", "`covey node ls` lists the nodes")
 
     def link_for(self, node: int, service: str) -> LinkKey:
         """Return the link that carries a service's traffic to another node."""
@@ -202,7 +214,7 @@ class Exchange:
         return outputs + self.fail(
             self._select(lambda pending: pending.target == endpoint.connection),
             lambda pending: ServiceDied(
-                f"{pending.destination} died before it responded to '{pending.topic}'",
+                f"{self.labels.address(pending.destination)} died before it responded to '{pending.topic}'",
                 "the request may have taken effect; check before retrying",
             ),
         )
@@ -221,7 +233,9 @@ class Exchange:
             self.pools.set_capacities(node, {})
         outputs = self.fail(
             self._select(lambda pending: pending.target == connection),
-            lambda pending: Unreachable(f"{pending.destination} cannot be reached: {reason}", hint),
+            lambda pending: Unreachable(
+                f"{self.labels.address(pending.destination)} cannot be reached: {reason}", hint
+            ),
         )
         return outputs + self.pools.dispatch_all(self.clock())
 
@@ -341,7 +355,7 @@ class Exchange:
                 (role == LOOK and window.messages >= MAX_QUEUE_FOR_READ_ONLY)
                 or not window.try_add(REQUEST, len(frame) + len(body))
             ):
-                raise Overloaded(f"'{destination}' is overloaded", "try again later")
+                raise Overloaded(f"'{self.labels.address(destination)}' is overloaded", "try again later")
         except CoveyError as error:
             return self._reject(origin, source, header, error)
         if ids:
@@ -666,7 +680,8 @@ class Exchange:
         is_local = node is None or node in (0, self.node.number)
         if isinstance(origin, InboundPeer):
             if isinstance(node, int) and not is_local:
-                raise Unreachable(f"node {self.node.number} got a request for node {node}: the address table is stale")
+                intended = self.labels.node(node)
+                raise Unreachable(f"{self.own_label} got a request for node {intended}: the address table is stale")
             is_local = True
         target: Endpoint
         if is_local:
@@ -674,7 +689,7 @@ class Exchange:
             if provider is None:
                 available = ", ".join(sorted(self.services)) or "none"
                 raise NoService(
-                    f"no service '{service}' on node {self.node.number or 'here'}",
+                    f"no service '{service}' on {self.own_label}",
                     f"available services: {available}",
                     service=service,
                 )
@@ -683,9 +698,7 @@ class Exchange:
             if isinstance(node, int) and not self.node.number:
                 raise Unreachable("this node has not joined its cluster yet", "try again in a moment")
             if isinstance(node, int) and node not in self.peers:
-                raise UnknownNode(
-                    f"node {self.node.number} does not know node {node}", "`covey node ls` lists the nodes"
-                )
+                raise self.unknown_node_error(node)
             is_bulk = service_of(header.topic) == BULK
             key = self.link_for(node, BULK if is_bulk else service) if isinstance(node, int) else node
             target = Endpoint(Connection("link", key))

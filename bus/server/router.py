@@ -613,9 +613,7 @@ class Router:
         try:
             # An unconfigured broker knows no peers yet, so it accepts any node.
             if node and node not in self.peers and self.node.number:
-                raise UnknownNode(
-                    f"node {self.node.number} does not know node {node}", "`covey node ls` lists the nodes"
-                )
+                raise self.exchange.unknown_node_error(node)
             is_first = self.fanout.subscribe(
                 endpoint, normalized, MAX_PEER_SUBSCRIPTIONS if isinstance(endpoint, InboundPeer) else MAX_SUBSCRIPTIONS
             )
@@ -686,7 +684,7 @@ class Router:
         with suppress(*codec.DECODE_ERRORS):
             topic = _subscribe_decoder.decode(bytes(body)).topic[:MAX_NAME_LENGTH]
             message = (
-                f"node {self.node.number} is in cluster {self.node.cluster_id} and rejects subscribers from others"
+                f"{self.exchange.own_label} is in cluster {self.node.cluster_id} and rejects subscribers from others"
             )
             error = WrongCluster(message, topic=topic)
             return broker_message(peer, Header(ERROR, header.ids, topic=SUBSCRIBE), codec.encode_error(error))

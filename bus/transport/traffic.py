@@ -10,6 +10,9 @@ import ipaddress
 from collections.abc import Collection, Mapping
 from typing import Any
 
+import msgspec
+
+from ..counters import TrafficCounters
 from ..messages import SubnetRoute
 from .prefix_table import Prefixes
 
@@ -71,13 +74,13 @@ class Traffic:
         counts[2] += 1
         counts[3] += size
 
-    def state(self) -> list[dict[str, Any]]:
+    def counters(self) -> list[TrafficCounters]:
         """Return the counters by network and service."""
-        names = ("messages_out", "bytes_out", "messages_in", "bytes_in")
-        return [
-            {"network": network, "service": service, **dict(zip(names, counts, strict=True))}
-            for (network, service), counts in sorted(self._counts.items())
-        ]
+        return [TrafficCounters(*key, *counts) for key, counts in sorted(self._counts.items())]
+
+    def state(self) -> list[dict[str, Any]]:
+        """Return the counters as plain data."""
+        return [msgspec.structs.asdict(counters) for counters in self.counters()]
 
     def _counts_for(self, host: str, service: str) -> list[int]:
         network = self._networks.get(host)

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import click
 
+from ...config.node_labels import NodeLabels
 from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
 from ..core.options import DURATION
-from ..core.output import Block, Fields, Table
+from ..core.output import Block, Fields, Table, to_plain
 from ..core.session import Session, run_query
+from ..tap.brokers import fetch_names
 from .services import list_services, render_services
+
+if TYPE_CHECKING:
+    from ...bus.counters import LinkStatus, SessionStatus
+    from ...bus.server.interface import BrokerStatus
 
 command = CommandGroup(
     "bus",
@@ -21,16 +28,18 @@ command = CommandGroup(
 )
 
 
-@command.subcommand("status", examples=["covey bus status", "covey bus status --node 2 -o json"])
+@command.subcommand("status", examples=["covey bus status", "covey bus status --node n2 -o json"])
 @click.option("--node", type=NODE, metavar="NODE", help="Node number or name (default: the local node).")
 def status(node: str | None) -> int:
     """Show a broker's clients, links, queues and counts of dropped or rejected messages."""
+    labels = NodeLabels()
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> BrokerStatus:
         target = await node_number(session, node) if node else None
-        return await session.call("bus", "status", node=target)
+        labels.update(await fetch_names(session))
+        return await session.broker(node=target).status()
 
-    return run_query(request, _render_status)
+    return run_query(request, lambda data: _render_status(data, labels))
 
 
 @command.subcommand("services", examples=["covey bus services", "covey bus services --node n2 --for 10s -o json"])
@@ -52,77 +61,61 @@ def services(node: str, duration: float) -> int:
     return run_query(lambda session: list_services(session, node, duration), render_services, timeout=10.0 + duration)
 
 
-_HEADINGS = {
-    "waiting": "pending requests",
-    "callers": "inbound peers",
-    "last_events": "retained events",
-    "last_events_bytes": "retained bytes",
-    "links": "outbound links",
-    "sessions": "inbound links",
-    "losses": "dropped or rejected",
-    "parties": "clients",
-}
-
 # The columns that fit a terminal; JSON output has all fields.
-_LINK_COLUMNS = (
-    "up",
-    "waiting",
-    "messages_out",
-    "messages_in",
-    "resent",
-    "refused",
-    "lost",
-    "downs",
-    "rtt",
-    "last_reason",
-)
-_COLUMNS = {
-    "links": ("peer", "address", *_LINK_COLUMNS),
-    "sessions": ("peer", *_LINK_COLUMNS),
-    "parties": (
-        "name",
-        "services",
-        "role",
-        "uid",
-        "pid",
-        "waiting",
-        "queue",
-        "queue_bytes",
-        "subscriptions",
-        "events_dropped",
-    ),
-}
+_LINK_COLUMNS = ("up", "waiting", "messages_out", "messages_in", "resent", "refused", "lost", "downs")
+_LINK_HEADINGS = (*_LINK_COLUMNS, "rtt ms", "last_reason")
 
 
-def _render_status(data: dict[str, Any]) -> list[Block]:
-    losses = data.get("losses", {})
-    if "counters" in data:
-        data = {**data, "counters": {name: count for name, count in data["counters"].items() if name not in losses}}
-    blocks: list[Block] = []
-    scalars = [
-        (_HEADINGS.get(name, name), value) for name, value in data.items() if not isinstance(value, (dict, list))
+def _render_status(status: BrokerStatus, labels: NodeLabels) -> list[Block]:
+    from msgspec import UNSET
+
+    totals = {
+        "plain_subscribers": status.plain_subscribers,
+        "pending requests": status.waiting,
+        "retained events": status.last_events,
+        "retained bytes": status.last_events_bytes,
+    }
+    links = [(_peer_label(link, labels), link.address, *_link_cells(link)) for link in status.links]
+    sessions = [(_peer_label(session, labels), *_link_cells(session)) for session in status.sessions]
+    other_counters = {name: count for name, count in status.counters.items() if name not in status.losses}
+    return [
+        Fields([(name, value) for name, value in totals.items() if value is not UNSET]),
+        *_fields("node", to_plain(status.node)),
+        *_fields("security", to_plain(status.security)),
+        *_records("clients", to_plain(status.parties)),
+        *([] if status.pools is UNSET else _records("pools", to_plain(status.pools))),
+        *_table("outbound links", ("peer", "address", *_LINK_HEADINGS), links),
+        "",
+        Fields([("inbound peers", [labels.node(number) for number in status.callers])]),
+        *_table("inbound links", ("peer", *_LINK_HEADINGS), sessions),
+        *_fields("counters", other_counters),
+        *(_fields("dropped or rejected", status.losses) if status.losses else ["", "no messages dropped or rejected"]),
     ]
-    if scalars:
-        blocks.append(Fields(scalars))
-    for name, value in data.items():
-        if name == "losses" and not value:
-            blocks += ["", "no messages dropped or rejected"]
-        elif isinstance(value, dict):
-            blocks += ["", f"{_HEADINGS.get(name, name)}:", Fields([(f"  {key}", item) for key, item in value.items()])]
-        elif isinstance(value, list):
-            blocks += ["", *_render_list(name, value)]
-    return blocks
 
 
-def _render_list(name: str, items: list[Any]) -> list[Block]:
-    if items and all(isinstance(item, dict) for item in items):
-        columns = list(dict.fromkeys(key for item in items for key in item))
-        if name in _COLUMNS:
-            columns = [column for column in _COLUMNS[name] if column in columns]
-        rows = [tuple(item.get(column) for column in columns) for item in items]
-        if "rtt" in columns:  # The broker reports seconds.
-            index = columns.index("rtt")
-            rows = [(*row[:index], f"{(row[index] or 0) * 1000:.2f}", *row[index + 1 :]) for row in rows]
-            columns[index] = "rtt ms"
-        return [f"{_HEADINGS.get(name, name)}:", Table(columns, rows)]
-    return [Fields([(_HEADINGS.get(name, name), items)])]
+def _peer_label(link: LinkStatus | SessionStatus, labels: NodeLabels) -> str:
+    """Return the name of a link's node, with the service if the link is for one. An address stays as it is."""
+    number, slash, service = link.peer.partition("/")
+    if not number.isdecimal():
+        return link.peer
+    return f"{link.node_name or labels.node(int(number))}{slash}{service}"
+
+
+def _link_cells(link: LinkStatus | SessionStatus) -> list[object]:
+    return [*(getattr(link, name) for name in _LINK_COLUMNS), f"{link.rtt * 1000:.2f}", link.last_reason]
+
+
+def _fields(heading: str, values: Mapping[str, object]) -> list[Block]:
+    return ["", f"{heading}:", Fields([(f"  {name}", value) for name, value in values.items()])]
+
+
+def _records(heading: str, records: Sequence[Mapping[str, object]]) -> list[Block]:
+    """Render a table with a column for every field."""
+    columns = list(records[0]) if records else []
+    return _table(heading, columns, [list(record.values()) for record in records])
+
+
+def _table(heading: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> list[Block]:
+    if not rows:
+        return ["", Fields([(heading, None)])]
+    return ["", f"{heading}:", Table(columns, rows)]

@@ -7,12 +7,14 @@ from typing import Any
 
 import click
 
+from ...config.node_labels import NodeLabels
 from ...errors import CoveyError, Timeout, UsageError
 from ..core.command_types import standalone_command
 from ..core.node_names import NODE
 from ..core.options import settings
 from ..core.output import Block, Stream, binary_field, print_note, to_json, to_plain
 from ..core.session import Session, run_in_session, run_query
+from ..tap.brokers import fetch_names
 
 
 @standalone_command(
@@ -68,10 +70,12 @@ def publish(topic: str, value: str | None, as_json: bool) -> int:
     body = _parse_json(text) if as_json and text is not None else text
 
     async def send(session: Session) -> Any:
+        from ...bus.rpc.interface import ping
+
         rejections: list[CoveyError] = []
         session.bus.on_rejected = rejections.append
         await session.bus.publish(topic, body)
-        await session.call("bus", "ping")  # A rejection would arrive before this response.
+        await ping(session, "bus")  # A rejection would arrive before this response.
         if rejections:
             raise rejections[0]
         return {"topic": topic}
@@ -103,13 +107,15 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
         if hint := wildcard_hint(pattern):
             print_note(hint)
             warnings.filterwarnings("ignore", re.escape(hint))
+        labels = NodeLabels(await fetch_names(session))
         printed, timeout = 0, settings().timeout
         try:
             async with asyncio.timeout(timeout), session.bus.subscribe(pattern, node=node) as events:
                 stream.print_status(f"subscribed to {pattern}; press Ctrl-C to stop")
                 async for event in events:
                     remark = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
-                    text = f"{event.topic}  {event.source}  {to_json(to_plain(event.body))}{remark}"
+                    source = labels.address(event.source)
+                    text = f"{event.topic}  {source}  {to_json(to_plain(event.body))}{remark}"
                     stream.line(asdict(event) | binary_field("body", event.body), text)
                     printed += 1
                     if printed == count:

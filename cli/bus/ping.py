@@ -7,11 +7,13 @@ from typing import Any
 
 import click
 
+from ...config.node_labels import NodeLabels
 from ...errors import CoveyError, NoService, UsageError
 from ..core.command_types import standalone_command
 from ..core.node_names import node_number
 from ..core.output import Block
 from ..core.session import Session, run_query
+from ..tap.brokers import fetch_names
 
 STARTUP_LOSS_COUNTERS = ("no_target", "notes_dropped")
 """Counters of messages sent to a service before it started. These are normal during startup."""
@@ -31,10 +33,13 @@ def command(target: str, count: int) -> int:
     """
     service, separator, node_argument = target.partition("@")
     if not service or (separator and not node_argument):
-        raise UsageError(f"{target!r} is not SERVICE or SERVICE@NODE", "for example: covey ping registry@2")
+        raise UsageError(f"{target!r} is not SERVICE or SERVICE@NODE", "for example: covey ping registry@n2")
+    labels = NodeLabels()
 
     async def request(session: Session) -> Any:
         import asyncio
+
+        from ...bus.rpc.interface import ping
 
         number = await node_number(session, node_argument) if node_argument else None
         now = asyncio.get_running_loop().time
@@ -42,30 +47,33 @@ def command(target: str, count: int) -> int:
         for _ in range(count):
             start = now()
             try:
-                await session.call(service, "ping", node=number)
+                await ping(session, service, node=number)
             except NoService:
-                named_node = None if node_argument else await _resolve_if_node(session, service)
-                if named_node is None:
+                if node_argument or not await _is_node(session, service):
                     raise
-                hint = f"ping one of its services: covey ping dcm@{named_node}"
+                hint = f"ping one of its services: covey ping dcm@{service}"
                 raise UsageError(f"{service!r} is a node, not a service", hint) from None
             times.append(round((now() - start) * 1000, 3))
+        labels.update(await fetch_names(session))
+        reached = session.bus.node.number if number is None else number
         return {
             "service": service,
-            "node": session.bus.node.number if number is None else number,
+            "node": reached,
+            **labels.field(reached),
             "rtt_ms": times,
             "route": _route(session, service, number),
             "lost": await _loss_counters(session, number),
         }
 
-    return run_query(request, _render)
+    return run_query(request, lambda data: _render(data, labels))
 
 
-async def _resolve_if_node(session: Session, name: str) -> int | None:
-    """Return the node number if `name` identifies a node, otherwise None."""
-    with suppress(CoveyError):
-        return await node_number(session, name)
-    return None
+async def _is_node(session: Session, name: str) -> bool:
+    try:
+        await node_number(session, name)
+    except CoveyError:
+        return False
+    return True
 
 
 def _route(session: Session, service: str, number: int | None) -> list[str]:
@@ -82,18 +90,19 @@ async def _loss_counters(session: Session, number: int | None) -> dict[str, dict
     counters = {}
     for node in dict.fromkeys((local_number, local_number if number is None else number)):
         with suppress(CoveyError):
-            counters[f"broker@{node}"] = (await session.call("bus", "status", node=node))["losses"]
+            counters[f"broker@{node}"] = (await session.broker(node=node).status()).losses
     return counters
 
 
-def _render(data: dict[str, Any]) -> list[Block]:
+def _render(data: dict[str, Any], labels: NodeLabels) -> list[Block]:
     times = data["rtt_ms"]
-    lines: list[Block] = [f"{data['service']}@{data['node']}: {time:.3f} ms" for time in times]
+    route = [labels.address(hop) for hop in data["route"]]
+    lines: list[Block] = [f"{route[-1]}: {time:.3f} ms" for time in times]
     if len(times) > 1:
         lines.append(f"min {min(times):.3f}, mean {sum(times) / len(times):.3f}, max {max(times):.3f} ms")
     for broker, losses in data["lost"].items():
         lost = {name: count for name, count in losses.items() if name not in STARTUP_LOSS_COUNTERS}
         if lost:
             summary = ", ".join(f"{name} {count}" for name, count in lost.items())
-            lines.append(f"dropped or rejected by {broker} since startup: {summary}")
-    return [*lines, "route: " + " > ".join(data["route"])]
+            lines.append(f"dropped or rejected by {labels.address(broker)} since startup: {summary}")
+    return [*lines, "route: " + " > ".join(route)]

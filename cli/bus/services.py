@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..core.output import Block, Table, one_line
 from ..core.session import Session
 from ..tap.brokers import Brokers, Histograms, Measurement
 from ..tap.latency import latency_rows
 from ..tap.long_polls import is_long_poll
+
+if TYPE_CHECKING:
+    from ...bus.messages import NodeInfo
+    from ...bus.server.interface import ClientStatus, LatencyHistogram, PoolStatus
 
 MAX_NAMED_NODES = 4
 """Nodes that the table names for one service."""
@@ -22,13 +26,13 @@ async def list_services(session: Session, node: str, seconds: float) -> list[dic
     services: dict[str, list[_Share]] = {}
     for number, measurement in (await brokers.measure("provider", seconds)).items():
         status = statuses[number]
-        names = {name for client in status["parties"] for name in client["services"]}
+        names = {name for client in status.parties for name in client.services}
         total, recent = _by_service(measurement.total, names), _by_service(measurement.recent, names)
-        pools = {pool["service"]: pool for pool in status.get("pools", ())}
+        pools = {pool.service: pool for pool in status.pools or ()}
         for name in names:
-            clients = [client for client in status["parties"] if name in client["services"]]
+            clients = [client for client in status.parties if name in client.services]
             figures = Measurement(total[name], recent[name], measurement.seconds)
-            services.setdefault(name, []).append(_Share(status["node"], clients, pools.get(name, {}), figures))
+            services.setdefault(name, []).append(_Share(status.node, clients, pools.get(name), figures))
     rows = [_service_row(name, shares) for name, shares in services.items()]
     return sorted(rows, key=lambda row: (row["builtin"], row["service"]))
 
@@ -36,15 +40,15 @@ async def list_services(session: Session, node: str, seconds: float) -> list[dic
 class _Share(NamedTuple):
     """One node's part in a service: its providers, their pool if they share it, and their requests."""
 
-    node: Mapping[str, Any]
-    clients: list[Mapping[str, Any]]
-    pool: Mapping[str, Any]
+    node: NodeInfo
+    clients: list[ClientStatus]
+    pool: PoolStatus | None
     requests: Measurement
 
 
-def _by_service(histograms: Histograms, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+def _by_service(histograms: Histograms, names: Iterable[str]) -> dict[str, dict[str, LatencyHistogram]]:
     """Split histograms by service. Names of services and methods may contain dots, so the longest service wins."""
-    split: dict[str, dict[str, Any]] = {name: {} for name in names}
+    split: dict[str, dict[str, LatencyHistogram]] = {name: {} for name in names}
     for topic, histogram in histograms.items():
         service = topic.rpartition(".")[0]
         while service and service not in split:
@@ -59,14 +63,14 @@ def _service_row(name: str, shares: list[_Share]) -> dict[str, Any]:
     is_shared = pools or any(len(share.clients) > 1 for share in shares)  # An older broker reports no pools.
     return {
         "service": name,
-        "builtin": all(client["role"] == "component" for share in shares for client in share.clients),
-        "shared": "cluster" if any(pool["balanced"] for pool in pools) else "node" if is_shared else None,
+        "builtin": all(client.role == "component" for share in shares for client in share.clients),
+        "shared": "cluster" if any(pool.balanced for pool in pools) else "node" if is_shared else None,
         **_figures(shares),
         "nodes": [
             {
-                "node": share.node["number"],
-                "name": share.node["name"],
-                "providers": [{"client": client["name"], "pid": client["pid"] or None} for client in share.clients],
+                "node": share.node.number,
+                "name": share.node.name,
+                "providers": [{"client": client.name, "pid": client.pid or None} for client in share.clients],
                 **_figures([share]),
             }
             for share in shares
@@ -84,13 +88,13 @@ def _figures(shares: list[_Share]) -> dict[str, Any]:
         "requests": total["count"] + total["unanswered"],
         "errors": total["errors"],
         "unanswered": total["unanswered"],
-        "queued": sum(share.pool.get("queued", 0) for share in shares),
+        "queued": sum(share.pool.queued for share in shares if share.pool),
         "p50_ms": prompt["p50_ms"],
         "p99_ms": prompt["p99_ms"],
     }
 
 
-def _merge(histograms: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+def _merge(histograms: Iterable[LatencyHistogram]) -> dict[str, Any]:
     """Return the counts and percentiles of several histograms together."""
     nothing = {"count": 0, "errors": 0, "unanswered": 0, "p50_ms": None, "p99_ms": None}
     return next(iter(latency_rows({"": histogram} for histogram in histograms)), nothing)

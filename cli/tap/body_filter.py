@@ -10,9 +10,10 @@ import msgspec
 from ...bus.capture.record import CapturedMessage, Record
 from ...bus.capture.tap import MAX_AWAITED_REQUESTS, Matcher, TapOptions, is_sampled_out
 from ...config.expressions.expression import format_expression, parse
+from ...config.node_labels import NodeLabels
 from ...errors import Malformed
 from ..core.output import to_plain
-from .filters import BODY, compile_filter, header_part, reads_body
+from .filters import BODY, compile_filter, header_part, reads_body, resolve_node_names
 from .payload import decode_payload
 from .view import Summary
 
@@ -23,11 +24,13 @@ class BodyFilter:
     If the filter reads bodies, sampling also happens here, so that only real matches count as sampled out.
     """
 
-    def __init__(self, arguments: Mapping[str, Any]) -> None:
+    def __init__(self, arguments: Mapping[str, Any], labels: NodeLabels) -> None:
         self.upstream = dict(arguments)
         self.unreadable = 0
         """Messages rejected because their body was not captured or is malformed."""
         text = arguments.get("filter", "")
+        if text:
+            text = self.upstream["filter"] = resolve_node_names(text, labels.names)
         self._predicate = compile_filter(text) if text and reads_body(parse(text)) else None
         self._pairs = bool(arguments.get("pairs"))
         self._sample: int = arguments.get("sample", 1)
@@ -95,8 +98,8 @@ class BodyFilter:
 class RecordedTap:
     """Filters one node's recorded messages as a live tap would."""
 
-    def __init__(self, arguments: Mapping[str, Any]) -> None:
-        self.bodies = BodyFilter(arguments)
+    def __init__(self, arguments: Mapping[str, Any], labels: NodeLabels) -> None:
+        self.bodies = BodyFilter(arguments, labels)
         self._headers = Matcher(TapOptions(**self.bodies.upstream))
 
     def take(self, message: CapturedMessage) -> list[Record]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import operator
 import time
 from dataclasses import dataclass, field
-from typing import Any
 
-import msgspec
+from msgspec.structs import astuple, replace
 
-from ...bus.capture.record import Record
+from ...bus.capture.record import Record, TapCounters
+from ...bus.server.interface import TapBatch
 from ...errors import CoveyError
 from .body_filter import BodyFilter
 
@@ -36,13 +37,8 @@ class BrokerTap:
     outage: CoveyError | None = None
     gone: bool = False
     last_response_at: float = field(default_factory=time.time)
-    counters: dict[str, int] = field(default_factory=dict)
-    earlier_counters: dict[str, int] = field(default_factory=dict)
-
-    @property
-    def label(self) -> str:
-        """The node's display name."""
-        return "this node" if self.target is None else f"node {self.node}"
+    counters: TapCounters = field(default_factory=TapCounters)
+    earlier_counters: TapCounters = field(default_factory=TapCounters)
 
     @property
     def connected(self) -> bool:
@@ -52,30 +48,28 @@ class BrokerTap:
     @property
     def lost(self) -> int:
         """The number of matching messages dropped by the broker or lost in transit."""
-        return self.counters.get("dropped", 0) + self.counters.get("fetched", 0) - self.received
+        return self.counters.dropped + self.counters.fetched - self.received
 
     @property
     def left_over(self) -> int:
         """The number of matching messages left over when the capture stopped."""
-        return self.beyond_count + self.counters.get("waiting", 0)
+        return self.beyond_count + self.counters.waiting
 
-    def take(self, response: dict[str, Any]) -> list[Record]:
+    def take(self, response: TapBatch) -> list[Record]:
         """Update the totals from a response, and return its matching records."""
-        self.counters = {
-            name: count + self.earlier_counters.get(name, 0) for name, count in response["counters"].items()
-        }
-        self.last_response_at = response.get("at", self.last_response_at + self.clock_offset) - self.clock_offset
+        self.counters = TapCounters(*map(operator.add, astuple(response.counters), astuple(self.earlier_counters)))
+        self.last_response_at = response.at - self.clock_offset
         # A broker that has just started does not know its node number yet.
-        records = [Record(**{**record, "node": self.node}) for record in response["records"]]
+        records = [replace(record, node=self.node) for record in response.records]
         self.received += len(records)
-        missing = self.counters["fetched"] - self.received - self.lost_in_transit
+        missing = self.counters.fetched - self.received - self.lost_in_transit
         if records and missing > 0:
             self.lost_in_transit += missing
-            records[0] = msgspec.structs.replace(records[0], lost=records[0].lost + missing)
+            records[0] = replace(records[0], lost=records[0].lost + missing)
         return self.bodies.select(records)
 
     def switch_tap(self, tap: int) -> None:
         """Switch to a new tap. Messages known to be queued in the old one count as dropped."""
         self.tap = tap
-        dropped = self.counters.get("dropped", 0) + self.counters.get("waiting", 0)
-        self.counters = self.earlier_counters = {**self.counters, "dropped": dropped, "waiting": 0}
+        dropped = self.counters.dropped + self.counters.waiting
+        self.counters = self.earlier_counters = replace(self.counters, dropped=dropped, waiting=0)

@@ -5,20 +5,36 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
 
+from ...config.node_labels import NodeLabels
 from ...errors import BadArguments, CoveyError
 from ..core.node_names import node_number
 from ..core.session import Session
 
 if TYPE_CHECKING:
-    from ...bus.server.latencies import Side
+    from ...bus.server.interface import BrokerMethods, BrokerStatus, LatencyHistogram, Side
 
-Histograms = Mapping[str, Any]
+T = TypeVar("T")
+
+Histograms: TypeAlias = Mapping[str, "LatencyHistogram"]
 """One broker's response to `bus.latencies`."""
 
 TIMEOUT_SHARE = 0.3
 """The part of a command's remaining time that it waits for one of several brokers."""
+
+NAMES_TIMEOUT_SECONDS = 2.0
+"""How long the local broker may take to list the nodes' names."""
+
+
+async def fetch_names(session: Session) -> dict[int, str]:
+    """Return the nodes' names by number. They come from the local broker, which responds even if the DCM hangs."""
+    own = session.bus.node
+    names = {own.number: own.name}
+    with suppress(CoveyError):  # Without names, nodes are shown by number.
+        names |= await session.broker(timeout=NAMES_TIMEOUT_SECONDS).tap_names()
+    return names
 
 
 class Measurement(NamedTuple):
@@ -32,34 +48,38 @@ class Measurement(NamedTuple):
 class Brokers:
     """Calls brokers at the same time. One that fails is left out from then on, with a warning, unless all fail."""
 
-    def __init__(self, session: Session, numbers: list[int]) -> None:
+    def __init__(self, session: Session, names: Mapping[int, str]) -> None:
+        """`names` has an entry for each node to call. A name may be empty."""
         self._session = session
-        self._numbers = numbers
+        self._numbers = list(names)
+        self._labels = NodeLabels(names)
         self._responded_at: dict[int, float] = {}
 
     @classmethod
     async def select(cls, session: Session, node: str | None) -> Brokers:
         """Select the local node (None), a node by number or name, or `all` members that are not offline."""
+        own = session.bus.node
         if node is not None and node != "all":
-            return cls(session, [await node_number(session, node)])
-        members = await session.call("dcm", "node_ls") if node and session.bus.node.number else []
-        numbers = [int(member["number"]) for member in members if member["state"] != "offline"]
-        return cls(session, numbers or [session.bus.node.number])
+            number = await node_number(session, node)
+            return cls(session, {number: (await fetch_names(session)).get(number, "")})
+        members = await session.dcm().node_ls() if node and own.number else []
+        names = {member.number: member.name for member in members if member.state != "offline"}
+        return cls(session, names or {own.number: own.name})
 
-    async def statuses(self) -> dict[int, Any]:
+    async def statuses(self) -> dict[int, BrokerStatus]:
         """Return `bus.status` by node."""
-        return await self._gather(lambda number: self._call(number, "status"))
+        return await self._gather(lambda number: self._broker(number).status())
 
     async def histograms(self, side: Side) -> dict[int, Histograms]:
         """Return the histograms by node."""
 
-        async def fetch(number: int) -> Any:
+        async def fetch(number: int) -> Histograms:
             if side != "both":
                 try:
-                    return await self._call(number, "latencies", side=side)
+                    return await self._broker(number).latencies(side=side)
                 except BadArguments:
-                    self._warn(f"node {number} runs an older release, so its calls to and from other nodes count twice")
-            return await self._call(number, "latencies")
+                    self._warn(number, "runs an older release, so its calls to and from other nodes count twice")
+            return await self._broker(number).latencies()
 
         return await self._gather(fetch)
 
@@ -76,15 +96,15 @@ class Brokers:
             for node, after in (await self.histograms(side)).items()
         }
 
-    async def _call(self, number: int, method: str, **arguments: Any) -> Any:
+    def _broker(self, number: int) -> BrokerMethods:
         timeout = self._session.remaining_seconds * (TIMEOUT_SHARE if len(self._numbers) > 1 else 1.0)
         node = None if number == self._session.bus.node.number else number
-        return await self._session.call_with_timeout("bus", method, timeout, node=node, **arguments)
+        return self._session.broker(node=node, timeout=timeout)
 
-    async def _gather(self, fetch: Callable[[int], Awaitable[Any]]) -> dict[int, Any]:
+    async def _gather(self, fetch: Callable[[int], Awaitable[T]]) -> dict[int, T]:
         import asyncio
 
-        results: dict[int, Any] = {}
+        results: dict[int, T] = {}
         errors: list[CoveyError] = []
 
         async def store(number: int) -> None:
@@ -93,7 +113,7 @@ class Brokers:
                 self._responded_at[number] = time.monotonic()
             except CoveyError as error:
                 errors.append(error)
-                self._warn(f"node {number} is left out: {error.message}")
+                self._warn(number, f"is left out: {error.message}")
 
         await asyncio.gather(*map(store, self._numbers))
         if not results:
@@ -101,25 +121,29 @@ class Brokers:
         self._numbers = sorted(results)
         return dict(sorted(results.items()))
 
-    def _warn(self, text: str) -> None:
+    def _warn(self, number: int, problem: str) -> None:
+        text = f"node {self._labels.node(number)} {problem}"
         if text not in self._session.warnings:
             self._session.warnings.append(text)
 
 
 def subtract_histograms(after: Histograms, before: Histograms) -> Histograms:
     """Return what a broker has counted between two readings. If it has restarted, that is all of `after`."""
+    from ...bus.server.interface import LatencyHistogram
+
     gained = {}
     for topic in after.keys() | before.keys():
         new, old = (_counts(histograms.get(topic)) for histograms in (after, before))
         if not old <= new:
             return after
         new -= old
-        errors, unanswered = new.pop("errors", 0), new.pop("unanswered", 0)
-        gained[topic] = {"errors": errors, "unanswered": unanswered, "steps": list(new.items())}
+        steps = [(step, count) for step, count in new.items() if isinstance(step, int)]
+        gained[topic] = LatencyHistogram(errors=new["errors"], unanswered=new["unanswered"], steps=steps)
     return gained
 
 
-def _counts(histogram: Mapping[str, Any] | None) -> Counter[int | str]:
-    if histogram is None:
-        return Counter()
-    return Counter({**dict(histogram["steps"]), "errors": histogram["errors"], "unanswered": histogram["unanswered"]})
+def _counts(histogram: LatencyHistogram | None) -> Counter[int | str]:
+    counts: Counter[int | str] = Counter()
+    if histogram is not None:
+        counts.update(dict(histogram.steps), errors=histogram.errors, unanswered=histogram.unanswered)
+    return counts

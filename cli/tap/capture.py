@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
+from ...bus.server.interface import BrokerMethods, TapAttached, TapBatch
 from ...errors import (
     BadArguments,
     ConnectionLost,
@@ -26,14 +27,20 @@ from ..core.output import print_error
 from ..core.session import Session
 from .body_filter import BodyFilter
 from .broker_tap import BrokerTap
+from .brokers import fetch_names
 from .timeline import Timeline
 from .view import Gap, View
+
+T = TypeVar("T")
 
 FETCH_SECONDS = 0.5
 """Long-poll duration. Ctrl-C waits for the current poll, so that no fetched record is lost."""
 
 CALL_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.2
+
+NAMES_INTERVAL_SECONDS = 5.0
+"""Interval between requests for the nodes' names, since a node may be added or renamed during a capture."""
 
 GIVE_UP_SECONDS = 300.0
 """Default for --timeout: a live capture fails once no broker has responded for this long."""
@@ -57,6 +64,7 @@ class Capture:
         self.timeline = Timeline({})
         self.stop_requested = asyncio.Event()
         self._live = "last" not in arguments
+        self._next_names_fetch = 0.0
 
     async def run(self, node: str | None, duration: float | None) -> int:
         """Capture on a node (None: the local node; or `all`) until stopped, and return the exit code."""
@@ -69,13 +77,14 @@ class Capture:
 
     async def attach(self, node: str | None) -> None:
         """Attach the taps; raises the error that prevents all of them."""
+        await self._refresh_names()
         if node == "all":
             await self._attach_all()
         else:
             number = None if node is None else await node_number(self.session, node)
             self.taps = [self._new_tap(number)]
             attached = await self._attach(self.taps[0], self.session.remaining_seconds)
-            self.taps[0].node = number or attached["node"]
+            self.taps[0].node = number or attached.node
         self.timeline = Timeline({tap.node: tap.clock_offset for tap in self.taps})
         for tap in self.taps:
             if tap.outage:
@@ -85,8 +94,8 @@ class Capture:
         """Feed the view until a stop is requested, then detach. An error is passed to `on_error` and returned."""
         failure = None
         try:
-            await self.view.prepare(self._call_all)
-            labels = ", ".join(tap.label for tap in self.taps if tap.connected)
+            await self._fetch_context()
+            labels = ", ".join(self._label(tap) for tap in self.taps if tap.connected)
             self.view.stream.print_status(f"tap on {labels}{'; press Ctrl-C to stop' if self._live else ''}")
             async with asyncio.TaskGroup() as group:
                 for tap in self.taps:
@@ -103,7 +112,20 @@ class Capture:
         return failure
 
     def _new_tap(self, target: int | None) -> BrokerTap:
-        return BrokerTap(target, target or 0, BodyFilter(self.arguments), self.view.prefers_bodies)
+        return BrokerTap(target, target or 0, BodyFilter(self.arguments, self.view.labels), self.view.prefers_bodies)
+
+    def _label(self, tap: BrokerTap) -> str:
+        return "this node" if tap.target is None else f"node {self.view.labels.node(tap.node)}"
+
+    async def _refresh_names(self) -> None:
+        if time.monotonic() >= self._next_names_fetch:
+            self._next_names_fetch = time.monotonic() + NAMES_INTERVAL_SECONDS
+            self.view.labels.update(await fetch_names(self.session))
+
+    async def _fetch_context(self) -> None:
+        await self._refresh_names()
+        await self.view.fetch_context(self._call_all)
+        await self.view.prepare(lambda _: self._call_all(lambda broker: broker.status()))
 
     def _stop_on_signals(self) -> None:
         task = asyncio.current_task()
@@ -129,31 +151,28 @@ class Capture:
             except CoveyError as error:
                 errors.append(error)
                 tap.outage, tap.gone = error, not (self._live and isinstance(error, _OUTAGES))
-                self.view.warn(f"warning: cannot tap {tap.label}: {error.message}")
+                self.view.warn(f"warning: cannot tap {self._label(tap)}: {error.message}")
                 return
             self.view.skews[tap.node] = round(tap.clock_offset * 1000, 1)
             if tap.clock_offset:
                 offset = f"{tap.clock_offset * 1000:+.1f} ms"
-                self.view.warn(f"{tap.label} has a clock offset of {offset}; timestamps are adjusted")
+                self.view.warn(f"{self._label(tap)} has a clock offset of {offset}; timestamps are adjusted")
 
-        numbers = [
-            int(node["number"]) for node in await self.session.call("dcm", "node_ls") if node["state"] != "offline"
-        ]
-        taps = [self._new_tap(number) for number in numbers]
+        nodes = await self.session.dcm().node_ls()
+        self.view.labels.update({node.number: node.name for node in nodes})
+        taps = [self._new_tap(node.number) for node in nodes if node.state != "offline"]
         await asyncio.gather(*map(attach, taps))
         if errors and len(errors) == len(taps):
             raise errors[-1]
         self.taps = [tap for tap in taps if not tap.gone]
 
-    async def _attach(self, tap: BrokerTap, timeout: float) -> dict[str, Any]:
+    async def _attach(self, tap: BrokerTap, timeout: float) -> TapAttached:
         """Attach to a broker, and measure its node's clock offset."""
         upstream, before = tap.bodies.upstream, time.time()
         if tap.tries_bodies:
             upstream = {**upstream, "payload": True}
         try:
-            attached: dict[str, Any] = await self.session.call_with_timeout(
-                "bus", "tap_attach", timeout, node=tap.target, **upstream
-            )
+            attached = await self.session.broker(node=tap.target, timeout=timeout).tap_attach(**upstream)
         except Denied:
             if not tap.tries_bodies:
                 raise
@@ -162,25 +181,23 @@ class Capture:
         except BadArguments:
             if "buffer" not in upstream:
                 raise
-            self.view.warn(f"warning: {tap.label} runs an older release, whose tap buffer cannot be resized")
+            self.view.warn(f"warning: {self._label(tap)} runs an older release, whose tap buffer cannot be resized")
             tap.bodies.upstream = {name: value for name, value in upstream.items() if name not in _BUFFER_ARGUMENTS}
             return await self._attach(tap, timeout)
         after = time.time()
-        offset = attached.get("at", after) - (before + after) / 2
+        offset = attached.at - (before + after) / 2
         tap.clock_offset = 0.0 if tap.target is None or abs(offset) <= (after - before) / 2 else offset
         tap.last_response_at = after
-        tap.switch_tap(attached["tap"])
+        tap.switch_tap(attached.tap)
         return attached
 
-    async def _call_all(self, method: str) -> dict[int, Any]:
+    async def _call_all(self, method: Callable[[BrokerMethods], Awaitable[T]]) -> dict[int, T]:
         """Call a method on the brokers that can be reached."""
         responses = {}
 
         async def call(tap: BrokerTap) -> None:
             with suppress(*_OUTAGES):  # The tap's own task handles the outage.
-                responses[tap.node] = await self.session.call_with_timeout(
-                    "bus", method, CALL_TIMEOUT_SECONDS, node=tap.target
-                )
+                responses[tap.node] = await method(self.session.broker(node=tap.target, timeout=CALL_TIMEOUT_SECONDS))
 
         await asyncio.gather(*(call(tap) for tap in self.taps if tap.connected))
         return dict(sorted(responses.items()))
@@ -195,8 +212,8 @@ class Capture:
             except CoveyError as error:
                 await self._handle_error(tap, error)
                 continue
-            await self.view.prepare(self._call_all)
-            if not self._live and not tap.counters.get("past"):
+            await self._fetch_context()
+            if not self._live and not tap.counters.past:
                 self.timeline.remove_node(tap.node)
                 return
 
@@ -208,13 +225,13 @@ class Capture:
         if not (self._live and isinstance(error, (*_OUTAGES, NotFound))):
             if len(self.taps) == 1:
                 raise error
-            self.view.warn(f"warning: the tap at {tap.label} ended: {error.message}")
+            self.view.warn(f"warning: the tap at {self._label(tap)} ended: {error.message}")
             tap.gone = True
         elif tap.outage is None:
             tap.outage = error
             expired = type(error) is NotFound
             reason = "the tap stalled or its broker restarted" if expired else error.message
-            self.view.warn(f"warning: lost the tap on {tap.label}: {reason}; reconnecting")
+            self.view.warn(f"warning: lost the tap on {self._label(tap)}: {reason}; reconnecting")
         elif self._silent_seconds() > self.session.settings.timeout_or(GIVE_UP_SECONDS):
             raise error
         else:
@@ -240,21 +257,19 @@ class Capture:
         if response is not None:
             self._process_response(tap, response)
 
-    async def _fetch(self, tap: BrokerTap, wait: float) -> dict[str, Any]:
-        arguments = {"tap": tap.tap, "wait": wait}
-        return dict(
-            await self.session.call_with_timeout(
-                "bus", "tap_next", wait + CALL_TIMEOUT_SECONDS, node=tap.target, **arguments
-            )
-        )
+    async def _fetch(self, tap: BrokerTap, wait: float) -> TapBatch:
+        broker = self.session.broker(node=tap.target, timeout=wait + CALL_TIMEOUT_SECONDS)
+        return await broker.tap_next(tap=tap.tap, wait=wait)
 
-    def _process_response(self, tap: BrokerTap, response: dict[str, Any]) -> None:
+    def _process_response(self, tap: BrokerTap, response: TapBatch) -> None:
         if not tap.node and self.session.bus.node.number:  # The tap began before the starting node knew its number.
             tap.node = self.session.bus.node.number
             self.timeline.rename_node(0, tap.node)
+            self.view.labels.update({tap.node: self.session.bus.node.name})
+            self._next_names_fetch = 0.0
         records = tap.take(response)
-        more = tap.counters["waiting"] or tap.counters.get("past")
-        self.timeline.add(tap.node, records, 0.0 if more else response.get("at", 0.0))
+        more = tap.counters.waiting or tap.counters.past
+        self.timeline.add(tap.node, records, 0.0 if more else response.at)
         self._flush()
 
     def _flush(self) -> None:
@@ -269,8 +284,8 @@ class Capture:
         if self.view.full:
             self.stop_requested.set()
 
-    async def _detach(self, tap: BrokerTap) -> dict[str, Any]:
-        return dict(await self.session.call_with_timeout("bus", "tap_detach", 5, node=tap.target, tap=tap.tap))
+    async def _detach(self, tap: BrokerTap) -> TapBatch:
+        return await self.session.broker(node=tap.target, timeout=5).tap_detach(tap=tap.tap)
 
     async def _finish(self) -> None:
         """Drain and detach the taps, then print the summary."""
@@ -287,8 +302,9 @@ class Capture:
             return
         self._flush()
         for tap in self.taps:
-            counts = (tap.counters.get(name, 0) for name in ("passed", "matched", "sampled_out"))
-            tap.bodies.add_counts(self.view.summary, *counts)
+            tap.bodies.add_counts(
+                self.view.summary, tap.counters.passed, tap.counters.matched, tap.counters.sampled_out
+            )
             unread, left_over = (tap.left_over, 0) if self.view.full else (0, tap.left_over)
             self.view.summary.unread += unread
             self.view.summary.dropped += tap.lost + left_over
@@ -303,7 +319,7 @@ class Capture:
                 self._process_response(tap, await self._detach(tap))
             except CoveyError as error:
                 tap.outage = error
-                self.view.warn(f"warning: the tap at {tap.label} ended: {error.message}")
+                self.view.warn(f"warning: the tap at {self._label(tap)} ended: {error.message}")
         tap.gone = True
         if tap.outage and self._live and not self.view.output_failed:
             self.view.gap(Gap(tap.node, tap.last_response_at, time.time(), tap.outage.code, counted=False))
@@ -315,9 +331,8 @@ class Capture:
         ):  # With a body filter, the matches must be counted here.
             return
         self._process_response(tap, await self._fetch(tap, 0))
-        expected = tap.counters["matched"] - tap.counters.get("sampled_out", 0)
-        while (
-            tap.counters["fetched"] + tap.counters["dropped"] < expected
-        ):  # The broker's counters include responses lost in transit.
-            await self.view.prepare(self._call_all)
+        expected = tap.counters.matched - tap.counters.sampled_out
+        # The broker's counters include responses lost in transit.
+        while tap.counters.fetched + tap.counters.dropped < expected:
+            await self._fetch_context()
             self._process_response(tap, await self._fetch(tap, 0))

@@ -278,6 +278,7 @@ def command(
     source, destination, direction, cause (the trace id), id, size and body, as in 'body.level > 2'. Operators: == != <
     <= > >=, =~ (glob), like (SQL pattern), in (list), && (and), || (or) and ! (not). --kind, --topic, --source and
     --destination are shortcuts. A message must match all filters; if an option is repeated, any of its values.
+    In an address, a node is given by name or number, as in --source '*@n2'.
 
     Headers are filtered in the broker, and bodies in this command. A slow reader misses messages instead of slowing the
     bus. The final summary counts every match up to --count as shown, dropped, undecodable or sampled out.

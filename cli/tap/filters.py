@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from fnmatch import fnmatchcase
+from functools import partial, reduce
 
 from ...bus.capture.tap import FIELDS
 from ...config.expressions.expression import (
@@ -24,6 +26,7 @@ from ...errors import BadExpression
 
 BODY = "body"
 _FIELDS = {**FIELDS, BODY: FieldType("any")}
+_ADDRESS_FIELDS = (Name("source"), Name("destination"))
 _TOPIC = re.compile(r"[^\s\"'=<>&|!()]+")
 _LOOKS_LIKE_REGEX = re.compile(r"^\^|\$$|^\.\*|\.\+|\||\(.*\)|\\")
 
@@ -95,6 +98,47 @@ def _comparison_hints(node: Binary, value: str) -> list[str]:
     if "*" in value or ("?" in value and not field.startswith(BODY)):
         return [f"`{node.operator}` takes {quote(value)} literally; for a pattern, write {field} =~ {quote(value)}"]
     return []
+
+
+def resolve_node_names(text: str, names: Mapping[int, str]) -> str:
+    """Extend a filter so that an address such as `shop@n2` also matches `shop@3`, as which it travels.
+
+    The address with the name remains, because a request has it until the caller's broker has routed it.
+    """
+    parsed = parse(text)
+    resolved = _resolve(parsed, names)
+    return text if resolved == parsed else format_expression(resolved)
+
+
+def _resolve(node: Node, names: Mapping[int, str]) -> Node:
+    match node:
+        case Unary("!", inner):
+            return Unary("!", _resolve(inner, names))
+        case Binary("&&" | "||" as operator, left, right):
+            return Binary(operator, _resolve(left, names), _resolve(right, names))
+        case Binary(operator, field, operand) if field in _ADDRESS_FIELDS:
+            comparison = Binary(operator, field, operand)
+        case Binary("==" | "!=" as operator, operand, field) if field in _ADDRESS_FIELDS:
+            comparison = Binary(operator, field, operand)
+        case _:
+            return node
+    values = _string_operands(comparison)
+    numbered = [Literal(address) for value in values for address in _numbered(value, names, operator == "=~")]
+    if not numbered:
+        return node
+    if operator in ("=~", "like"):
+        return reduce(partial(Binary, "||"), (Binary(operator, field, pattern) for pattern in numbered), comparison)
+    is_listed = Binary("in", field, Items((*map(Literal, values), *numbered)))
+    return Unary("!", is_listed) if operator == "!=" else is_listed
+
+
+def _numbered(address: str, names: Mapping[int, str], is_glob: bool) -> list[str]:
+    """Return an address with the number of each node that it names after the `@`."""
+    client, separator, node = address.partition("@")
+    if not separator or node == "*":
+        return []
+    numbers = [number for number, name in names.items() if name == node or (is_glob and fnmatchcase(name, node))]
+    return [f"{client}@{number}" for number in sorted(numbers)]
 
 
 def reads_body(node: Node) -> bool:

@@ -17,7 +17,7 @@ from .brokers import Brokers
 from .long_polls import is_long_poll, long_polls_option
 
 if TYPE_CHECKING:
-    from ...bus.server.latencies import Side
+    from ...bus.server.interface import LatencyHistogram, Side
 
 QUANTILES = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "max_ms": 1.0}
 
@@ -59,19 +59,23 @@ def hist(node: str | None, duration: float | None, top: int | None, by: str, lon
     return run_query(request, render, timeout=10.0 + (duration or 0.0))
 
 
-def latency_rows(histograms: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def latency_rows(histograms: Iterable[Mapping[str, LatencyHistogram]]) -> list[dict[str, Any]]:
     """Sum histograms into one row per topic, busiest first."""
+    import msgspec
+
+    from ...bus.server.interface import LatencyHistogram
     from ...bus.server.latencies import percentile
 
+    histograms = msgspec.convert(list(histograms), list[dict[str, LatencyHistogram]])
     steps: dict[str, Counter[int]] = {}
     others: dict[str, Counter[str]] = {}
     for topic, histogram in [pair for by_topic in histograms for pair in by_topic.items()]:
         sums = steps.setdefault(topic, Counter())
-        for step, count in histogram["steps"]:
+        for step, count in histogram.steps:
             sums[step] += count
         counts = others.setdefault(topic, Counter())
-        counts["errors"] += histogram["errors"]
-        counts["unanswered"] += histogram["unanswered"]
+        counts["errors"] += histogram.errors
+        counts["unanswered"] += histogram.unanswered
     rows = []
     for topic, sums in steps.items():
         row = {"topic": topic, "count": sum(sums.values()), **others[topic]}

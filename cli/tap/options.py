@@ -87,7 +87,7 @@ _OPTIONS = [
     click.option(
         "--topic", multiple=True, metavar="PATTERN", help="Match the RPC method or event topic, e.g. 'liveness.*'."
     ),
-    click.option("--source", multiple=True, metavar="PATTERN", help="Match the sender, e.g. 'client-*'."),
+    click.option("--source", multiple=True, metavar="PATTERN", help="Match the sender, e.g. 'client-*' or '*@n2'."),
     click.option("--destination", multiple=True, metavar="PATTERN", help="Match the recipient, e.g. 'registry*'."),
     click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N lines."),
     click.option("--payload", is_flag=True, help="Also show decoded payloads."),
@@ -178,11 +178,12 @@ def _explain_filter(options: TapOptions) -> int:
     from ...bus.capture.tap import FIELDS, MESSAGE_FIELDS
     from ...config.expressions.expression import format_expression, parse
     from ...config.expressions.predicate import compile_predicate
+    from ...config.node_labels import NodeLabels
     from ..core.session import print_local_result
     from .body_filter import BodyFilter
     from .filters import reads_body
 
-    upstream = BodyFilter(options.arguments).upstream
+    upstream = BodyFilter(options.arguments, NodeLabels()).upstream
     sample = upstream.get("sample", 1)
     parts = [format_expression(part) for part in _conjunction(parse(upstream["filter"]))] if upstream["filter"] else []
     by_header = [part for part in parts if compile_predicate(part, FIELDS).names <= set(MESSAGE_FIELDS)]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ..core.output import one_line
 from .open_requests import latency_ms
-from .view import View, format_clock, format_message, format_route
+from .view import View, format_message, format_route, format_sighting
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -88,10 +88,10 @@ class PairView(View):
         line, body = self.account_for(first)
         line |= fields or {}
         if request is None:
-            return {**line, "answer": "unseen"}, format_message(line, first.at) + body
+            return {**line, "answer": "unseen"}, format_message(line, first.at, self.labels) + body
         if response is None:
             outcome = "one-way" if not request.id else "no response" if missing == "none" else "no response yet"
-            return {**line, "answer": missing}, _format_pair(line, first.at, outcome) + body
+            return {**line, "answer": missing}, self._format_pair(line, first.at, outcome) + body
         response_line, response_body = self.account_for(response)
         seconds = response.at - request.at
         late = 0 < request.budget < seconds
@@ -108,12 +108,9 @@ class PairView(View):
         if "classes" in response_line:
             line["classes"] = {**line.get("classes", {}), **response_line["classes"]}
         outcome = ("ok" if response.kind == "reply" else "error") + f" {seconds * 1000:.2f} ms"
-        return line, _format_pair(line, first.at, outcome + (", late" if late else "")) + body + response_body
+        return line, self._format_pair(line, first.at, outcome + (", late" if late else "")) + body + response_body
 
-
-def _format_pair(line: dict[str, Any], at: float, outcome: str) -> str:
-    cause = f"  cause {line['cause']}" if line["cause"] else ""
-    return one_line(
-        f"{format_clock(at)} n{line['node']} {line['direction']:<3} {format_route(line)}  {line['topic']}  "
-        f"{outcome}{cause}"
-    )
+    def _format_pair(self, line: dict[str, Any], at: float, outcome: str) -> str:
+        sighting, route = format_sighting(line, at, self.labels), format_route(line, self.labels)
+        cause = f"  cause {line['cause']}" if line["cause"] else ""
+        return one_line(f"{sighting} {route}  {line['topic']}  {outcome}{cause}")

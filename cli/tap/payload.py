@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from ...config.display_units import format_quantity
+from ...config.node_labels import NodeLabels, node_in_address
 from ..core.output import binary_field, format_cell, one_line, to_plain
 
 if TYPE_CHECKING:
@@ -29,8 +30,6 @@ _ACTION_SECTIONS = {"values": "arguments", "arguments": "arguments", "result": "
 
 _IDENTITY_FIELDS = frozenset({"class", "id", "key"})
 """The fields that identify a resource."""
-
-_MAX_NODE_DIGITS = 10
 
 MAX_PENDING_REQUESTS = 10_000
 """Maximum pending requests remembered. Responses to evicted ones are shown without units."""
@@ -73,15 +72,17 @@ class _Context:
             action if isinstance(action, str) else "",
         )
 
-    def __str__(self) -> str:
+    def describe(self, labels: NodeLabels) -> str:
+        """Return the class, its version and its node as text."""
         version = "" if self.version is None else f" v{self.version}"
-        return f"{self.cls}{version} of node {self.node}" if self.node else self.cls + version
+        return f"{self.cls}{version} of node {labels.node(self.node)}" if self.node else self.cls + version
 
 
 class Payloads:
     """Decodes the payloads of a message sequence."""
 
-    def __init__(self) -> None:
+    def __init__(self, labels: NodeLabels) -> None:
+        self._labels = labels
         self.needs_classes = True
         """Whether class descriptions need to be fetched."""
         self._classes: dict[str, list[Mapping[str, Any]]] = {}
@@ -109,7 +110,7 @@ class Payloads:
 
     def _read(self, record: Record, body: Any) -> Contents:
         stored = record.topic.startswith(_REGISTRY_TOPICS)
-        formatter = _Formatter(self._classes, stored)
+        formatter = _Formatter(self._classes, stored, self._labels)
         text = formatter.format_payload(body, None if stored else self._context_of(record, body))
         if formatter.problem:
             self.needs_classes = True
@@ -121,8 +122,7 @@ class Payloads:
         """Return a message's resource context, or None if it is not about resources."""
         if not record.topic.startswith(_RESOURCE_TOPICS):
             return None
-        node = record.source.rpartition("@")[2]
-        context = _Context(node=int(node) if node.isdecimal() and len(node) <= _MAX_NODE_DIGITS else 0)
+        context = _Context(node=node_in_address(record.source))
         key = record.node, record.source if record.kind == "request" else record.destination, record.id
         if record.kind != "request":
             return replace(self._pending_requests.pop(key, context), node=context.node)
@@ -136,7 +136,8 @@ class Payloads:
 class _Formatter:
     """Formats one payload. `stored` means that it holds registry values, some of which may be resources."""
 
-    def __init__(self, known: Mapping[str, list[Mapping[str, Any]]], stored: bool) -> None:
+    def __init__(self, known: Mapping[str, list[Mapping[str, Any]]], stored: bool, labels: NodeLabels) -> None:
+        self._labels = labels
         self._stored = stored
         self.classes: dict[str, int] = {}
         """The class versions used."""
@@ -212,7 +213,9 @@ class _Formatter:
             self.classes[context.cls] = chosen["version"]
             return chosen
         others = ", ".join(f"v{description['version']}" for description in known)
-        self.problem = f"no class description for {context}" + (f" (known: {others})" if others else "")
+        self.problem = f"no class description for {context.describe(self._labels)}" + (
+            f" (known: {others})" if others else ""
+        )
         return None
 
 

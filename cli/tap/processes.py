@@ -7,11 +7,11 @@ two, so this also works for recordings. A broker's status adds process ids, and 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
     from ...bus.capture.record import Record
+    from ...bus.server.interface import BrokerStatus
 
 MAX_CLIENTS = 10_000
 """Clients, and separately services, that are remembered."""
@@ -45,23 +45,23 @@ class Processes:
         self._services: dict[str, set[str]] = {}  # By process.
         self._providers: dict[str, str] = {}  # The latest of each service.
 
-    def add_status(self, node: int, status: Mapping[str, Any]) -> None:
+    def add_status(self, node: int, status: BrokerStatus) -> None:
         """Learn from a broker's `bus.status`.
 
         A process's other connections are grouped with the one that provides services. Several that do stay apart, as
         the components do that share a process.
         """
         providers: dict[int, list[str]] = {}
-        for client in status["parties"]:
-            if client["services"]:
-                address = f"{client['name']}@{node}"
-                providers.setdefault(client["pid"], []).append(address)
+        for client in status.parties:
+            if client.services:
+                address = f"{client.name}@{node}"
+                providers.setdefault(client.pid, []).append(address)
                 self._processes.pop(address, None)
-                for service in client["services"]:
+                for service in client.services:
                     self.add_provider(address, service)
-        for client in status["parties"]:
-            if client["pid"] and not client["services"] and len(found := providers.get(client["pid"], [])) == 1:
-                _remember(self._processes, f"{client['name']}@{node}", found[0])
+        for client in status.parties:
+            if client.pid and not client.services and len(found := providers.get(client.pid, [])) == 1:
+                _remember(self._processes, f"{client.name}@{node}", found[0])
 
     def add_call(self, request: Record, response: Record) -> None:
         """Learn from a request and its response."""

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from ...errors import CoveyError, Refused
 from ..core.output import print_note, print_warning
-from .view import Gap, View
+from .view import CallAll, Gap, View
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Iterator
 
     from ...bus.capture.capture_file import RecordedMessage, Segments
-    from ...bus.capture.record import CapturedMessage, Record
+    from ...bus.capture.record import CapturedMessage, Record, TapCounters
 
 
 class RecordingView(View):
@@ -27,12 +27,12 @@ class RecordingView(View):
         self._segments = segments
         self._rotating = False
 
-    async def prepare(self, call_all: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
+    async def fetch_context(self, call_all: CallAll) -> None:
         if self._rotating or (self._segments.paths and not self._segments.full):
             return
         self._rotating = True  # Other nodes' messages keep arriving meanwhile.
         try:
-            states = await call_all("tap_state")
+            states = await call_all(lambda broker: broker.tap_state())
             if states or not self._segments.paths:  # During an outage, the current segment stays open.
                 self._segments.open(states)
         except OSError as error:
@@ -68,7 +68,7 @@ class RecordingView(View):
             return Refused(f"{error.filename} already exists", "recordings are never overwritten")
         return CoveyError(f"cannot write {error.filename or self._segments.paths[-1]}: {error.strerror}")
 
-    def close(self, node: int, counters: dict[str, int], lost: int, left_over: int) -> None:
+    def close(self, node: int, counters: TapCounters, lost: int, left_over: int) -> None:
         if self._segments.paths:
             self._segments.end(node, counters, lost + left_over)
 
@@ -99,7 +99,7 @@ def show_recording(path: str, arguments: dict[str, Any], view: View) -> int:
                 _handle_metadata(view, recorded.message)
                 continue
             if recorded.message.node not in taps:
-                taps[recorded.message.node] = RecordedTap(arguments)
+                taps[recorded.message.node] = RecordedTap(arguments, view.labels)
             for record in taps[recorded.message.node].take(recorded.message):
                 if view.full:
                     summary.unread += 1

@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ...config.node_labels import node_label
 from ...errors import InvalidFile, NotFound
 from ..core.node_names import node_number
 from ..core.output import print_note
@@ -56,7 +57,7 @@ class Player:
         self.node = self._find_node(node)
         sources = f'(source =~ "*@{self.node.number}" || source =~ "*@0")'  # A node is 0 until it is defined.
         clauses = ['kind == "event"', sources, *([f"({filter})"] if filter else [])]
-        self._tap = RecordedTap({"filter": " && ".join(clauses)})
+        self._tap = RecordedTap({"filter": " && ".join(clauses)}, view.labels)
 
     def _find_node(self, node: str | None) -> NodeInfo:
         """Find a node's header. In merged recordings, it may come after the messages of other nodes."""
@@ -75,7 +76,7 @@ class Player:
                 info = msgspec.convert(decode_body(recorded.message.body)["node"], NodeInfo)
                 if node in (None, str(info.number), info.name):
                     return info
-                recorded_nodes.append(f"{info.number} ({info.name})")
+                recorded_nodes.append(node_label(info.number, info.name))
         if node is None:
             raise InvalidFile("the recording has no header", "the writer was probably interrupted")
         raise NotFound(
@@ -124,10 +125,7 @@ async def play_on_node(session: Session, node: str, player: Player) -> None:
     number = await node_number(session, node)
 
     async def publish(_: str, topic: str, body: bytes, cause: str) -> bool:
-        accepted = await session.call_with_timeout(
-            "bus", "tap_play", 10.0, node=number, topic=topic, body=body, cause=cause
-        )
-        return bool(accepted)
+        return await session.broker(node=number, timeout=10.0).tap_play(topic=topic, body=body, cause=cause)
 
     await player.play(publish)
 

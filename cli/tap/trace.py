@@ -7,7 +7,7 @@ message seen by several brokers is shown once.
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -17,7 +17,7 @@ from ..core.output import one_line, print_note
 from .pairs import PairView
 from .payload import decode_payload
 from .processes import ANONYMOUS, Processes, is_from_broker, service_of
-from .view import format_message
+from .view import CallAll, format_message
 
 if TYPE_CHECKING:
     from ...bus.capture.record import Record
@@ -73,12 +73,12 @@ class TraceView(PairView):
         self._has_statuses = False
         self._lanes: dict[str, str] = {}  # By process.
 
-    async def prepare(self, call_all: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
-        await super().prepare(call_all)
+    async def fetch_context(self, call_all: CallAll) -> None:
+        await super().fetch_context(call_all)
         if not self._has_statuses:
             self._has_statuses = True
             with suppress(CoveyError):
-                for node, status in (await call_all("status")).items():
+                for node, status in (await call_all(lambda broker: broker.status())).items():
                     self._processes.add_status(node, status)
 
     def take(self, record: Record) -> None:
@@ -91,7 +91,9 @@ class TraceView(PairView):
         for depth, span in _walk(build_trace(self._records, self._processes)):
             line, text = self._step(span)
             indent = "  " * depth
-            self.print({**line, "depth": depth, "nodes": span.nodes}, indent + text.replace("\n", f"\n{indent}"))
+            names = [self.labels.names.get(node, "") for node in span.nodes]
+            line |= {"depth": depth, "nodes": span.nodes, "node_names": names}
+            self.print(line, indent + text.replace("\n", f"\n{indent}"))
         # One line may stand for several messages.
         self.summary.shown = len(self._records) - self.summary.undecodable
         super().end()
@@ -105,7 +107,7 @@ class TraceView(PairView):
         else:
             line, body = self.account_for(first)
             line |= lanes | {"to": first.destination and self._lane(first.destination)}
-            text = format_message(line, first.at) + body
+            text = format_message(line, first.at, self.labels) + body
         if error := _error_of(span.response or first):
             line["error"] = error
             heading, _, bodies = text.partition("\n")

@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from ...config.node_labels import NodeLabels
 from ..core.output import Stream, one_line, print_note
 from .open_requests import OpenRequests, latency_ms
 from .payload import Payloads
@@ -14,7 +15,10 @@ from .payload import Payloads
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from ...bus.capture.record import CapturedMessage, Record
+    from ...bus.capture.record import CapturedMessage, Record, TapCounters
+    from ...bus.server.interface import BrokerMethods
+
+T = TypeVar("T")
 
 KIND_ABBREVIATIONS = {"request": "req", "reply": "rep", "error": "err", "event": "evt", "control": "ctl"}
 CLASS_FETCH_INTERVAL_SECONDS = 5.0
@@ -24,6 +28,12 @@ MAX_GAPS = 1000
 """Gaps listed with the summary; the latest are kept."""
 
 _FIELDS = ("node", "direction", "kind", "source", "destination", "topic", "id", "cause", "size")
+
+
+class CallAll(Protocol):
+    """Calls a method on every tapped broker that can be reached, and returns the results by node."""
+
+    async def __call__(self, method: Callable[[BrokerMethods], Awaitable[T]], /) -> dict[int, T]: ...
 
 
 @dataclass(frozen=True)
@@ -39,17 +49,18 @@ class Gap:
     reason: str
     counted: bool
 
-    def data(self) -> dict[str, Any]:
+    def data(self, labels: NodeLabels) -> dict[str, Any]:
         """Return the gap as data."""
-        return {**vars(self), "since": format_utc(self.since), "until": format_utc(self.until)}
+        times = {"since": format_utc(self.since), "until": format_utc(self.until)}
+        return {**vars(self), **times, **labels.field(self.node)}
 
-    def text(self) -> str:
+    def text(self, labels: NodeLabels) -> str:
         """Return the gap as text."""
         times = f"{format_clock(self.since)} to {format_clock(self.until)}"
         effect = "its messages follow late, and any losses are counted"
         if not self.counted:
             effect = "messages in that time are missing and not counted"
-        return one_line(f"-- gap on node {self.node} from {times} ({self.reason}): {effect} --")
+        return one_line(f"-- gap on node {labels.node(self.node)} from {times} ({self.reason}): {effect} --")
 
 
 @dataclass
@@ -97,7 +108,8 @@ class View:
         self.lines = 0
         self.output_failed = False
         """Whether output has failed, e.g. on a full disk."""
-        self.payloads = Payloads() if payload else None
+        self.labels = NodeLabels()
+        self.payloads = Payloads(self.labels) if payload else None
         self._open_requests = OpenRequests()
         self._max_lines = max_lines
         self._gaps: deque[Gap] = deque(maxlen=MAX_GAPS)
@@ -110,22 +122,27 @@ class View:
         return self._max_lines is not None and self.lines >= self._max_lines
 
     async def prepare(self, call_all: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
-        """Fetch metadata before the first message and periodically; `call_all` calls a method on every broker."""
+        """Superseded by `fetch_context`, whose calls are typed. This `call_all` always returns the statuses."""
+
+    async def fetch_context(self, call_all: CallAll) -> None:
+        """Fetch what is needed to show messages. It is called before the first message and periodically."""
         if self.payloads is None or time.monotonic() < self._next_class_fetch or not self.payloads.needs_classes:
             return
         self._next_class_fetch = time.monotonic() + CLASS_FETCH_INTERVAL_SECONDS
-        for classes in (await call_all("tap_classes")).values():
+        for classes in (await call_all(lambda broker: broker.tap_classes())).values():
             self.payloads.add_classes(classes)
 
     def load_metadata(self, message: CapturedMessage) -> None:
-        """Load class descriptions from a recording's segment header."""
-        if self.payloads is None:
-            return
+        """Load the nodes' names and the class descriptions from a recording's segment header."""
         from ...bus.capture.capture_file import STATE_TOPIC
         from ...bus.codec import decode_body
 
-        if message.header.topic == STATE_TOPIC:
-            self.payloads.add_classes(decode_body(message.body)["classes"])
+        if message.header.topic != STATE_TOPIC:
+            return
+        state = decode_body(message.body)
+        self.labels.update({**state["nodes"], message.node: state["node"].get("name", "")})
+        if self.payloads is not None:
+            self.payloads.add_classes(state["classes"])
 
     def take(self, record: Record) -> None:
         """Process the next message."""
@@ -133,13 +150,13 @@ class View:
         line, body = self.account_for(record)
         if request := self._open_requests.take(record):
             line["latency_ms"] = latency_ms(request, record)
-        self.print(line, format_message(line, record.at) + body)
+        self.print(line, format_message(line, record.at, self.labels) + body)
 
     def gap(self, gap: Gap) -> None:
         """Report an outage. It is also added to the node's next message and to the summary."""
         self._gaps.append(gap)
         self._unmarked[gap.node] = gap
-        self.warn(gap.text())
+        self.warn(gap.text(self.labels))
 
     def report_unreadable_bodies(self, count: int) -> None:
         """Report the messages that a body filter could not be applied to."""
@@ -149,13 +166,13 @@ class View:
     def until(self, at: float) -> None:
         """Note that all messages up to `at` have been processed."""
 
-    def close(self, node: int, counters: dict[str, int], lost: int, left_over: int) -> None:
+    def close(self, node: int, counters: TapCounters, lost: int, left_over: int) -> None:
         """Handle the end of a node's tap; `lost` and `left_over` count the matches after its last record."""
         self.report_missed(lost)
 
     def end(self) -> None:
         """Print any pending output and the summary."""
-        gaps = {"gaps": [gap.data() for gap in self._gaps]} if self._gaps else {}
+        gaps = {"gaps": [gap.data(self.labels) for gap in self._gaps]} if self._gaps else {}
         self.stream.line(self.summary.line() | gaps, self.summary.text())
 
     def warn(self, text: str) -> None:
@@ -173,10 +190,11 @@ class View:
         """Count a message; return it as data, with its payload as text if payloads are shown."""
         at = format_utc(record.at)
         line = {"at": at, **{name: getattr(record, name) for name in _FIELDS}}
+        line |= self.labels.field(record.node)
         if record.lost:
             line["lost"] = record.lost
         if record.node in self._unmarked and record.at > self._unmarked[record.node].since:
-            line["gap"] = self._unmarked.pop(record.node).data()
+            line["gap"] = self._unmarked.pop(record.node).data(self.labels)
         if record.node in self.skews:
             line["skew_ms"] = self.skews[record.node]
         if self.payloads is None or record.body is None:
@@ -213,19 +231,23 @@ def format_clock(at: float) -> str:
     return datetime.fromtimestamp(at).astimezone().strftime("%H:%M:%S.%f")[:-3]
 
 
-def format_route(line: dict[str, Any]) -> str:
+def format_sighting(line: dict[str, Any], at: float, labels: NodeLabels) -> str:
+    """Format when, on which node and in which direction a message was seen."""
+    return f"{format_clock(at)} {labels.node(line['node'])} {line['direction']:<3}"
+
+
+def format_route(line: dict[str, Any], labels: NodeLabels) -> str:
     """Format a message's sender and recipient. A trace names their processes."""
-    sender, recipient = line.get("from", line["source"]), line.get("to", line["destination"])
-    return f"{sender} > {recipient}" if recipient else str(sender)
+    sender = labels.address(line.get("from", line["source"]))
+    recipient = labels.address(line.get("to", line["destination"]))
+    return f"{sender} > {recipient}" if recipient else sender
 
 
-def format_message(line: dict[str, Any], at: float) -> str:
+def format_message(line: dict[str, Any], at: float, labels: NodeLabels) -> str:
     """Format a message's time, kind, endpoints, topic and size."""
-    route = format_route(line)
+    route = format_route(line, labels)
     mark = "???" if "undecodable" in line else KIND_ABBREVIATIONS.get(line["kind"], line["kind"])
-    text = (
-        f"{format_clock(at)} n{line['node']} {line['direction']:<3} {mark}  {route}  {line['topic']}  {line['size']} B"
-    )
+    text = f"{format_sighting(line, at, labels)} {mark}  {route}  {line['topic']}  {line['size']} B"
     if line["kind"] in ("request", "reply", "error"):
         text += f"  id {line['id']}"
     if "latency_ms" in line:

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from ..tap.brokers import Histograms
 from ..tap.recordings import read_messages
-from .sampling import Sample, mark_changes, request_rates
+from .sampling import Reading, Sample, mark_changes, request_rates
 
 if TYPE_CHECKING:
     from ...bus.capture.capture_file import RecordedMessage
@@ -64,7 +65,7 @@ class RecordingSampler:
         self._seconds = seconds
         self._latencies = Latencies()
         self._pending_requests: dict[tuple[str, int], Record] = {}
-        self._resources: dict[str, dict[str, Any]] = {}
+        self._resources: dict[str, Reading] = {}
         self._last_events: dict[str, Record] = {}  # The last event of each topic.
         self._number: int | None = None
         self._samples = self._generate_samples(read_messages(file))
@@ -123,16 +124,14 @@ class RecordingSampler:
 
     def _record_read(self, request: _ReadRequest | None, response: _ReadResponse | None) -> None:
         if request and response:
-            name = f"{request.cls} {request.key}"
-            resource = {"class": request.cls, "key": request.key, "attributes": response.attributes}
-            self._resources[name] = resource | {"id": name}
+            self._resources[f"{request.cls} {request.key}"] = Reading(request.cls, request.key, response.attributes)
 
     def _last_text(self, topic: str, field: str) -> str | None:
         """Return a string from the last event of a topic."""
         value = (_body(self._last_events.get(topic), dict[str, Any]) or {}).get(field)
         return value if isinstance(value, str) else None
 
-    def _make_sample(self, at: float, histograms: Mapping[str, Any], values: Mapping[str, Mapping[str, Any]]) -> Sample:
+    def _make_sample(self, at: float, histograms: Histograms, values: Mapping[str, Reading]) -> Sample:
         from datetime import UTC, datetime
 
         from ...bus.capture.capture_file import STATE_TOPIC
@@ -140,7 +139,6 @@ class RecordingSampler:
         state = _body(self._last_events.get(STATE_TOPIC), _State) or _State()
         for key in [key for key, item in self._pending_requests.items() if item.at + item.budget < at]:
             self._latencies.record_unanswered(self._pending_requests.pop(key).topic, 1)
-        before = {name: item["attributes"] for name, item in values.items()}
         return {
             "at": datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
             "cluster": state.node.cluster_name or None,
@@ -148,7 +146,7 @@ class RecordingSampler:
             "registry": self._last_text("registry.phase", "phase"),
             "nodes": self._nodes({**state.nodes, state.node.number: state.node.name}),
             "services": request_rates(self._latencies.state(), histograms, self._seconds),
-            "resources": mark_changes(self._resources.values(), before),
+            "resources": mark_changes(self._resources, values),
         }
 
     def _nodes(self, names: Mapping[int, str]) -> list[dict[str, Any]]:

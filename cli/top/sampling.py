@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...errors import CoveyError
-from ..cluster.overview import add_node_health
-from ..core.output import timestamp
+from ..core.output import fields_of, timestamp
 from ..core.session import Session
-from ..tap.brokers import subtract_histograms
+from ..tap.brokers import Histograms, subtract_histograms
 from ..tap.latency import latency_rows
 
 REQUEST_TIMEOUT_SECONDS = 5.0
@@ -25,29 +24,38 @@ SampleSource = Callable[[], Awaitable[Sample | None]]
 """Returns the next sample, or None at the end."""
 
 
+class Reading(NamedTuple):
+    """A resource as one sample saw it."""
+
+    cls: str
+    key: dict[str, Any]
+    attributes: dict[str, Any]
+
+
 class LiveSampler:
     """Takes successive samples of a node."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._timeout = session.settings.timeout_or(REQUEST_TIMEOUT_SECONDS)
-        self._histograms: Mapping[str, Any] = {}
-        self._values: dict[str, Mapping[str, Any]] = {}
+        self._histograms: Histograms = {}
+        self._readings: dict[str, Reading] = {}
         self._sampled_at = 0.0
 
     async def sample(self) -> Sample:
         """Take a sample; raises CoveyError if the node is unreachable."""
         import asyncio
 
-        now, status = asyncio.get_running_loop().time(), await self._call("dcm", "cluster_status")
-        histograms = await self._call("bus", "latencies")
-        nodes = await add_node_health(self._session, status, self._timeout)
+        now = asyncio.get_running_loop().time()
+        status = await self._session.dcm(timeout=self._timeout).cluster_status()
+        histograms = await self._session.broker(timeout=self._timeout).latencies()
+        nodes = map(fields_of, status.nodes)
         cluster = self._session.bus.node.cluster_name
         sample = {
             "at": timestamp(),
             "cluster": cluster or None,
-            "state": status["node_state"],
-            "registry": status["registry"]["phase"],
+            "state": status.node_state,
+            "registry": status.registry.phase,
             "nodes": [{name: node[name] for name in NODE_FIELDS if name in node} for node in nodes],
             "services": request_rates(histograms, self._histograms, now - self._sampled_at) if self._sampled_at else [],
             "resources": await self._resources(),
@@ -55,21 +63,20 @@ class LiveSampler:
         self._histograms, self._sampled_at = histograms, now
         return sample
 
-    async def _call(self, service: str, method: str, **arguments: Any) -> Any:
-        return await self._session.call_with_timeout(service, method, self._timeout, **arguments)
-
     async def _resources(self) -> list[dict[str, Any]]:
         """Return this node's resources, changed ones first."""
-        number, rows = self._session.bus.node.number, []
+        number, resources = self._session.bus.node.number, self._session.resources(timeout=self._timeout)
+        rows: dict[str, Reading] = {}
         with suppress(CoveyError):  # An offline node has no resources to show.
-            for row in (await self._call("resources", "classes"))["items"]:
-                if number in row["nodes"] and "scope" not in row:  # Listing `Finding` would run `doctor`.
-                    rows += (await self._call("resources", "ls", cls=row["class"], of_node=number))["items"]
-        before, self._values = self._values, {row["id"]: row["attributes"] for row in rows}
+            for summary in (await resources.classes()).items:
+                if number in summary.nodes and not summary.scope:  # Listing `Finding` would run `doctor`.
+                    listing = await resources.ls(cls=summary.cls, of_node=number)
+                    rows |= {row.id: Reading(row.cls, row.key, row.attributes) for row in listing.items}
+        before, self._readings = self._readings, rows
         return mark_changes(rows, before)
 
 
-def request_rates(histograms: Mapping[str, Any], before: Mapping[str, Any], seconds: float) -> list[dict[str, Any]]:
+def request_rates(histograms: Histograms, before: Histograms, seconds: float) -> list[dict[str, Any]]:
     """Return request rates and latencies between two histogram snapshots taken `seconds` apart."""
     names = ("p50_ms", "p99_ms", "errors", "unanswered")
     return [
@@ -78,16 +85,16 @@ def request_rates(histograms: Mapping[str, Any], before: Mapping[str, Any], seco
     ]
 
 
-def mark_changes(rows: Iterable[Mapping[str, Any]], before: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Mark the attributes that differ from `before` (attributes by id), and sort changed resources first."""
-    marked = [
+def mark_changes(readings: Mapping[str, Reading], before: Mapping[str, Reading]) -> list[dict[str, Any]]:
+    """Mark the attributes that differ from `before`, and sort changed resources first. Both are by resource id."""
+    marked: list[dict[str, Any]] = [
         {
-            "class": row["class"],
-            "key": row["key"],
-            "attributes": row["attributes"],
-            "changed": _changed(before.get(row["id"], row["attributes"]), row["attributes"]),
+            "class": reading.cls,
+            "key": reading.key,
+            "attributes": reading.attributes,
+            "changed": _changed(before.get(id, reading).attributes, reading.attributes),
         }
-        for row in rows
+        for id, reading in readings.items()
     ]
     return sorted(marked, key=lambda row: (not row["changed"], row["class"]))
 

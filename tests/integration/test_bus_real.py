@@ -178,7 +178,7 @@ async def test_two_brokers_exchange_calls_and_report_a_shutdown(folder: Path) ->
                 assert await next_live_field(watch, "state") == "down"
         with pytest.raises(errors.Unreachable, match="refused"):
             await bus.call("greeter", "greet", node=2, name="y")
-        with pytest.raises(errors.Unreachable, match="does not know node 9"):
+        with pytest.raises(errors.Unreachable, match="does not know node #9"):
             await bus.call("greeter", "greet", node=9, name="y")
         with pytest.raises(errors.UsageError, match="IP:PORT"):
             await bus.call("greeter", "greet", node="nowhere:1", name="y")

@@ -502,7 +502,7 @@ async def test_idle_connections_do_not_lock_out_a_join_caller(folder: Path, monk
             await third.bus.call("door", "knock", node=first.join_address())
             await wait_until(lambda: first.count("join_full") >= 80)
             assert first.broker.join_port
-            assert first.broker.join_port.state()["open"] <= 20
+            assert first.broker.join_port.connection_count <= 20
             await third.bus.call("door", "knock", node=first.join_address())
             await second.bus.call("door", "knock", node=1)
         finally:
@@ -555,4 +555,4 @@ async def test_an_endless_message_does_not_disturb_established_links(folder: Pat
             while not disconnected.is_set():
                 await second.bus.call("door", "knock", node=1)
         assert first.broker.router.counters["malformed huge"] == 1
-        assert [(link["downs"], link["resumed"]) for link in second.broker.links.state()] == [(0, 0)]
+        assert [(link.downs, link.resumed) for link in second.broker.links.state()] == [(0, 0)]

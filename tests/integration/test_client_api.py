@@ -140,7 +140,7 @@ async def test_any_skips_a_node_that_is_down_and_names_it_in_the_hint(bus: Bus, 
         assert await bus.call("jobs", "run", node="any") == "two"
     with pytest.raises(errors.NoService) as caught:
         await bus.call("missing", "run", node="any")
-    assert caught.value.hint == "no response from node 3"
+    assert caught.value.hint == "no response from node n3"
 
 
 async def test_shared_workers_take_turns(folder: Path) -> None:

@@ -143,7 +143,7 @@ async def test_repeated_disconnects_lose_and_duplicate_nothing() -> None:
         assert (first.ups, first.downs, second.inbound_downs) == (1, [], [])
         assert proxy.connections > 2
         (state,) = first.links.state()
-        assert 1 <= state["resumed"] < proxy.connections and state["up"]
+        assert 1 <= state.resumed < proxy.connections and state.up
 
 
 @pytest.mark.usefixtures("_short_peer_timeout")
@@ -154,12 +154,12 @@ async def test_a_stalled_slow_link_fails_when_vouching_ends(
 
     async with linked_sides() as (first, second, proxy):
         first.send("a0")
-        await wait_until(lambda: second.keys and not first.links.state()[0]["waiting"])
+        await wait_until(lambda: second.keys and not first.links.state()[0].waiting)
         first.links.set_slow_nodes({2})
         (state,) = first.links.state()
-        await wait_until(lambda: first.links.state()[0]["rtt"] != state["rtt"])  # The peer has received the slow ping.
+        await wait_until(lambda: first.links.state()[0].rtt != state.rtt)  # The peer has received the slow ping.
         proxy.stall("up", "down")
-        assert first.links.state()[0]["calm"] and not first.downs
+        assert first.links.state()[0].calm and not first.downs
         first.links.set_slow_nodes(())
         await wait_until(lambda: first.downs)
         assert "no response" in first.downs[0][1]

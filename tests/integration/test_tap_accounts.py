@@ -186,5 +186,5 @@ async def test_a_tap_on_a_starting_node_continues_under_its_number(tmp_path: Pat
 
 
 def count_fetches(broker: Broker) -> int:
-    histogram = broker.router.exchange.latencies.state().get("bus.tap_next", {"steps": []})
-    return sum(count for _, count in histogram["steps"])
+    histogram = broker.router.exchange.latencies.state().get("bus.tap_next")
+    return sum(count for _, count in histogram.steps) if histogram else 0

@@ -100,4 +100,4 @@ def test_a_message_with_an_invalid_count_does_not_break_a_tap(count: int) -> Non
         taps.offer(CapturedMessage(0.0, 1, "out", Header(Kind.EVENT, topic="x", count=declared_count), "a@1", body))
     assert [record.body for record in attached.take_now(10)] == [b"\x01", b"\x90", b"\x01"]
     counters = attached.counters()
-    assert counters["matched"] == counters["fetched"] == 3
+    assert counters.matched == counters.fetched == 3

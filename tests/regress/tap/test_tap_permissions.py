@@ -23,16 +23,16 @@ def service() -> BrokerService:
 @pytest.mark.parametrize("role", list(Role))
 def test_only_admins_can_attach_with_payload(service: BrokerService, role: Role) -> None:
     caller = Request("client-1", 0, role)
-    assert service.tap_attach(caller, payload=False)["tap"] == 1
+    assert service.tap_attach(caller, payload=False).tap == 1
     if role >= Role.ADMIN:
-        assert service.tap_attach(caller, payload=True)["tap"] == 2
+        assert service.tap_attach(caller, payload=True).tap == 2
     else:
         with pytest.raises(errors.Denied):
             service.tap_attach(caller, payload=True)
 
 
 async def test_a_demoted_admin_cannot_fetch_bodies(service: BrokerService) -> None:
-    tap = service.tap_attach(Request("client-1", 0, Role.ADMIN), payload=True)["tap"]
+    tap = service.tap_attach(Request("client-1", 0, Role.ADMIN), payload=True).tap
     demoted = Request("client-1", 0, Role.OPERATOR)
     with pytest.raises(errors.Denied):
         await service.tap_next(demoted, tap=tap, wait=0.0)
@@ -42,9 +42,9 @@ async def test_a_demoted_admin_cannot_fetch_bodies(service: BrokerService) -> No
 
 async def test_only_the_owner_can_fetch_or_detach_a_tap(service: BrokerService) -> None:
     owner, other = Request("client-1", 0, Role.ADMIN), Request("client-2", 0, Role.LOOK)
-    tap = service.tap_attach(owner, payload=True)["tap"]
+    tap = service.tap_attach(owner, payload=True).tap
     with pytest.raises(errors.NotFound):
         await service.tap_next(other, tap=tap, wait=0.0)
     with pytest.raises(errors.NotFound):
         service.tap_detach(other, tap=tap)
-    assert service.tap_detach(owner, tap=tap)["counters"]["waiting"] == 0
+    assert service.tap_detach(owner, tap=tap).counters.waiting == 0

@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from support.bus.samples import NAMES
+
 
 class FakeTap:
     """Returns prepared batches, and keeps the same counters as a real tap."""
@@ -33,7 +35,7 @@ class FakeTap:
 
     def attach(self, **options: Any) -> dict[str, Any]:
         self.attached.append(options)
-        return {"tap": 1, "node": 1}
+        return {"tap": 1, "node": 1, "at": time.time()}
 
     def next(self, tap: int, wait: float) -> dict[str, Any]:
         if not self.batches:
@@ -57,6 +59,7 @@ class FakeTap:
         bus.responses["bus", "tap_next"] = self.next
         bus.responses["bus", "tap_detach"] = self.detach
         bus.responses["bus", "tap_classes"] = []
+        bus.responses["bus", "tap_names"] = NAMES
         return self
 
 

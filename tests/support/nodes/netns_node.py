@@ -12,6 +12,7 @@ import sys
 from time import monotonic
 from typing import Any
 
+import msgspec
 from covey.bus.messages import NodeInfo, Peer
 from covey.bus.rpc.client import Client, connect
 from covey.bus.server.broker import BrokerSettings
@@ -75,7 +76,8 @@ async def main(directory: str, number: int, port: int) -> None:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        report("end", received=received, succeeded=succeeded, failed=failed, links=broker.links.state())
+        links = msgspec.to_builtins(broker.links.state())
+        report("end", received=received, succeeded=succeeded, failed=failed, links=links)
 
 
 asyncio.run(main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3])))

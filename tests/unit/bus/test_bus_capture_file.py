@@ -10,19 +10,16 @@ import pytest
 from covey.bus import codec
 from covey.bus.capture import capture_file, pcapng
 from covey.bus.capture.capture_file import END_TOPIC, STATE_TOPIC, Segments
-from covey.bus.capture.record import Record
+from covey.bus.capture.record import Record, TapCounters, TapState
 from covey.errors import InvalidFile
+from msgspec.structs import replace
+from support.bus.samples import tap_state
 
 
-def state(node: int) -> dict[str, Any]:
+def state(node: int) -> TapState:
     body = codec.encode_item({"view": [1, 2]})
     retained = Record(9.0, node, "out", "event", f"liveness@{node}", "", "liveness.view", 0, "", len(body), body)
-    return {
-        "node": {"number": node, "name": f"n{node}"},
-        "nodes": {1: "n1", 2: "n2"},
-        "classes": [{"name": "Disk", "version": 1, "attributes": []}],
-        "records": [{name: getattr(retained, name) for name in Record.__struct_fields__}],
-    }
+    return tap_state(node, [retained], classes=[{"name": "Disk", "version": 1, "attributes": []}])
 
 
 def request(number: int, node: int = 1, **fields: Any) -> Record:
@@ -53,7 +50,7 @@ def test_any_segment_can_be_read_alone_and_all_together(tmp_path: Path) -> None:
         metadata = [recorded for recorded in messages if recorded.is_metadata]
         assert [recorded.message.header.topic for recorded in metadata] == [STATE_TOPIC, "liveness.view"] * 2
         body = codec.decode_body(metadata[0].message.body)
-        assert body["nodes"] == {1: "n1", 2: "n2"}
+        assert body["nodes"] == {2: "n3", 3: "n2"}
         assert body["classes"][0]["name"] == "Disk"
         read_records += [
             record for recorded in messages if not recorded.is_metadata for record in recorded.message.records
@@ -71,7 +68,7 @@ def test_losses_are_recorded_in_the_file(tmp_path: Path) -> None:
     segments.open({1: state(1)})
     segments.write(request(1, lost=4))
     segments.write(request(2))
-    segments.end(1, {"matched": 9}, 3)
+    segments.end(1, TapCounters(matched=9), 3)
     segments.close()
     messages = read(segments.paths[0])
     assert [recorded.lost for recorded in messages] == [0, 0, 4, 0, 3]
@@ -109,7 +106,7 @@ def test_files_from_other_programs_are_refused() -> None:
 @pytest.mark.parametrize("topic", [STATE_TOPIC, capture_file.GAP_TOPIC])
 def test_a_clients_retained_event_cannot_pose_as_the_recorders(topic: str, tmp_path: Path) -> None:
     snapshot = state(1)
-    snapshot["records"][0] |= {"source": "client-1@1", "topic": topic}
+    snapshot.records[0] = replace(snapshot.records[0], source="client-1@1", topic=topic)
     segments = Segments(tmp_path / "a.pcapng")
     segments.open({1: snapshot})
     segments.write(request(1))

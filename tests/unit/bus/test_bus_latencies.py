@@ -16,7 +16,7 @@ def test_a_percentile_is_known_to_three_percent(times: list[float], part: float)
     histograms = Latencies()
     for time in times:
         histograms.record_response("t", time, 1, False)
-    estimate = percentile(histograms.state()["t"]["steps"], part)
+    estimate = percentile(histograms.state()["t"].steps, part)
     exact = sorted(times)[max(math.ceil(part * len(times)) - 1, 0)]
     assert estimate is not None
     assert exact <= estimate * (1 + 1e-9)
@@ -30,9 +30,9 @@ def test_responses_errors_and_unanswered_requests_are_counted_separately() -> No
     histograms.record_unanswered("t", 2)
     histograms.record_unanswered("u", 1)
     state = histograms.state()
-    assert (state["t"]["errors"], state["t"]["unanswered"]) == (1, 2)
-    assert sum(count for _, count in state["t"]["steps"]) == 4
-    assert percentile(state["u"]["steps"], 0.5) is None
+    assert (state["t"].errors, state["t"].unanswered) == (1, 2)
+    assert sum(count for _, count in state["t"].steps) == 4
+    assert percentile(state["u"].steps, 0.5) is None
 
 
 def test_topics_beyond_the_limit_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -42,4 +42,4 @@ def test_topics_beyond_the_limit_are_counted_together(monkeypatch: pytest.Monkey
         histograms.record_response(f"t{number}", 0.1, 1, False)
     state = histograms.state()
     assert set(state) == {"t0", "t1", "t2", OTHER}
-    assert state[OTHER]["steps"][0][1] == 7
+    assert state[OTHER].steps[0][1] == 7

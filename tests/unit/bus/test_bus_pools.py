@@ -85,7 +85,7 @@ def test_latency_includes_the_wait_for_a_worker(router: Router) -> None:
     for number in (1, 2):
         router.from_client("w", reply(CALLER, number), b"\xc0", float(number))
     (histogram,) = router.exchange.latencies.state("provider").values()
-    assert percentile(histogram["steps"], 1.0) == pytest.approx(2.0, rel=0.07)
+    assert percentile(histogram.steps, 1.0) == pytest.approx(2.0, rel=0.07)
 
 
 def test_workers_that_state_no_limit_are_chosen_by_their_load(router: Router) -> None:

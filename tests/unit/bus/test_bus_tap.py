@@ -8,12 +8,13 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.capture import tap
-from covey.bus.capture.record import CapturedMessage
+from covey.bus.capture.record import CapturedMessage, TapCounters
 from covey.bus.capture.tap import TapOptions, Taps
 from covey.bus.messages import Header, Kind, Role
 from covey.bus.transport.compression import compress
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import asdict
 
 
 def offer(taps: Taps, topic: str, times: int = 1, body: bytes = b"x", at: float = 0.0) -> None:
@@ -29,8 +30,8 @@ def offer_batch(taps: Taps, values: list[object], **fields: Any) -> None:
     )
 
 
-def balanced(counters: dict[str, int]) -> bool:
-    return counters["matched"] == counters["fetched"] + counters["dropped"] + counters["waiting"]
+def balanced(counters: TapCounters) -> bool:
+    return counters.matched == counters.fetched + counters.dropped + counters.waiting
 
 
 async def test_only_matches_are_buffered_and_everything_is_counted() -> None:
@@ -42,7 +43,7 @@ async def test_only_matches_are_buffered_and_everything_is_counted() -> None:
     records = await taps.get(number).take(2, 0.0, 0.0)
     assert [record.topic for record in records] == ["registry.get"] * 2
     assert records[0].body is None
-    assert taps.detach(number) == {
+    assert asdict(taps.detach(number)) == {
         "passed": 6,
         "matched": 3,
         "fetched": 2,
@@ -60,7 +61,7 @@ async def test_a_slow_reader_causes_drops_only_in_its_own_tap(monkeypatch: pytes
     for second in range(5):
         offer(taps, "x", 7, at=second)
         await taps.get(quick).take(1000, 0.0, 0.0)
-    assert taps.get(slow).counters() == {
+    assert asdict(taps.get(slow).counters()) == {
         "passed": 35,
         "matched": 35,
         "fetched": 0,
@@ -69,7 +70,7 @@ async def test_a_slow_reader_causes_drops_only_in_its_own_tap(monkeypatch: pytes
         "past": 0,
         "waiting": 10,
     }
-    assert taps.get(quick).counters()["dropped"] == 0
+    assert taps.get(quick).counters().dropped == 0
     assert all(balanced(taps.get(number).counters()) for number in (slow, quick))
 
 
@@ -78,7 +79,7 @@ def test_the_ring_is_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> No
     taps = Taps()
     number = taps.attach(TapOptions(payload=True), 0.0)
     offer(taps, "x", 3, b"y" * 40)
-    assert taps.get(number).counters()["dropped"] == 1
+    assert taps.get(number).counters().dropped == 1
 
 
 def test_a_tap_is_removed_when_its_lease_expires() -> None:
@@ -143,7 +144,7 @@ def test_a_batch_is_shown_item_by_item() -> None:
         (3, 3, "a@1#3"),
     ]
     assert [record.size for record in records] == [len(record.body) for record in records]
-    assert taps.get(number).counters()["passed"] == 3
+    assert taps.get(number).counters().passed == 3
 
 
 def test_items_are_matched_one_by_one() -> None:
@@ -151,7 +152,7 @@ def test_items_are_matched_one_by_one() -> None:
     number = taps.attach(TapOptions(filter='id > 1 && cause == "s"'), 0.0)
     offer_batch(taps, ["x"] * 4, causes=("s", "s", "t", "s"))
     counters = taps.detach(number)
-    assert (counters["passed"], counters["matched"], counters["waiting"]) == (4, 2, 2)
+    assert (counters.passed, counters.matched, counters.waiting) == (4, 2, 2)
 
 
 def test_a_compressed_batch_is_split_into_records() -> None:
@@ -185,7 +186,7 @@ def test_a_message_that_cannot_match_is_not_decoded(monkeypatch: pytest.MonkeyPa
     for _ in range(3):
         offer_batch(taps, [1, 2, 3])
     for number in numbers:
-        assert taps.detach(number) == {
+        assert asdict(taps.detach(number)) == {
             "passed": 9,
             "matched": 0,
             "fetched": 0,
@@ -206,7 +207,7 @@ def test_a_batch_is_not_decoded_before_it_is_fetched(monkeypatch: pytest.MonkeyP
     for _ in range(5):
         offer_batch(taps, ["a", "b", "c", "d"])
     assert opened == []
-    assert (attached.counters()["waiting"], attached.counters()["dropped"]) == (8, 12)
+    assert (attached.counters().waiting, attached.counters().dropped) == (8, 12)
     assert [record.id for record in attached.take_now(3)] == [1, 2, 3]
     assert opened == [4]
     offer_batch(taps, ["e", "f"])
@@ -223,7 +224,7 @@ def test_a_tap_without_bodies_drops_nothing_for_their_size(monkeypatch: pytest.M
     offer(taps, "x", 4, b"y" * 40)
     offer_batch(taps, ["z" * 40] * 3)
     assert [record.size for record in attached.take_now(10)] == [40] * 4 + [42] * 3
-    assert attached.counters()["dropped"] == 0
+    assert attached.counters().dropped == 0
 
 
 @pytest.mark.parametrize("count", [0, -1, 3, 10**9])
@@ -233,7 +234,7 @@ def test_a_batch_with_a_wrong_count_is_shown_as_one_record(count: int) -> None:
     taps.offer(CapturedMessage(0.0, 1, "out", Header(Kind.EVENT, topic="x", count=count), "a@1", b"\x92\1\2"))
     (record,) = taps.get(number).take_now(10)
     assert record.body == b"\x92\1\2"
-    assert taps.get(number).counters()["matched"] == 1
+    assert taps.get(number).counters().matched == 1
 
 
 def test_the_match_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -243,7 +244,7 @@ def test_the_match_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in range(20):
         offer(taps, f"t{name}")
     assert len(taps.get(number)._matcher._match_cache) <= 5
-    assert taps.get(number).counters()["matched"] == 1
+    assert taps.get(number).counters().matched == 1
 
 
 def test_pairs_skip_the_one_way_requests_in_a_batch() -> None:
@@ -254,7 +255,7 @@ def test_pairs_skip_the_one_way_requests_in_a_batch() -> None:
         CapturedMessage(0.0, 1, "out", Header(Kind.REQUEST, (0, 7, 0), "", "store", "store.get", 3), "a@1", items)
     )
     assert [record.id for record in attached.take_now(10)] == [7]
-    assert attached.counters()["matched"] == 1
+    assert attached.counters().matched == 1
 
 
 @given(
@@ -283,4 +284,4 @@ def test_the_counters_always_balance(steps: list[Any], filter: str) -> None:
                 )
             )
         assert balanced(attached.counters())
-        assert attached.counters()["passed"] == passed
+        assert attached.counters().passed == passed

@@ -6,6 +6,7 @@ import pytest
 from covey.bus.messages import SubnetRoute
 from covey.bus.transport.prefix_table import Prefixes
 from covey.bus.transport.traffic import MAX_COUNTERS, Traffic, host_of, service_of
+from msgspec.structs import astuple
 
 ROUTES = {
     "10.1.0.0/16": SubnetRoute("A", "10.1.0.1"),
@@ -15,7 +16,7 @@ ROUTES = {
 
 
 def rows(traffic: Traffic) -> list[tuple[object, ...]]:
-    return [tuple(row.values()) for row in traffic.state()]
+    return [astuple(row) for row in traffic.counters()]
 
 
 def test_traffic_is_counted_by_network_and_service() -> None:
@@ -50,8 +51,8 @@ def test_the_number_of_counters_is_bounded() -> None:
     traffic = Traffic()
     for number in range(MAX_COUNTERS + 10):
         traffic.received("10.1.0.2", f"made-up-{number}", 1)
-    assert len(traffic.state()) == MAX_COUNTERS + 1
-    assert [row["messages_in"] for row in traffic.state() if row["service"] == "other"] == [10]
+    assert len(traffic.counters()) == MAX_COUNTERS + 1
+    assert [row.messages_in for row in traffic.counters() if row.service == "other"] == [10]
 
 
 def test_a_cut_affects_only_the_given_direction_and_host() -> None:

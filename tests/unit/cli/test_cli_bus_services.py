@@ -7,8 +7,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from covey.bus.server.interface import PoolStatus
 from covey.cli.tap import brokers
 from covey.errors import BadArguments, Unreachable
+from support.bus.samples import broker_status, node_row, party
 from support.nodes.output_schema import check
 
 Scripts = dict[int, list[Any]]
@@ -25,12 +27,9 @@ def readings(bus: Any, monkeypatch: pytest.MonkeyPatch) -> Scripts:
 
     def status() -> dict[str, Any]:
         number = bus.options[-1]["node"] or 1
-        parties = [
-            {"name": "client-1", "services": ["shop", "shop.admin"], "role": "admin", "pid": 7},
-            {"name": "registry", "services": ["registry"], "role": "component", "pid": 0},
-        ]
-        pools = [{"service": "shop", "balanced": True, "queued": number}]
-        return {"node": {"number": number, "name": f"n{number}"}, "parties": parties, "pools": pools}
+        parties = [party("client-1", 7, "shop", "shop.admin"), party("registry", 0, "registry", role="component")]
+        pools = [PoolStatus("shop", balanced=True, capacity=1, queued=number, workers=[])]
+        return broker_status(number, parties=parties, pools=pools)
 
     def reading_time() -> float:
         """The last reading of each node comes two seconds after the others."""
@@ -38,7 +37,7 @@ def readings(bus: Any, monkeypatch: pytest.MonkeyPatch) -> Scripts:
 
     monkeypatch.setattr(brokers, "time", SimpleNamespace(monotonic=reading_time))
     bus.responses |= {
-        ("dcm", "node_ls"): [{"number": number, "state": "online"} for number in (1, 2)],
+        ("dcm", "node_ls"): [node_row(number) for number in (1, 2)],
         ("bus", "status"): status,
         ("bus", "latencies"): lambda **_: scripts[bus.options[-1]["node"] or 1].pop(0),
     }
@@ -58,7 +57,7 @@ def test_services_have_the_figures_of_all_nodes_even_if_a_broker_restarts(covey:
     readings[2] = [{"shop.buy": histogram(500)}, {"shop.buy": histogram(2)}]
     shop, admin, registry = run(covey, "bus", "services", "--for", "10ms")["data"]
     assert [shop[name] for name in ("requests", "errors", "rate", "error_rate")] == [16, 1, 3.0, 0.5]
-    assert [(node["name"], node["requests"]) for node in shop["nodes"]] == [("n1", 14), ("n2", 2)]
+    assert [(node["name"], node["requests"]) for node in shop["nodes"]] == [("n1", 14), ("n3", 2)]
     assert (shop["shared"], shop["queued"], admin["shared"], admin["requests"]) == ("cluster", 3, None, 3)
     assert registry["builtin"] and registry["requests"] == 6 and registry["p99_ms"] < 1
 
@@ -67,7 +66,7 @@ def test_a_silent_node_is_left_out_with_a_warning(covey: Any, readings: Scripts)
     readings |= {1: [{}, {}], 2: [{}, Unreachable("no link")]}
     result = run(covey, "bus", "services", "--for", "1ms")
     assert [node["node"] for node in result["data"][0]["nodes"]] == [1]
-    assert result["warnings"] == ["node 2 is left out: no link"]
+    assert result["warnings"] == ["node n3 is left out: no link"]
 
 
 def test_an_older_broker_is_included_with_a_warning(covey: Any, readings: Scripts) -> None:

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 from covey.bus.messages import NodeInfo
-from covey.errors import NoService
 
 NODES = [
     {"number": 1, "name": "n1", "id": "a", "boot_id": "b1", "state": "online", "addresses": ["127.1.0.1/16"]},
@@ -130,36 +129,6 @@ def test_start_rejects_an_invalid_file(covey, tmp_path) -> None:
     result = covey("node", "start", str(file))
     assert result.exit_code == 10
     assert "n1.yaml:1:8: error[config.unknown_key]" in result.stderr
-
-
-def test_ping_reports_route_and_broker_losses(covey, nodes) -> None:
-    nodes.responses["dcm", "ping"] = {"service": "dcm"}
-    data = json.loads(covey("ping", "dcm@n1", "--count", "2", "-o", "json").stdout)["data"]
-    assert (data["service"], data["node"], len(data["rtt_ms"])) == ("dcm", 1, 2)
-    assert data["route"] == ["client-1", "broker@1", "dcm@1"]
-    data = json.loads(covey("ping", "dcm@3", "-o", "json").stdout)["data"]
-    assert data["route"] == ["client-1", "broker@1", "broker@3", "dcm@3"]
-    assert nodes.options[-1]["node"] == 3
-    assert covey("ping", "dcm").stdout.splitlines()[-1] == "route: client-1 > broker@1 > dcm@1"
-    nodes.responses["bus", "status"] = {"losses": {"events_dropped": 4, "no_target": 1}}
-    line = "dropped or rejected by broker@3 since startup: events_dropped 4"
-    assert line in covey("ping", "dcm@3").stdout.splitlines()
-    nodes.responses["bus", "status"] = {"losses": {}}
-    assert "dropped or rejected" not in covey("ping", "dcm@3").stdout
-
-
-def test_ping_of_a_node_name_suggests_its_dcm(covey, nodes) -> None:
-    for typed in ("3", "n1", "none"):
-        nodes.responses[typed, "ping"] = NoService(f"no service '{typed}'")
-    for typed, number in (("3", 3), ("n1", 1)):
-        result = covey("ping", typed)
-        assert result.exit_code == 2 and f"covey ping dcm@{number}" in result.stderr
-    assert covey("ping", "none").exit_code == 4
-
-
-@pytest.mark.parametrize("typed", ["@1", "dcm@"])
-def test_ping_rejects_empty_service_or_node(typed: str, covey) -> None:
-    assert covey("ping", typed).exit_code == 2
 
 
 # --- Moving and modifying nodes ---

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 from covey.errors import ConnectionLost, NotFound
 from support.bus.fake_tap import FakeTap, lines, record
+from support.bus.samples import node_row
 
 
 def test_the_filter_goes_to_the_broker(covey, bus) -> None:
@@ -54,6 +55,7 @@ def test_ctrl_c_prints_the_summary_after_the_messages(covey, bus) -> None:
         "id": 1,
         "cause": "abc",
         "size": 20,
+        "node_name": "n1",
     }
     assert summary == {"passed": 100, "matched": 3, "shown": 3, "dropped": 0, "undecodable": 0, "sampled_out": 0}
 
@@ -155,7 +157,7 @@ def test_table_output_shows_header_body_and_summary(covey, bus) -> None:
     FakeTap([record(7, body=msgspec.msgpack.encode({"key": "\x1b[2J"}))], dropped=2).put_on(bus)
     result = covey("tap", "--payload", "-o", "table")
     fetch, second, last = result.stdout.splitlines()
-    assert "n1 in  req  client-1@1 > registry  get  20 B  id 7  cause abc" in fetch
+    assert "n1 in  req  client-1@n1 > registry  get  20 B  id 7  cause abc" in fetch
     assert second == "    key: \\x1b[2J"
     assert last == "100 passed, 3 matched = 1 shown + 2 dropped + 0 undecodable + 0 sampled out"
     assert "2 matching messages not shown" in result.stderr
@@ -163,16 +165,12 @@ def test_table_output_shows_header_body_and_summary(covey, bus) -> None:
 
 def test_node_option_selects_online_brokers(covey, bus) -> None:
     FakeTap([record(1)], [record(2, node=3)]).put_on(bus)
-    bus.responses["dcm", "node_ls"] = [
-        {"number": 1, "name": "n1", "state": "online"},
-        {"number": 2, "name": "n2", "state": "offline"},
-        {"number": 3, "name": "n3", "state": "online"},
-    ]
+    bus.responses["dcm", "node_ls"] = [node_row(1), node_row(2, "offline"), node_row(3)]
     covey("tap", "--node", "all", "--count", "2")
     attached = [
         options["node"] for (_, verb, _), options in zip(bus.calls, bus.options, strict=True) if "attach" in verb
     ]
     assert attached == [1, 3]
     FakeTap().put_on(bus)
-    covey("tap", "--node", "n3")
+    covey("tap", "--node", "n2")
     assert bus.options[-1]["node"] == 3

@@ -20,6 +20,7 @@ from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
 from covey.bus.messages import Header, Kind, Role
 from covey.bus.transport.compression import compress
+from support.bus.samples import tap_state
 
 TSHARK = shutil.which("tshark")
 needs_tshark = pytest.mark.skipif(TSHARK is None, reason="the package tshark is not installed")
@@ -79,8 +80,7 @@ def record(kind: str, at: float, route: tuple[str, str], value: Any, **fields: A
 
 def write_recording(path: Path, records: list[Record], *blocks: bytes) -> None:
     segments = Segments(path)
-    node = {"number": 1, "name": "n1"}
-    segments.open({1: {"node": node, "nodes": {1: "n1"}, "classes": [], "records": []}})
+    segments.open({1: tap_state()})
     for message in records:
         segments.write(message)
     segments.close()
@@ -185,7 +185,7 @@ def test_tshark_shows_headers_bodies_and_damage(covey, home: Path) -> None:
     _, state, request, reply, compressed_event, without_body, batch, *damaged, older = packets
 
     assert state.startswith("covey message, evt bus@1 tap.state\nKind: event\n") and "\nWelcome: True\n" in state
-    assert "\nnode [2]\nnumber: 1\nname: n1\n" in state
+    assert "\nnode [6]\nnumber: 1\nname: n1\n" in state
     assert request.startswith(
         "covey message, req client-3@1 > registry registry.put\nKind: request\nId: 7\nSource: client-3@1\n"
         "Destination: registry\nTopic: registry.put\nBudget: 2.5\nCause: client-3@1#7\n[Response in: 3]\nBody, "

@@ -14,6 +14,7 @@ from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
 from covey.errors import BadArguments
 from support.bus.fake_tap import FakeTap, lines, record
+from support.bus.samples import tap_state
 
 pack = msgspec.msgpack.encode
 BODIES = [
@@ -28,8 +29,7 @@ BODIES = [
 
 def write_recording(path: Path, records: list[dict[str, Any]], node: int = 1) -> str:
     segments = Segments(path)
-    identity = {"number": node, "name": f"n{node}"}
-    segments.open({node: {"node": identity, "nodes": {}, "classes": [], "records": []}})
+    segments.open({node: tap_state(node)})
     for fields in records:
         segments.write(Record(**{**fields, "node": node, "size": len(fields["body"] or b"") or fields["size"]}))
     segments.close()
@@ -197,5 +197,5 @@ def test_merged_recordings_are_read(options: list[str], tmp_path: Path, covey: A
     messages = sorted((line["id"], line["node"], line["direction"], line["at"]) for line in lines(result)[0])
     assert messages == [(n, node, "in", "2023-11-14T22:13:20.250000Z") for n, node in enumerate([1, 2, 1], 1)]
     assert "6 messages are missing" in result.stderr
-    played = covey("tap", "play", merged, "--from", "n2")
+    played = covey("tap", "play", merged, "--from", "n3")
     assert json.loads(played.stdout.splitlines()[0])["source"] == "app@2"

@@ -10,6 +10,7 @@ import pytest
 from covey.cli.tap import capture
 from covey.errors import NotFound, Unreachable
 from support.bus.fake_tap import FakeTap, lines, record
+from support.bus.samples import NAMES, node_row
 
 LINK_DOWN = Unreachable("no link")
 
@@ -30,7 +31,8 @@ def nodes(bus: Any, monkeypatch: pytest.MonkeyPatch) -> tuple[FakeTap, dict[str,
 
     for method in ("attach", "next", "detach"):
         bus.responses["bus", f"tap_{method}"] = lambda method=method, **arguments: respond(method, **arguments)
-    bus.responses["dcm", "node_ls"] = [{"number": number, "state": "online"} for number in taps]
+    bus.responses["dcm", "node_ls"] = [node_row(number) for number in taps]
+    bus.responses["bus", "tap_names"] = NAMES
     return taps[2], script
 
 
@@ -40,9 +42,9 @@ def test_a_tap_is_resumed_after_a_link_failure(nodes: Any, covey: Any) -> None:
     result = covey("tap", "--node", "all")
     (first, second), summary = lines(result)
     assert len(tap.attached) == 1 and summary["matched"] == summary["shown"] == 2
-    assert "gap" not in first
+    assert "gap" not in first and second["gap"]["node_name"] == "n3"
     assert (second["gap"]["node"], second["gap"]["counted"], second["gap"]["reason"]) == (2, True, LINK_DOWN.code)
-    assert result.stderr.count("reconnecting") == result.stderr.count("gap on node 2") == 1
+    assert result.stderr.count("reconnecting") == result.stderr.count("gap on node n3") == 1
 
 
 def test_a_tap_that_expired_meanwhile_is_replaced(nodes: Any, covey: Any) -> None:
@@ -57,7 +59,7 @@ def test_a_node_that_is_unreachable_at_first_is_added(nodes: Any, covey: Any) ->
     nodes[1]["attach"] = [LINK_DOWN, LINK_DOWN]
     result = covey("tap", "--node", "all")
     assert [line["id"] for line in lines(result)[0]] == [1, 2]
-    assert "cannot tap node 2" in result.stderr
+    assert "cannot tap node n3" in result.stderr
 
 
 def test_a_response_lost_in_transit_is_counted_in_place(nodes: Any, covey: Any) -> None:

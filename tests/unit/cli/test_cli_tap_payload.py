@@ -8,6 +8,8 @@ import pytest
 from covey.bus import codec
 from covey.bus.capture.record import Record
 from covey.cli.tap.payload import Payloads
+from covey.config.node_labels import NodeLabels
+from support.bus.samples import NAMES
 
 GPU: dict[str, Any] = {
     "name": "Gpu",
@@ -41,7 +43,7 @@ def message(topic: str, body: Any, kind: str = "reply", source: str = "controlle
 
 @pytest.fixture
 def payloads() -> Payloads:
-    decoder = Payloads()
+    decoder = Payloads(NodeLabels(NAMES))
     assert decoder.needs_classes
     decoder.add_classes([GPU])
     return decoder
@@ -89,8 +91,8 @@ def test_each_nodes_values_are_read_by_its_own_variant(payloads: Payloads) -> No
 @pytest.mark.parametrize(
     ("overrides", "prefix"),
     [
-        ({"class": "Tpu"}, "no class description for Tpu of node 3; raw: "),
-        ({"version": 9}, "no class description for Gpu v9 of node 3 (known: v2); raw: "),
+        ({"class": "Tpu"}, "no class description for Tpu of node n2; raw: "),
+        ({"version": 9}, "no class description for Gpu v9 of node n2 (known: v2); raw: "),
     ],
 )
 def test_undescribed_class_or_version_is_reported_with_its_node(

@@ -12,6 +12,7 @@ from covey.cli.web import call_map
 from covey.cli.web.tap_views import MAX_BODY_BYTES, StepsView
 from covey.errors import Denied, NoService, NotFound
 from support.bus.fake_tap import FakeTap, lines, record
+from support.bus.samples import broker_status, node_row, party
 
 USER, SHOP, STOCK = "client-1@1", "client-2.7@1", "client-3@1"
 ERROR = codec.encode_error(NotFound("no such\nitem", "check the list"))
@@ -29,12 +30,8 @@ BUY, RESERVE = call(1.0, USER, "shop"), call(2.0, SHOP, "stock")
 NESTED = [BUY, RESERVE, answer(3.0, STOCK, RESERVE, "error", body=ERROR), answer(4.0, SHOP, BUY)]
 
 
-def party(name: str, pid: int, *services: str) -> dict[str, Any]:
-    return {"name": name, "pid": pid, "services": services}
-
-
 def steps(covey: Any, bus: Any, records: list[dict[str, Any]]) -> list[tuple[int, str, str]]:
-    bus.responses["dcm", "node_ls"] = [{"number": 1, "state": "online"}]
+    bus.responses["dcm", "node_ls"] = [node_row()]
     FakeTap(records).put_on(bus)
     return [(line["depth"], line["from"], line["to"]) for line in lines(covey("tap", "--trace", "abc"))[0]]
 
@@ -71,7 +68,7 @@ def test_a_later_caller_is_not_named_after_an_absent_service(covey: Any, bus: An
 
 
 def test_a_second_connection_of_a_provider_shares_its_lane(covey: Any, bus: Any) -> None:
-    bus.responses["bus", "status"] = {"parties": [party("client-2.7", 50, "shop"), party("client-9", 50)]}
+    bus.responses["bus", "status"] = broker_status(parties=[party("client-2.7", 50, "shop"), party("client-9", 50)])
     records = [BUY, call(2.0, "client-9@1", "stock"), NESTED[3]]
     assert steps(covey, bus, records) == [(0, USER, "shop@1"), (1, "shop@1", "stock@1")]
 
@@ -91,7 +88,7 @@ def test_a_one_way_request_and_its_receipt_are_one_step(covey: Any, bus: Any) ->
 
 
 def test_a_trace_shows_errors_without_being_asked_for_payloads(covey: Any, bus: Any) -> None:
-    bus.responses["dcm", "node_ls"] = [{"number": 1, "state": "online"}]
+    bus.responses["dcm", "node_ls"] = [node_row()]
     tap = FakeTap(NESTED).put_on(bus)
     shown, _ = lines(covey("tap", "--trace", "abc"))
     assert tap.attached[0]["payload"] and "answer_body" not in shown[1]
@@ -101,7 +98,7 @@ def test_a_trace_shows_errors_without_being_asked_for_payloads(covey: Any, bus: 
 
 
 def test_a_trace_needs_no_admin_role_unless_payloads_are_asked_for(covey: Any, bus: Any) -> None:
-    bus.responses["dcm", "node_ls"] = [{"number": 1, "state": "online"}]
+    bus.responses["dcm", "node_ls"] = [node_row()]
     tap = FakeTap([message | {"body": None} for message in NESTED]).put_on(bus)
     bus.responses["bus", "tap_attach"] = lambda **options: Denied("no") if options["payload"] else tap.attach(**options)
     assert [line["answer"] for line in lines(covey("tap", "--trace", "abc"))[0]] == ["reply", "error"]

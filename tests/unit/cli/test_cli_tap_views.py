@@ -6,11 +6,13 @@ import errno
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from covey.bus import codec
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
 from support.bus.fake_tap import FakeTap, lines, record
+from support.bus.samples import node_row, tap_state
 
 CLIENT, REGISTRY, OTHER = "client-1@1", "registry@1", "registry@2"
 
@@ -48,7 +50,7 @@ def test_slower_shows_only_slow_pairs(covey, bus) -> None:
 
 @pytest.mark.parametrize("option", ["--trace", "--story"])
 def test_a_trace_is_shown_as_a_tree_across_nodes(covey, bus, option) -> None:
-    bus.responses["dcm", "node_ls"] = [{"number": 1, "state": "online"}]
+    bus.responses["dcm", "node_ls"] = [node_row()]
     forwarded = {"source": REGISTRY, "destination": OTHER, "topic": "append"}
     batch = [
         record(1),
@@ -65,7 +67,7 @@ def test_a_trace_is_shown_as_a_tree_across_nodes(covey, bus, option) -> None:
 
 
 def test_unknown_trace_prints_a_hint(covey, bus) -> None:
-    bus.responses["dcm", "node_ls"] = [{"number": 1, "state": "online"}]
+    bus.responses["dcm", "node_ls"] = [node_row()]
     FakeTap([]).put_on(bus)
     assert "mistyped or no longer" in covey("tap", "--trace", "nonsense").stderr
 
@@ -73,12 +75,7 @@ def test_unknown_trace_prints_a_hint(covey, bus) -> None:
 @pytest.fixture
 def recorded(covey, bus, tmp_path: Path) -> Path:
     """Return a recording of a request and its reply, with a gap between them."""
-    bus.responses["bus", "tap_state"] = {
-        "node": {"number": 1, "name": "n1"},
-        "nodes": {1: "n1"},
-        "classes": [],
-        "records": [],
-    }
+    bus.responses["bus", "tap_state"] = msgspec.to_builtins(tap_state())
     body = codec.encode_item({"value": 42})
     FakeTap([record(1, body=body, size=len(body)), reply(1, 0.002, lost=3)], matched=5, dropped=3).put_on(bus)
     path = tmp_path / "x.pcapng"
@@ -125,12 +122,7 @@ def test_write_does_not_overwrite_and_read_rejects_other_files(recorded: Path, c
 def test_pairs_are_matched_per_node(covey, tmp_path: Path) -> None:
     """A reply seen on one node is paired only with the request seen on that node."""
     segments = Segments(tmp_path / "x.pcapng")
-    segments.open(
-        {
-            number: {"node": {"number": number, "name": ""}, "nodes": {}, "classes": [], "records": []}
-            for number in (1, 2)
-        }
-    )
+    segments.open({number: tap_state(number) for number in (1, 2)})
     for kind, route in (("request", (CLIENT, "registry")), ("reply", (REGISTRY, CLIENT))):
         for node in (1, 2):
             segments.write(Record(10.0 + node, node, "out", kind, *route, "get", 7, "", 1, b"\x01"))

@@ -10,22 +10,37 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import psutil
 import pytest
 from covey.bus import codec
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
 from covey.errors import NoDaemon
+from support.bus.samples import NAMES, node_row, tap_state
 from support.waiting import block_until, wait_until
 
 STATUS = {
+    "name": "lab",
+    "id": "cluster-1",
     "quorate": True,
+    "nodes": [node_row()],
+    "registry": {
+        "writable": True,
+        "phase": "writes",
+        "incarnation": [1, 1],
+        "revision": 1,
+        "primary": 1,
+        "servers": [],
+    },
+    "view": {"id": [1, 1], "members": [1]},
     "node_state": "online",
-    "registry": {"phase": "writes"},
-    "nodes": [{"number": 1, "name": "n1", "state": "online", "id": "x"}],
+    "reason": "",
 }
-HOST = {"id": "1.a", "class": "Host", "key": {"Name": "n1"}, "node": 1}
+HOST = {"id": "1.a", "class": "Host", "key": {"Name": "n1"}, "node": 1, "age_s": 0.0}
+CLASSES = [
+    {"class": "Host", "version": 1, "controller": "host", "nodes": [1]},
+    {"class": "Gpu", "version": 1, "controller": "gpu", "nodes": [2]},
+]
 
 
 @pytest.fixture
@@ -35,8 +50,11 @@ def busy_node(bus: Any) -> Any:
     bus.responses |= {
         ("dcm", "cluster_status"): STATUS,
         ("bus", "latencies"): lambda: {"app.get": {"errors": 0, "unanswered": 0, "steps": [(40, next(counts))]}},
-        ("resources", "classes"): {"items": [{"class": "Host", "nodes": [1]}, {"class": "Gpu", "nodes": [2]}]},
-        ("resources", "ls"): lambda **_: {"items": [{**HOST, "attributes": {"Name": "n1", "Load": next(loads)}}]},
+        ("resources", "classes"): {"items": CLASSES, "warnings": [], "told": [1, 2]},
+        ("resources", "ls"): lambda **_: {
+            "items": [{**HOST, "attributes": {"Name": "n1", "Load": next(loads)}}],
+            "warnings": [],
+        },
     }
     return bus
 
@@ -51,22 +69,17 @@ def test_each_sample_has_rates_and_changed_attributes(busy_node: Any, covey: Any
     assert {call[2]["cls"] for call in busy_node.calls if call[1] == "ls"} == {"Host"}, "only local classes are read"
 
 
-@pytest.mark.parametrize(
-    ("quorate", "state", "shown"), [(True, "down", "down"), (True, "offline", None), (False, "", "unknown")]
-)
-def test_a_node_that_is_down_is_told_from_one_that_is_offline(
-    busy_node: Any, covey: Any, quorate: bool, state: str, shown: str | None
-) -> None:
+@pytest.mark.parametrize("shown", ["down", None, "unknown"])
+def test_a_node_that_is_down_is_told_from_one_that_is_offline(busy_node: Any, covey: Any, shown: str | None) -> None:
+    health = {"health": shown} if shown else {}
     busy_node.responses |= {
-        ("dcm", "cluster_status"): STATUS
-        | {"quorate": quorate, "nodes": [{"number": 2, "name": "n2", "state": "offline"}]},
-        ("resources", "classes"): {"items": []},
-        ("resources", "ls"): {"items": [{"key": {"Name": "n2"}, "attributes": {"State": state}}]},
+        ("dcm", "cluster_status"): STATUS | {"nodes": [node_row(2, "offline") | health]},
+        ("resources", "classes"): {"items": [], "warnings": [], "told": []},
     }
     (node,) = json.loads(covey("top", "--every", "10ms", "--count", "1").stdout)["nodes"]
     assert (node["state"], node.get("health")) == ("offline", shown)
     table = covey("top", "--every", "10ms", "--count", "1", "-o", "table").stdout
-    assert ["2", "n2", shown or "offline"] in [line.split() for line in table.splitlines()]
+    assert ["2", "n3", shown or "offline"] in [line.split() for line in table.splitlines()]
 
 
 def test_table_output_shows_services_and_changes(busy_node: Any, covey: Any) -> None:
@@ -80,8 +93,7 @@ def test_recording_is_sampled_like_a_live_node(tmp_path: Path, covey: Any) -> No
     segments = Segments(path)
     view = codec.encode_item({"members": [{"number": 1, "name": "n1", "state": "online", "boot_id": "x"}]})
     view_event = Record(9.0, 1, "out", "event", "liveness@1", "", "liveness.view", 0, "", len(view), view)
-    node = {"number": 1, "name": "n1", "cluster_name": "lab"}
-    segments.open({1: {"node": node, "nodes": {}, "classes": [], "records": [msgspec.structs.asdict(view_event)]}})
+    segments.open({1: tap_state(records=[view_event], nodes={})})
     request = codec.encode_item({"cls": "Host", "key": {"Name": "n1"}})
     for number, load in enumerate((0.5, 0.7, None), 1):
         route, at = ("resources@1", "controller.host", "controller.host.read"), 9.5 + number
@@ -106,13 +118,11 @@ def test_flight_recording_does_not_apply_its_final_view_early(tmp_path: Path, co
     record = {"at": 99.0, "node": 1, "direction": "out", "kind": "event", "destination": "", "id": 0, "cause": ""}
 
     def view(at: float, *members: int) -> Record:
-        body = codec.encode_item({"members": [{"number": n, "name": f"n{n}", "state": "online"} for n in members]})
+        body = codec.encode_item({"members": [{"number": n, "name": NAMES[n], "state": "online"} for n in members]})
         fields = {**record, "at": at, "source": "liveness@1", "topic": "liveness.view", "size": len(body), "body": body}
         return Record(**fields)
 
-    node = {"number": 1, "name": "n1", "cluster_name": "lab"}
-    final_view = msgspec.structs.asdict(view(99.0, 1))
-    segments.open({1: {"node": node, "nodes": {2: "n2"}, "classes": [], "records": [final_view]}})
+    segments.open({1: tap_state(records=[view(99.0, 1)], nodes={2: NAMES[2]})})
     for message in (Record(10.0, 1, "out", "event", "client-1@1", "", "app.x", 0, "", 1, b"\x01"), view(12.0, 1, 2)):
         segments.write(message)
     segments.write(view(13.5, 1))

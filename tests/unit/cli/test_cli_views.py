@@ -59,15 +59,6 @@ PLUGIN = {
     "reason": "import: no such module",
 }
 GRAPHS = {"text": "functions: …", "dot": "digraph covey {\n}", "functions": {}, "data": {}}
-STATUS = {
-    "waiting": 0,
-    "node": {"number": 1},
-    "parties": [{"name": "dcm", "pid": 7, "queue": 3, "services": ["dcm"], "events_dropped": 9}],
-    "callers": [2, 3],
-    "links": [{"peer": "2", "address": "a:1", "up": True, "waiting": 1, "rtt": 0.5, "last_reason": "", "idle": 3.0}],
-    "counters": {"requests": 12, "events_dropped": 9},
-    "losses": {"events_dropped": 9},
-}
 
 
 @pytest.fixture
@@ -92,7 +83,6 @@ def cluster(bus: Any) -> Any:
         ("dcm", "plugins"): [PLUGIN],
         ("dcm", "plugin_why"): {**PLUGIN, "story": ["found here", "failed there"]},
         ("dcm", "components"): GRAPHS,
-        ("bus", "status"): STATUS,
     }
     return bus
 
@@ -123,19 +113,6 @@ def cluster(bus: Any) -> Any:
         ("plugin why host", ["reason   import: no such module", "found here", "failed there"], {"state": "failed"}),
         ("components", ["functions: …"], GRAPHS),
         ("components --dot", ["digraph covey {"], GRAPHS),
-        (
-            "bus status",
-            [
-                "pending requests  0",
-                "  number  1",
-                "dcm   dcm       7    3      9",
-                "inbound peers  2, 3",
-                "2     a:1      yes  1        500.00  -",
-                "  requests  12",
-                "  events_dropped  9",
-            ],
-            STATUS,
-        ),
     ],
 )
 def test_command_prints_text_and_json(words: str, expected_lines: list[str], data: Any, covey, cluster) -> None:
@@ -222,11 +199,6 @@ def test_listing_for_an_unknown_node_is_an_error(covey, cluster) -> None:
     assert "no resources" in covey("resource", "ls", "Disk", "--node", "2").stdout
     result = covey("resource", "ls", "Disk", "--node", "99")
     assert (result.exit_code, "no node has the number 99" in result.stderr) == (4, True)
-
-
-def test_bus_status_can_query_another_node(covey, cluster) -> None:
-    assert covey("bus", "status", "--node", "n2").exit_code == 0
-    assert cluster.options[-1]["node"] == 2
 
 
 def test_columns_are_chosen_and_checked(covey, cluster) -> None:
