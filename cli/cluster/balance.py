@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime
-from typing import Any
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
@@ -13,6 +13,17 @@ from ..core.output import Block, Table, print_note
 from ..core.session import Session, run_query
 from ..core.waiting import poll_until
 
+if TYPE_CHECKING:
+    from ...components.dcm.move.balance_file import BalanceFile
+    from ...components.dcm.move.balance_planner import MoveOutcome
+    from ...components.interfaces.nodes import ErrorSummary, NodePlacement
+
+
+class Report(TypedDict):
+    """The result of the command."""
+
+    moves: list[MoveOutcome]
+
 
 def run_balance(file: str, apply: bool, at: datetime.datetime | None) -> int:
     """Print the planned moves, and run them if `apply` is set."""
@@ -20,23 +31,20 @@ def run_balance(file: str, apply: bool, at: datetime.datetime | None) -> int:
 
     balance_file = load_balance(file)
 
-    async def request(session: Session) -> Any:
-        plan = await _plan_moves(session, balance_file, at or datetime.datetime.now())  # noqa: DTZ005  (schedules use local time)
-        session.warnings += plan.pop("notes")
-        if apply:
-            await _run_moves(session, plan["moves"])
-        return plan
+    async def request(session: Session) -> Report:
+        moves = await _plan_moves(session, balance_file, at or datetime.datetime.now())  # noqa: DTZ005  (schedules use local time)
+        return {"moves": await _run_moves(session, moves) if apply else moves}
 
     return run_query(request, _render, timeout=600 if apply else 30, code=_exit_code)
 
 
-async def _plan_moves(session: Session, balance_file: Any, now: datetime.datetime) -> dict[str, Any]:
-    import msgspec
+async def _plan_moves(session: Session, balance_file: BalanceFile, now: datetime.datetime) -> list[MoveOutcome]:
+    from msgspec.structs import asdict
 
     from ...components.dcm.move.balance_file import minimums_at
-    from ...components.dcm.move.balance_planner import NodePlacement, Pool, plan_moves
+    from ...components.dcm.move.balance_planner import MoveOutcome, Pool, plan_moves
 
-    nodes = await session.call("dcm", "node_ls")
+    nodes = await session.dcm().node_ls()
     pools: list[Pool] = []
     owners: dict[int, str] = {}
     for name, pool in balance_file.pools.items():
@@ -49,85 +57,85 @@ async def _plan_moves(session: Session, balance_file: Any, now: datetime.datetim
         counts, reason = minimums_at(pool, now)
         pools.append(Pool(name, tuple(numbers), counts, reason))
     pool_numbers = sorted({number for pool in pools for number in pool.nodes})
-    places = [
-        msgspec.convert(place, NodePlacement)
-        for place in await session.call("dcm", "cluster_places", numbers=pool_numbers)
-    ]
-    planned = plan_moves(pools, {place.number: place for place in places}, session.bus.node.number)
-    plain = msgspec.to_builtins(planned)
-    moves = [{**move, "state": "planned", "ms": None, "error": None} for move in plain["moves"]]
-    return {"moves": moves, "notes": list(plain["notes"])}
+    places = await session.dcm().cluster_places(numbers=pool_numbers)
+    plan = plan_moves(pools, {place.number: place for place in places}, session.bus.node.number)
+    session.warnings += plan.notes
+    return [MoveOutcome(**asdict(move)) for move in plan.moves]
 
 
-async def _run_moves(session: Session, moves: list[dict[str, Any]]) -> None:
-    """Run the moves in order, stopping at the first failure."""
+async def _run_moves(session: Session, moves: list[MoveOutcome]) -> list[MoveOutcome]:
+    """Run the moves in order, stopping at the first failure, and return their outcomes."""
     import asyncio
 
+    from msgspec.structs import replace
+
+    from ...components.interfaces.nodes import ErrorSummary
+
     now = asyncio.get_running_loop().time
-    for move in moves:
+    outcomes = [replace(move, state="not tried") for move in moves]
+    for index, move in enumerate(moves):
         start = now()
-        print_note(f"{move['name']}: {move['from']} to {move['to']}: {move['reason']}")
+        print_note(f"{move.name}: {move.source} to {move.to}: {move.reason}")
         try:
-            await session.call("dcm", "node_send", number=move["number"], to=move["to"])
-            async with session.allowing_for_stops(move["number"]):
+            await session.dcm().node_send(number=move.number, to=move.to)
+            async with session.allowing_for_stops(move.number):
                 await _wait_for_move(session, move)
         except CoveyError as error:
-            move["state"], move["error"] = "failed", {"code": error.code, "message": error.message, "hint": error.hint}
-            for skipped in moves[moves.index(move) + 1 :]:
-                skipped["state"] = "not tried"
-            return
-        move["state"], move["ms"] = "done", round((now() - start) * 1000, 1)
+            outcomes[index] = replace(move, state="failed", error=ErrorSummary.from_error(error))
+            break
+        outcomes[index] = replace(move, state="done", ms=round((now() - start) * 1000, 1))
+    return outcomes
 
 
-async def _wait_for_move(session: Session, move: dict[str, Any]) -> None:
-    if move["number"] == session.bus.node.number:  # This session moves to the other cluster with its node.
+async def _wait_for_move(session: Session, move: MoveOutcome) -> None:
+    from ...components.interfaces.nodes import NodePlacement
 
-        async def locate() -> Any:
-            moving = await session.call("dcm", "node_moving")
-            return {"cluster": moving["to"], "state": "online" if moving["state"] == "idle" else "", "move": moving}
-    else:
+    is_local = move.number == session.bus.node.number
 
-        async def locate() -> Any:
-            return (await session.call("dcm", "cluster_places", numbers=[move["number"]]))[0]
+    async def locate() -> NodePlacement:
+        if not is_local:
+            return (await session.dcm().cluster_places(numbers=[move.number]))[0]
+        # This session moves to the other cluster with its node, which may have another number there.
+        progress = await session.dcm().node_moving()
+        state = "online" if progress.state == "idle" else ""
+        return NodePlacement(move.number, move.name, progress.to, state, move=progress)
 
-    def has_ended(location: Any) -> bool:
-        arrived = location["cluster"] == move["to"] and location["state"] == "online"
-        return arrived or bool(move_error(location))
+    def has_ended(location: NodePlacement) -> bool:
+        arrived = location.cluster == move.to and location.state == "online"
+        return arrived or move_error(location) is not None
 
-    def move_error(location: Any) -> Any:
-        last_move = location["move"]
-        return (
-            last_move["error"] if last_move and last_move["state"] == "idle" and last_move["to"] == move["to"] else None
-        )
+    def move_error(location: NodePlacement) -> ErrorSummary | None:
+        last_move = location.move
+        return last_move.error if last_move and last_move.state == "idle" and last_move.to == move.to else None
 
     location = await poll_until(
         session,
         locate,
-        lambda location: f"{move['name']} in {location['cluster'] or 'none'}, {location['state']}",
+        lambda location: f"{move.name} in {location.cluster or 'none'}, {location.state}",
         has_ended,
-        f"{move['name']} to be in {move['to']}",
+        f"{move.name} to be in {move.to}",
     )
     if error := move_error(location):
-        raise MoveFailed(f"{move['name']} failed to move to {move['to']}: {error['message']}", error["hint"])
+        raise MoveFailed(f"{move.name} failed to move to {move.to}: {error.message}", error.hint)
 
 
-def _render(data: dict[str, Any]) -> list[Block]:
+def _render(report: Report) -> list[Block]:
     rows = [
         (
-            move["number"],
-            move["name"],
-            move["from"],
-            move["to"],
-            move["state"] if move["ms"] is None else f"{move['state']}, {move['ms']:.0f} ms",
-            move["error"]["message"] if move["error"] else move["reason"],
+            move.number,
+            move.name,
+            move.source,
+            move.to,
+            move.state if move.ms is None else f"{move.state}, {move.ms:.0f} ms",
+            move.error.message if move.error else move.reason,
         )
-        for move in data["moves"]
+        for move in report["moves"]
     ]
     return [Table(("number", "name", "from", "to", "state", "reason"), rows, "no moves needed")]
 
 
-def _exit_code(data: dict[str, Any]) -> int:
-    return 1 if any(move["error"] for move in data["moves"]) else 0
+def _exit_code(report: Report) -> int:
+    return 1 if any(move.error for move in report["moves"]) else 0
 
 
 def parse_local_time(

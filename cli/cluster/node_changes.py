@@ -113,14 +113,14 @@ async def _undefine(session: Session, removals: set[Removal]) -> dict[Removal, s
     """Remove resources as `covey resource undefine` does, and return the reason for each failure."""
     import asyncio
 
-    nodes, slots = await session.call("dcm", "node_ls"), asyncio.Semaphore(MAX_CONCURRENT_REMOVALS)
+    nodes, slots = await session.dcm().node_ls(), asyncio.Semaphore(MAX_CONCURRENT_REMOVALS)
     failures: dict[Removal, str] = {}
 
     async def undefine(removal: Removal) -> None:
         cls, key, node = removal
         try:
             async with slots:
-                await session.call("resources", "undefine", cls=cls, key=key, of_node=number_by_name(nodes, node))
+                await session.resources().undefine(cls=cls, key=key, of_node=number_by_name(nodes, node))
         except CoveyError as error:
             failures[removal] = error.message
 

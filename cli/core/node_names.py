@@ -6,7 +6,7 @@ Node names are never all digits, so numbers need no lookup; the called service v
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -17,6 +17,8 @@ from .session import NOT_IN_CLUSTER_HINT, Session, connect_to_node
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
+
+    from ...components.interfaces.health import NodeStatus
 
 COMPLETION_TIMEOUT_SECONDS = 1.0
 """Timeout in seconds for shell completion of node names."""
@@ -32,19 +34,20 @@ class NodeName(Converter):
 
         from click.shell_completion import CompletionItem
 
-        async def list_nodes() -> list[dict[str, Any]]:
+        from ...components.interfaces.dcm import call_dcm
+
+        async def list_nodes() -> list[NodeStatus]:
             async with (
                 asyncio.timeout(COMPLETION_TIMEOUT_SECONDS),
                 connect_to_node((ctx.find_object(Settings) or Settings()).state_directory) as bus,
             ):
-                listed: list[dict[str, Any]] = await bus.call("dcm", "node_ls", timeout=COMPLETION_TIMEOUT_SECONDS)
-                return listed
+                return await call_dcm(bus, timeout=COMPLETION_TIMEOUT_SECONDS).node_ls()
 
-        nodes: list[dict[str, Any]] = []
+        nodes: list[NodeStatus] = []
         with suppress(CoveyError, TimeoutError, OSError):  # Without a daemon there are no completions.
             nodes = asyncio.run(list_nodes())
-        items = ((str(node["name"]), f"node {node['number']}") for node in nodes)
-        return [CompletionItem(name, help=help) for name, help in items if name.startswith(incomplete)]
+        matches = [node for node in nodes if node.name.startswith(incomplete)]
+        return [CompletionItem(node.name, help=f"node {node.number}") for node in matches]
 
 
 NODE = NodeName()
@@ -60,23 +63,23 @@ async def node_number(session: Session, name_or_number: str | None) -> int:
         return local_number
     if name_or_number.isdecimal():
         return int(name_or_number)
-    return number_by_name(await session.call("dcm", "node_ls"), name_or_number)
+    return number_by_name(await session.dcm().node_ls(), name_or_number)
 
 
 async def require_node(session: Session, number: int) -> None:
     """Raise NotFound if no node has this number."""
-    if all(int(node["number"]) != number for node in await session.call("dcm", "node_ls")):
+    if all(node.number != number for node in await session.dcm().node_ls()):
         raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
 
 
-def number_by_name(nodes: list[dict[str, Any]], name: str) -> int:
+def number_by_name(nodes: list[NodeStatus], name: str) -> int:
     """Look up a node number by name; raises NotFound or Ambiguous."""
-    matches = [int(node["number"]) for node in nodes if node["name"] == name]
+    matches = [node.number for node in nodes if node.name == name]
     if len(matches) > 1:
         numbers = ", ".join(str(number) for number in sorted(matches))
         raise Ambiguous(f"{len(matches)} nodes are named {name!r}: numbers {numbers}", "use the number")
     if not matches:
-        similar = closest_match(name, [str(node["name"]) for node in nodes])
+        similar = closest_match(name, [node.name for node in nodes])
         hint = f"did you mean {similar}?" if similar else "`covey node ls` lists the nodes"
         raise NotFound(f"no node is named {name!r}", hint)
     return matches[0]

@@ -6,8 +6,9 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import Busy, CompareFailed, NoQuorum, NotOnline, Overloaded, Preflight, ReadOnly, Timeout, Unreachable
@@ -61,7 +62,7 @@ async def define_nodes(
         if lab.nodes > NODES_PER_INTERVAL_SECOND:
             await _wait_for_spare_cpu(lock)
         async with progress.session(node) as node_session:
-            token = str((await node_session.call("dcm", "node_prepare"))["token"]) if lab.mode == "curve" else None
+            token = (await node_session.dcm().node_prepare()).token if lab.mode == "curve" else None
             address = f"{node.addresses[0]}:{node.port}"
             await _define_with_retries(member, node, address, token)
             report(f"{node.name} defined at {address}")
@@ -89,22 +90,12 @@ def _runnable_threads() -> int:
 
 
 async def _define_with_retries(member: Session, node: Node, address: str, token: str | None) -> None:
+    define = partial(member.dcm().node_define, address=address, name=node.name, number=node.number, token=token)
     retry = RetryDelay(*RETRY_DELAY_SECONDS)
     for attempt in range(1, MAX_DEFINE_ATTEMPTS + 1):
-        retry_arguments: dict[str, Any] = (
-            {"if_absent": True} if attempt > 1 else {}
-        )  # An earlier attempt may have succeeded.
         try:
-            await member.call(
-                "dcm",
-                "node_define",
-                node=None,
-                address=address,
-                name=node.name,
-                number=node.number,
-                token=token,
-                **retry_arguments,
-            )
+            # An earlier attempt may have succeeded.
+            await (define(if_absent=True) if attempt > 1 else define())
         except _TRANSIENT_ERRORS:
             if attempt == MAX_DEFINE_ATTEMPTS or member.remaining_seconds < RETRY_DELAY_SECONDS[1]:
                 raise

@@ -107,12 +107,12 @@ async def _check_identity(daemon: Daemon, seconds: float) -> dict[str, Any]:
     async with open_session(Settings(state=str(daemon.node.state)), seconds) as session:
         while True:
             with suppress(CoveyError):
-                status = await session.call_with_timeout("dcm", "cluster_status", 2.0)
+                status = await session.dcm(timeout=2.0).cluster_status()
                 expired = asyncio.get_running_loop().time() > deadline
-                if status["node_state"] in DECIDED_STATES or expired:
-                    verdict = await session.call_with_timeout("dcm", "node_verdict", 5.0)
-                    reason = status["reason"] or verdict["reason"]
-                    return {"machine": daemon.node.name, "state": status["node_state"], "reason": reason}
+                if status.node_state in DECIDED_STATES or expired:
+                    verdict = await session.dcm(timeout=5.0).node_verdict()
+                    reason = status.reason or verdict.reason
+                    return {"machine": daemon.node.name, "state": status.node_state, "reason": reason}
             await asyncio.sleep(0.1)
 
 

@@ -8,6 +8,8 @@ from typing import Any
 
 from ...components.dcm.health.probes import lock_holder
 from ...components.dcm.storage.layout import Layout
+from ...components.interfaces.health import ClusterStatus
+from ...components.interfaces.registry import RegistryStatus
 from ...errors import LabFailed, NoDaemon, Refused, Timeout
 from ..cluster.readiness import poll_until_ready
 from ..core.options import Settings
@@ -117,40 +119,37 @@ async def _find_member(lab: Lab, progress: Progress) -> Node | None:
     defined = None
     for node in lab:
         async with progress.session(node) as session:
-            status = await session.call("dcm", "cluster_status")
-        if status["node_state"] == "online":
+            status = await session.dcm().cluster_status()
+        if status.node_state == "online":
             return node
-        if status["id"] is not None:
+        if status.id is not None:
             defined = defined or node
     return defined
 
 
 async def _define_cluster(lab: Lab, session: Session, report: Report) -> None:
-    cluster = await session.call("dcm", "cluster_define", name=lab.cluster)
-    report(
-        f"cluster {lab.cluster} defined on n1"
-        + (f", id {cluster['id']}" if isinstance(cluster, dict) and "id" in cluster else "")
-    )
+    cluster = await session.dcm().cluster_define(name=lab.cluster)
+    report(f"cluster {lab.cluster} defined on n1, id {cluster.id}")
 
 
 async def _undefined_nodes(lab: Lab, session: Session, report: Report) -> list[Node]:
     """Wait until nodes can be defined, and return those that are not yet."""
     status = await poll_until(
         session,
-        lambda: session.call("dcm", "cluster_status"),
-        lambda data: f"registry: {data['registry']['phase']}",
-        lambda data: data["registry"]["writable"] and "online" in (defined["state"] for defined in data["nodes"]),
+        session.dcm().cluster_status,
+        lambda data: f"registry: {data.registry.phase}",
+        lambda data: data.registry.writable and "online" in (defined.state for defined in data.nodes),
         "a writable registry and an online node",
         report,
     )
-    known = {int(defined["number"]) for defined in status["nodes"]}
+    known = {defined.number for defined in status.nodes}
     return [node for node in lab if node.number not in known]
 
 
 async def _wait_all_online(lab: Lab, session: Session, progress: Progress, report: Report) -> None:
-    async def status() -> Any:
-        data = await session.call("dcm", "cluster_status")
-        progress.reach(sum(node["state"] == "online" for node in data["nodes"]))
+    async def status() -> ClusterStatus:
+        data = await session.dcm().cluster_status()
+        progress.reach(sum(node.state == "online" for node in data.nodes))
         return data
 
     progress.stage("waiting for nodes", lab.nodes)
@@ -158,7 +157,7 @@ async def _wait_all_online(lab: Lab, session: Session, progress: Progress, repor
         session,
         status,
         _describe_states,
-        lambda data: all(node["state"] == "online" for node in data["nodes"]),
+        lambda data: all(node.state == "online" for node in data.nodes),
         "all nodes to be online",
         report,
     )
@@ -166,27 +165,28 @@ async def _wait_all_online(lab: Lab, session: Session, progress: Progress, repor
 
 async def _define_servers(lab: Lab, session: Session, progress: Progress, report: Report) -> None:
     """Add the first nodes as registry servers, waiting for each to become a voter."""
-
-    def voters(data: dict[str, Any]) -> set[int]:
-        return {int(server["number"]) for server in data["servers"] if server["state"] in ("primary", "follower")}
-
     progress.stage("adding registry servers", lab.servers)
-    for number in range(1, lab.servers + 1):
-        progress.reach(number - 1)
-        status = await session.call("registry", "status")
-        if number in {int(server["number"]) for server in status["servers"]}:
-            continue
-        await session.call("dcm", "registry_define_server", number=number)
-        await poll_until(
-            session,
-            lambda: session.call("registry", "status"),
-            lambda data: (
-                "registry servers: " + ", ".join(f"{server['number']} {server['state']}" for server in data["servers"])
-            ),
-            lambda data, number=number: number in voters(data),  # type: ignore[misc]  # bound now
-            f"registry server {number} to vote",
-            report,
+    for node in list(lab)[: lab.servers]:
+        progress.reach(node.number - 1)
+        status = await session.registry().status()
+        if all(server.number != node.number for server in status.servers):
+            await session.dcm().registry_define_server(number=node.number)
+            await _wait_until_voting(session, node, report)
+
+
+async def _wait_until_voting(session: Session, node: Node, report: Report) -> None:
+    def describe(status: RegistryStatus) -> str:
+        servers = (f"{server.name or server.number} {server.state}" for server in status.servers)
+        return f"registry servers: {', '.join(servers)}"
+
+    def is_voting(status: RegistryStatus) -> bool:
+        return any(
+            server.number == node.number and server.state in ("primary", "follower") for server in status.servers
         )
+
+    await poll_until(
+        session, session.registry().status, describe, is_voting, f"registry server {node.name} to vote", report
+    )
 
 
 async def _wait_all_ready(session: Session, progress: Progress, report: Report) -> None:
@@ -197,11 +197,11 @@ async def _wait_all_ready(session: Session, progress: Progress, report: Report) 
     progress.step()
 
 
-def _describe_states(data: dict[str, Any]) -> str:
+def _describe_states(data: ClusterStatus) -> str:
     """Describe the state of each node; in a large lab, only of the first few that are not online."""
-    nodes = data["nodes"]
-    named = nodes if len(nodes) <= MAX_NAMED_NODES else [node for node in nodes if node["state"] != "online"]
-    parts = [f"{node['name']} {node['state']}" for node in named[:MAX_NAMED_NODES]]
+    nodes = data.nodes
+    named = nodes if len(nodes) <= MAX_NAMED_NODES else [node for node in nodes if node.state != "online"]
+    parts = [f"{node.name} {node.state}" for node in named[:MAX_NAMED_NODES]]
     if len(nodes) > MAX_NAMED_NODES:
         parts.insert(0, f"{len(nodes) - len(named)} of {len(nodes)} nodes online")
     return ", ".join(parts)

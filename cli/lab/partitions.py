@@ -6,6 +6,9 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
+from ...bus.server.interface import call_broker
+from ...components.interfaces.dcm import call_dcm
+from ...controllers.builtin.dcm_interface import AddressRow
 from ...errors import NotFound, UsageError
 from ..core.session import connect_to_node
 from .layout import Node
@@ -19,23 +22,22 @@ async def cut(first: Node, second: Node, one_way: bool, network: str | None) -> 
     if first == second:
         raise UsageError(f"cannot partition {first.name} from itself", "pass two different nodes")
     async with connect_to_node(first.state) as first_bus, connect_to_node(second.state) as second_bus:
-        rows: list[dict[str, Any]] = await first_bus.call("dcm", "address_ls")
+        rows = await call_dcm(first_bus).address_ls()
         first_number, second_number = first_bus.node.number, second_bus.node.number
-        rows = [row for row in rows if row["node"] in (first_number, second_number)]
+        rows = [row for row in rows if row.node in (first_number, second_number)]
         if network is not None:
-            prefixes = {subnet["name"]: subnet["prefix"] for subnet in await first_bus.call("dcm", "subnet_ls")}
+            prefixes = {subnet.name: subnet.prefix for subnet in await call_dcm(first_bus).subnet_ls()}
             known = {name for row in rows for name in _network_names(row, prefixes)}
             rows = [row for row in rows if network in _network_names(row, prefixes)]
             if not rows:
                 raise NotFound(f"neither node has an address on {network!r}", f"they are on {', '.join(sorted(known))}")
         hosts = {
-            number: [row["address"] for row in rows if row["node"] == number]
-            for number in (first_number, second_number)
+            number: tuple(row.address for row in rows if row.node == number) for number in (first_number, second_number)
         }
-        inbound = [] if one_way else hosts[second_number]
-        await first_bus.call("bus", "cut", out=hosts[second_number], into=inbound)
-        await second_bus.call("bus", "cut", out=[] if one_way else hosts[first_number], into=hosts[first_number])
-        networks = sorted({row["network"] if network is None else network for row in rows})
+        inbound = () if one_way else hosts[second_number]
+        await call_broker(first_bus).cut(out=hosts[second_number], into=inbound)
+        await call_broker(second_bus).cut(out=() if one_way else hosts[first_number], into=hosts[first_number])
+        networks = sorted({row.network if network is None else network for row in rows})
         return {
             "from": first_number,
             "to": second_number,
@@ -50,11 +52,11 @@ async def heal(nodes: Iterable[Node]) -> list[int]:
 
     async def heal_node(node: Node) -> int:
         async with connect_to_node(node.state) as bus:
-            await bus.call("bus", "heal")
+            await call_broker(bus).heal()
         return node.number
 
     return list(await asyncio.gather(*map(heal_node, nodes)))
 
 
-def _network_names(address: dict[str, Any], prefixes: dict[str, str]) -> set[str]:
-    return {address["network"], address["subnet"], prefixes[address["subnet"]]}
+def _network_names(address: AddressRow, prefixes: dict[str, str]) -> set[str]:
+    return {address.network, address.subnet, prefixes[address.subnet]}

@@ -52,10 +52,10 @@ async def _fetch_states(nodes: list[Node]) -> dict[int, str]:
     for node in nodes:
         try:
             async with open_session(Settings(state=str(node.state)), STATUS_TIMEOUT_SECONDS) as session:
-                status = await session.call("dcm", "cluster_status")
+                status = await session.dcm().cluster_status()
         except CoveyError:
             continue
-        return {int(listed["number"]): str(listed["state"]) for listed in status["nodes"]}
+        return {listed.number: listed.state for listed in status.nodes}
     return {}
 
 

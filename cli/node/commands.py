@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -16,9 +16,27 @@ from ..core.file_arguments import NamedPath
 from ..core.imports import permanent_imports
 from ..core.node_names import NODE, node_number
 from ..core.options import DURATION, settings
-from ..core.output import Block, Fields, Table, format_cell, print_note
+from ..core.output import Block, Fields, Table, fields_of, format_cell, print_note
 from ..core.session import Session, print_local_result, run_query
 from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
+
+if TYPE_CHECKING:
+    from ...bus.rpc.results import Result
+    from ...components.interfaces.nodes import (
+        BootStep,
+        CancelledTokens,
+        DefinedNode,
+        ForgottenCluster,
+        MoveProgress,
+        MoveSummary,
+        NodeDefinition,
+        NodeDetails,
+        NodeState,
+        PreparedNode,
+        TokenList,
+        UndefinedNode,
+    )
+    from .versions import ListedNode
 
 RESTART_TIMEOUT_SECONDS = 300.0
 """The default for each wait of `restart`: for the restarts of other registry servers, and for this node's return."""
@@ -65,7 +83,7 @@ def init(target: Path, name: str | None, adapters: tuple[str, ...], port: int, o
     if not result["written"]:
         print_note(f"{file} already exists; nothing was written")
     print_note(f"next: review {file}, then run `covey config check {quoted_file}` and `covey node start {quoted_file}`")
-    return print_local_result(result, _render_fields)
+    return print_local_result(result, _render_mapping)
 
 
 @command.subcommand(
@@ -80,25 +98,28 @@ def prepare(ttl: float, list_: bool, cancel: bool) -> int:
     Run this on the new node, then pass the token to `covey node define` on a cluster member. The token contains a
     secret and this node's public key, which the two sides use to authenticate each other.
     """
-    if list_ or cancel:
-        method = "node_tokens_cancel" if cancel else "node_tokens"
-        return run_query(lambda session: session.call("dcm", method), _render_tokens)
+    if cancel:
+        return run_query(lambda session: session.dcm().node_tokens_cancel(), _render_cancelled)
+    if list_:
+        return run_query(lambda session: session.dcm().node_tokens(), _render_tokens)
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        address = data["addresses"][0] if data["addresses"] else "ADDRESS"
+    def render(data: PreparedNode) -> list[Block]:
+        address = data.addresses[0] if data.addresses else "ADDRESS"
         print_note(
             f"valid once, for {format_duration(ttl)}; on a cluster member, run: covey node define {address} --token …"
         )
-        return [data["token"]]
+        return [data.token]
 
-    return run_query(lambda session: session.call("dcm", "node_prepare", ttl=ttl), render)
+    return run_query(lambda session: session.dcm().node_prepare(ttl=ttl), render)
 
 
-def _render_tokens(data: dict[str, Any]) -> list[Block]:
-    if "cancelled" in data:
-        return [f"{len(data['cancelled'])} revoked"]
-    rows = [(token["id"], token["state"], token["expires"]) for token in data["tokens"]]
-    refused = [f"{count} {reason}" for reason, count in data["refused"].items()]
+def _render_cancelled(data: CancelledTokens) -> list[Block]:
+    return [f"{len(data.cancelled)} revoked"]
+
+
+def _render_tokens(data: TokenList) -> list[Block]:
+    rows = [(token.id, token.state, token.expires) for token in data.tokens]
+    refused = [f"{count} {reason}" for reason, count in data.refused.items()]
     return [Table(("token", "state", "expires"), rows, "no tokens"), "refused: " + (", ".join(refused) or "none")]
 
 
@@ -146,7 +167,7 @@ def install(file: Path, unit: Path | None) -> int:
         print_note(f"next: systemctl daemon-reload && systemctl enable --now {Path(result['unit']).name}")
     elif result["written"]:
         print_note("next: systemctl daemon-reload")
-    return print_local_result(result, _render_fields)
+    return print_local_result(result, _render_mapping)
 
 
 @command.subcommand("restart", examples=["covey node restart", "covey node restart covey-n1.service --force"])
@@ -208,38 +229,34 @@ def ls() -> int:
 
     In JSON, the last two are in `health`, and `state` is that of the last agreed view.
     """
-    from ..cluster.overview import add_node_health
     from .versions import add_versions
 
-    async def request(session: Session) -> Any:
-        status = await session.call("dcm", "cluster_status")
+    async def request(session: Session) -> list[ListedNode]:
+        status = await session.dcm().cluster_status()
         local_number = session.bus.node.number
         if not local_number:
             await session.raise_identity_failure()
-        if any(node["number"] == local_number and node.get("state") == "offline" for node in status["nodes"]):
+        if any(node.number == local_number and node.state == "offline" for node in status.nodes):
             session.warnings.append("this node is offline: the state of other nodes is unknown")
-        elif status["nodes"] and not status["quorate"]:
+        elif status.nodes and not status.quorate:
             session.warnings.append("this node has no quorum: the state of other nodes may be stale")
-        return await add_versions(session, await add_node_health(session, status))
+        return await add_versions(session, status.nodes)
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
-        from ..cluster.commands import NODE_COLUMNS, node_rows  # Imported late, to keep it out of the daemon.
-
-        rows = [(*row, node["version"]) for row, node in zip(node_rows(data), data, strict=True)]
-        return [Table((*NODE_COLUMNS, "version"), rows, "this node is not in a cluster")]
+    def render(nodes: list[ListedNode]) -> list[Block]:
+        rows = [
+            (node.number, node.name, node.health or node.state, node.addresses, node.id, node.version) for node in nodes
+        ]
+        return [Table(("number", "name", "state", "addresses", "id", "version"), rows, "this node is not in a cluster")]
 
     return run_query(request, render)
 
 
-def _render_fields(data: dict[str, Any]) -> list[Block]:
+def _render_mapping(data: dict[str, Any]) -> list[Block]:
     return [Fields(list(data.items()))]
 
 
-def _node_request(method: str, name_or_number: str | None) -> Any:
-    async def request(session: Session) -> Any:
-        return await session.call("dcm", method, number=await node_number(session, name_or_number))
-
-    return request
+def _render_fields(result: Result) -> list[Block]:
+    return _render_mapping(fields_of(result))
 
 
 @command.subcommand("show", examples=["covey node show n2", "covey node show -o json"])
@@ -249,14 +266,9 @@ def show(node: str | None) -> int:
 
     NODE defaults to the local node. `health` appears if a node is down or its state is unknown; see `covey node ls`.
     """
-    from ..cluster.overview import add_node_health
 
-    async def request(session: Session) -> Any:
-        shown = await _node_request("node_show", node)(session)
-        if shown["number"] == session.bus.node.number:
-            return shown
-        status = await session.call("dcm", "cluster_status")
-        return (await add_node_health(session, status | {"nodes": [shown]}))[0]
+    async def request(session: Session) -> NodeDetails:
+        return await session.dcm().node_show(number=await node_number(session, node))
 
     return run_query(request, _render_fields)
 
@@ -298,28 +310,28 @@ def define(
     if token == "-":
         token = sys.stdin.readline()
 
-    async def request(session: Session, **options: bool) -> Any:
+    async def request(session: Session, **options: bool) -> DefinedNode:
+        import msgspec
+
+        # A daemon of release 0.1.0 knows neither option, so they are sent only if they matter.
         options |= {"if_absent": True} if if_absent else {}
-        result = await session.call(
-            "dcm", "node_define", address=address, name=name, number=number, id=node_id, token=token, **options
-        )
-        session.warnings += [
-            f"[{finding['code']}] {finding['message']}: {finding['hint']}" for finding in result.pop("findings", ())
-        ]
-        (location,) = await session.call("dcm", "cluster_places", numbers=[result["number"]])
+        dcm = session.dcm()
+        node = await dcm.node_define(address=address, name=name, number=number, id=node_id, token=token, **options)
+        session.warnings += [f"[{finding.code}] {finding.message}: {finding.hint}" for finding in node.findings or ()]
+        (location,) = await dcm.cluster_places(numbers=[node.number])
         local = session.bus.node
-        if location["cluster_id"] not in (None, local.cluster_id):
-            namesake = location["cluster"] == local.cluster_name
+        if location.cluster_id not in (None, local.cluster_id):
+            namesake = location.cluster == local.cluster_name
             which, local_cluster = ("another", local.cluster_id) if namesake else ("the", local.cluster_name)
-            message = f"{result['name']} remains in {which} cluster {location['cluster']}"
+            message = f"{node.name} remains in {which} cluster {location.cluster}"
             session.warnings.append(f"{message}; to move it here, run `covey node move --to {local_cluster}` on it")
         elif should_wait(wait):
-            await _wait_for_state(session, int(result["number"]), "online")
-        return result
+            await _wait_for_state(session, node, "online")
+        return msgspec.structs.replace(node, findings=msgspec.UNSET)
 
     if interactive and not yes:
         try:
-            return run_query(lambda session: request(session, replace=False), _render_definition, timeout=30)
+            return run_query(lambda session: request(session, replace=False), _render_defined, timeout=30)
         except IdentityClone as error:
             if "replaces" not in error.details:
                 raise
@@ -328,7 +340,7 @@ def define(
         except BadArguments as error:  # A daemon of release 0.1.0 cannot check first.
             if "replace" not in error.message:
                 raise
-    return run_query(request, _render_definition, timeout=30)
+    return run_query(request, _render_defined, timeout=30)
 
 
 @command.subcommand("readmit", examples=["covey node readmit n3"])
@@ -339,7 +351,7 @@ def readmit(name: str) -> int:
     Run this on any member. `covey node undefine` excludes a node's name, id and key from enrolment; this lifts that. A
     running node with a `cluster:` section then enrols within seconds.
     """
-    return run_query(lambda session: session.call("dcm", "node_readmit", name=name), _render_fields)
+    return run_query(lambda session: session.dcm().node_readmit(name=name), _render_fields)
 
 
 @command.subcommand("undefine", examples=["covey node undefine n3 --yes"])
@@ -354,14 +366,14 @@ def undefine(node: str, yes: bool) -> int:
     """
     confirm(f"Remove node {node} from the cluster and erase its local data?", yes)
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        erased = "its local data was erased" if data["erased"] else "it will erase its local data when it reconnects"
-        return [f"{data['name']} (node {data['number']}) is undefined; {erased}"]
+    def render(data: UndefinedNode) -> list[Block]:
+        erased = "its local data was erased" if data.erased else "it will erase its local data when it reconnects"
+        return [f"{data.name} (node {data.number}) is undefined; {erased}"]
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> UndefinedNode:
         number = await node_number(session, node)
         async with session.allowing_for_stops(number):
-            return await session.call("dcm", "node_undefine", number=number)
+            return await session.dcm().node_undefine(number=number)
 
     return run_query(request, render, timeout=30)
 
@@ -382,19 +394,20 @@ def modify(node: str, name: str | None, addresses: tuple[str, ...], port: int | 
     addresses must be unique. Online nodes are updated immediately, others when they next join.
     """
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> NodeDefinition:
         number = await node_number(session, node)
-        changes: dict[str, Any] = {"name": name, "addresses": list(addresses) or None, "port": port}
-        return await session.call("dcm", "node_modify", number=number, **changes)
+        return await session.dcm().node_modify(number=number, name=name, addresses=list(addresses) or None, port=port)
 
     return run_query(request, _render_definition)
 
 
-def _render_definition(data: dict[str, Any]) -> list[Block]:
-    fields = _render_fields(
-        {name: value for name, value in data.items() if name not in ("definition_id", "key", "created")}
-    )
-    return fields if data.get("created", True) else [*fields, "no changes: the node is already defined"]
+def _render_definition(node: NodeDefinition) -> list[Block]:
+    return [Fields([(name, fields_of(node)[name]) for name in ("number", "name", "id", "addresses", "port")])]
+
+
+def _render_defined(node: DefinedNode) -> list[Block]:
+    fields = _render_definition(node)
+    return [*fields, "no changes: the node is already defined"] if node.created is False else fields
 
 
 @command.subcommand("move", examples=["covey node move --to night", "covey node move n3 --to night"])
@@ -412,10 +425,10 @@ def move(node: str | None, to: str, force: bool, wait: bool) -> int:
     move has started.
     """
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> MoveSummary:
         number = await node_number(session, node) if node is not None else None
         is_remote = number not in (None, session.bus.node.number)
-        started = await session.call("dcm", "node_move", to=to, force=force, wait=False, number=number)
+        started = await session.dcm().node_move(to=to, force=force, wait=False, number=number)
         if is_remote:
             print_note(f"move started; check the result with `covey node ls` on a node of {to}")
         return started if is_remote or not wait else await _wait_for_move(session)
@@ -423,25 +436,26 @@ def move(node: str | None, to: str, force: bool, wait: bool) -> int:
     return run_query(request, _render_move, timeout=90)
 
 
-async def _wait_for_move(session: Session) -> Any:
-    def describe(data: dict[str, Any]) -> str:
-        last_step = data["steps"][-1]["what"] if data["steps"] else "requested"
-        return f"from {data['from']} to {data['to']}: {last_step}"
+async def _wait_for_move(session: Session) -> MoveSummary:
+    from ...components.interfaces.nodes import MoveSummary
 
-    async def request() -> Any:
-        return await session.call("dcm", "node_moving")
+    def describe(move: MoveProgress) -> str:
+        last_step = move.steps[-1].description if move.steps else "requested"
+        return f"from {move.source} to {move.to}: {last_step}"
 
     async with session.allowing_for_stops(None):
-        moved = await poll_until(session, request, describe, lambda data: data["state"] == "idle", "the move to finish")
-    if error := moved["error"]:
-        raise from_wire(error["code"], error["message"], error["hint"])
-    return {key: moved[key] for key in ("from", "to", "ms", "steps")}
+        moved: MoveProgress = await poll_until(
+            session, session.dcm().node_moving, describe, lambda move: move.state == "idle", "the move to finish"
+        )
+    if moved.error:
+        raise from_wire(moved.error.code, moved.error.message, moved.error.hint)
+    return MoveSummary(moved.source, moved.to, moved.ms, moved.steps)
 
 
-def _render_move(data: dict[str, Any]) -> list[Block]:
-    steps = [(step["step"], f"{step['ms']:.0f}", step["what"]) for step in data["steps"]]
+def _render_move(move: MoveSummary) -> list[Block]:
+    steps = [(step.step, f"{step.ms:.0f}", step.description) for step in move.steps]
     return [
-        Fields([("from", data["from"]), ("to", data["to"]), ("ms", f"{data['ms']:.0f}")]),
+        Fields([("from", move.source), ("to", move.to), ("ms", f"{move.ms:.0f}")]),
         Table(("step", "ms", "action"), steps, "move in progress"),
     ]
 
@@ -457,11 +471,11 @@ def forget(name: str, yes: bool) -> int:
     """
     confirm(f"Erase this node's data for cluster {name}, including its registry replica?", yes)
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        basis = "which had undefined this node" if data["proved"] else "without confirmation from the cluster"
-        return [f"erased the local data of {data['name']} ({data['id']}), {basis}"]
+    def render(data: ForgottenCluster) -> list[Block]:
+        basis = "which had undefined this node" if data.proved else "without confirmation from the cluster"
+        return [f"erased the local data of {data.name} ({data.id}), {basis}"]
 
-    return run_query(lambda session: session.call("dcm", "node_forget", which=name), render, timeout=30)
+    return run_query(lambda session: session.dcm().node_forget(which=name), render, timeout=30)
 
 
 @command.subcommand("online", examples=["covey node online n3 --wait"])
@@ -488,37 +502,35 @@ def offline(node: str | None, wait: bool | None) -> int:
 
 
 def _set_node_state(state: str, name_or_number: str | None, wait: bool | None) -> int:
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> NodeState | NodeDetails:
         # A node whose files were damaged knows its number only after it has read them again.
         number = await node_number(session, name_or_number) if name_or_number or session.bus.node.number else None
-        accepted = await session.call("dcm", f"node_{state}", number=number)
+        dcm = session.dcm()
+        accepted = await (dcm.node_online(number=number) if state == "online" else dcm.node_offline(number=number))
         if not should_wait(wait):
             return accepted
         async with session.allowing_for_stops(number):
-            return await _wait_for_state(session, number or accepted["number"], state)
+            return await _wait_for_state(session, accepted, state)
 
-    return run_query(request, _render_result, timeout=30)
+    return run_query(request, _render_fields, timeout=30)
 
 
-async def _wait_for_state(session: Session, number: int, state: str) -> Any:
-    async def request() -> Any:
-        data = await session.call("dcm", "node_show", number=number)
-        if state == "online" and data.get("phase") == "failed":  # It will not come online by itself.
-            code = data.get("code") or NotOnline.code
-            raise from_wire(code, f"node {number} failed to go online: {data['reason']}", "see `covey node verdict`")
-        return data
+async def _wait_for_state(session: Session, node: NodeDefinition | NodeState, state: str) -> NodeDetails:
+    async def request() -> NodeDetails:
+        details = await session.dcm().node_show(number=node.number)
+        if state == "online" and details.phase == "failed":  # It will not come online by itself.
+            message = f"node {node.name} failed to go online: {details.reason}"
+            raise from_wire(details.code or NotOnline.code, message, "see `covey node verdict`")
+        return details
 
-    return await poll_until(
+    reached: NodeDetails = await poll_until(
         session,
         request,
-        lambda data: f"node {number} is {data['state']}",
-        lambda data: bool(data["state"] == state),
-        f"node {number} to be {state}",
+        lambda details: f"node {node.name} is {details.state}",
+        lambda details: details.state == state,
+        f"node {node.name} to be {state}",
     )
-
-
-def _render_result(data: Any) -> list[Block]:
-    return _render_fields(data) if isinstance(data, dict) and data else ["done"]
+    return reached
 
 
 @command.subcommand("verdict", examples=["covey node verdict", "covey --state ./n3 node verdict -o json"])
@@ -535,7 +547,7 @@ def verdict() -> int:
     4  both 2 and 3
     -  undecided; see the reason
     """
-    return run_query(lambda session: session.call("dcm", "node_verdict"), _render_fields)
+    return run_query(lambda session: session.dcm().node_verdict(), _render_fields)
 
 
 @command.subcommand("boot-log", examples=["covey node boot-log", "covey node boot-log n2 -o json"])
@@ -547,24 +559,24 @@ def boot_log(node: str | None) -> int:
     node and are timed when this node learned of them. NODE defaults to the local node.
     """
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> list[BootStep]:
         number = await node_number(session, node) if node is not None else None
-        return await session.call("dcm", "node_boot_log", number=number)
+        return await session.dcm().node_boot_log(number=number)
 
     return run_query(request, render_boot_log)
 
 
-def render_boot_log(data: list[dict[str, Any]]) -> list[Block]:
+def render_boot_log(data: list[BootStep]) -> list[Block]:
     """Render a boot log with the duration of each step."""
     rows = []
     before = 0.0
-    waited = any(entry.get("waiting_for") for entry in data)
+    waited = any(entry.waiting_for for entry in data)
     for entry in data:
-        ms = entry.get("ms")
+        ms = entry.ms
         elapsed = delta = None
         if ms is not None:
             elapsed, delta, before = f"{ms:.0f}", f"+{ms - before:.0f}", ms
-        row = [entry["step"], elapsed, delta, entry["component"], entry["how"], format_cell(entry["event"])]
-        rows.append([*row, entry.get("waiting_for")] if waited else row)
+        row = [entry.step, elapsed, delta, entry.component, entry.how, format_cell(entry.event)]
+        rows.append([*row, entry.waiting_for] if waited else row)
     columns = ["step", "ms", "took", "component", "how", "event", "waiting for"]
     return [Table(columns if waited else columns[:-1], rows, "no startup recorded")]

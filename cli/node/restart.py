@@ -11,7 +11,10 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from ...components.connection import Connection
+from ...components.failover.interface import call_failover
 from ...components.failover.messages import SERVICES
+from ...components.interfaces.dcm import call_dcm
+from ...components.interfaces.health import ClusterStatus
 from ...components.registry.locks.client import Lock
 from ...errors import CoveyError, NoService, NoVerb, Refused, RestartPostponed, Timeout
 from ..core.output import print_note
@@ -67,18 +70,18 @@ class Restart:
     async def _prepare(self) -> list[str] | None:
         """Return the services that were paused, or None if the node takes no part in a cluster."""
         status = await _retry_refusals(self._read_settled_status)
-        if status["node_state"] in safety.IDLE_STATES:
+        if status.node_state in safety.IDLE_STATES:
             return None
         if safety.is_server(status, self._bus.node.number):
             await self._acquire_lock()
         return await _retry_refusals(self._pause_services)
 
-    async def _read_status(self) -> safety.Status:
-        return dict(await self._bus.call("dcm", "cluster_status", timeout=CALL_TIMEOUT_SECONDS))
+    async def _read_status(self) -> ClusterStatus:
+        return await call_dcm(self._bus, timeout=CALL_TIMEOUT_SECONDS).cluster_status()
 
-    async def _read_settled_status(self) -> safety.Status:
+    async def _read_settled_status(self) -> ClusterStatus:
         status = await self._read_status()
-        if status["node_state"] not in safety.IDLE_STATES:
+        if status.node_state not in safety.IDLE_STATES:
             safety.check_online(status)
         return status
 
@@ -107,14 +110,12 @@ class Restart:
             raise Refused(outage, OUTAGE_HINT)
         if self._lock is not None:
             self._lock.check()
+        failover = call_failover(self._bus, timeout=CALL_TIMEOUT_SECONDS)
         try:
-            paused = await self._bus.call(
-                "failover", "pause_for_restart", everywhere=bool(outage), timeout=CALL_TIMEOUT_SECONDS
-            )
+            return await failover.pause_for_restart(everywhere=bool(outage))
         except (NoService, NoVerb) as error:
             await self._check_without_failover(error)
             return []
-        return list(paused)
 
     async def _check_without_failover(self, error: CoveyError) -> None:
         """Raise Refused if services are defined. The component has no process until there is one."""
@@ -135,22 +136,22 @@ class Restart:
                         status = await self._read_status()
                         pending = "" if services is None else await self._describe_pending(status, number, services)
                         if not pending:
-                            return str(status["node_state"])
+                            return status.node_state
                     except CoveyError as error:
                         pending = f"it does not respond: {error.message}"
                     await asyncio.sleep(POLL_INTERVAL_SECONDS)
         hint = "see `covey cluster status`; services that were paused for the restart resume when the node is online"
         raise Timeout(f"the daemon was restarted, but after {self._timeout:g} s {pending}", hint)
 
-    async def _describe_pending(self, status: safety.Status, number: int, services: list[str]) -> str:
-        if status["node_state"] == "offline":  # An operator has taken it offline meanwhile.
+    async def _describe_pending(self, status: ClusterStatus, number: int, services: list[str]) -> str:
+        if status.node_state == "offline":  # An operator has taken it offline meanwhile.
             return ""
         if not safety.has_rejoined(status, number):
-            return f"the node has not rejoined: {status['reason'] or status['node_state']}"
-        for row in await self._bus.call("failover", "ls") if services else ():
-            is_settled = row["state"] == "running" or not row["enabled"] or (row["paused"] and not row["paused_for"])
-            if row["name"] in services and not is_settled:
-                return f"the service {row['name']} is {row['state']}: {row['reason']}"
+            return f"the node has not rejoined: {status.reason or status.node_state}"
+        for row in await call_failover(self._bus).ls() if services else ():
+            is_settled = row.state == "running" or not row.enabled or (row.paused and not row.paused_for)
+            if row.name in services and not is_settled:
+                return f"the service {row.name} is {row.state}: {row.reason}"
         return ""
 
 

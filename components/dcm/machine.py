@@ -21,7 +21,8 @@ import msgspec
 
 from ...bus.backoff import backoff
 from ...bus.machine import ImpossibleTransition
-from .identity.join_check import DEFINED_SCENARIOS, Verdict, check_identity
+from ..interfaces.nodes import Verdict
+from .identity.join_check import DEFINED_SCENARIOS, check_identity
 from .node.lifecycle_events import (
     Announce,
     Announced,

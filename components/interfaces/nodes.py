@@ -54,7 +54,7 @@ def endpoint(address: str, port: int) -> str:
 class DefinedNode(NodeDefinition, frozen=True):
     """A node's definition, with the warnings of the checks that preceded it."""
 
-    findings: tuple[Finding, ...] = ()
+    findings: Maybe[tuple[Finding, ...]] = msgspec.UNSET
     created: Maybe[bool] = msgspec.UNSET
 
 

@@ -309,7 +309,7 @@ def test_servers_are_added_and_removed_under_writes(three_servers: Cluster) -> N
         definition = first.covey("registry", "define-server", "n1", "3", "--wait", "-o", "json")
         assert {server["state"] for server in definition.data["servers"]} == {"primary", "follower"}
     refusal = first.covey("node", "undefine", "3", "--yes", "-o", "json")
-    assert refusal.code == 5 and "covey registry undefine-server 3" in refusal.error["hint"]
+    assert refusal.code == 5 and "covey registry undefine-server n3" in refusal.error["hint"]
     for node in three_servers:
         node.wait(
             "its own list of servers",

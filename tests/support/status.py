@@ -1,4 +1,4 @@
-"""Complete results of `dcm.cluster_status` as plain data, for fake buses. Keyword arguments replace fields."""
+"""Complete results of `dcm` about nodes as plain data, for fake buses. Keyword arguments replace fields."""
 
 from __future__ import annotations
 
@@ -18,6 +18,12 @@ def node_status(number: int, state: str = "online", **fields: Any) -> dict[str, 
         "port": 7400,
         "definition_id": f"definition-{number}",
     } | fields
+
+
+def node_definition(number: int, **fields: Any) -> dict[str, Any]:
+    """Return a node's definition, as `node_define` and `node_modify` do."""
+    status = node_status(number)
+    return {name: value for name, value in status.items() if name not in ("boot_id", "state")} | {"key": ""} | fields
 
 
 def server_status(number: int, state: str = "follower", **fields: Any) -> dict[str, Any]:

@@ -13,6 +13,8 @@ from contextlib import suppress
 
 from ....config.cluster import ClusterSection, Server
 from ....errors import CoveyError, IdentityUnreadable, SecretFileError
+from ...interfaces.dcm import call_dcm
+from ...interfaces.registry import call_registry
 from ..definitions import endpoint
 from ..membership.bootstrap import bootstrap
 from ..membership.define_driver import DefineDriver
@@ -201,14 +203,12 @@ class Enroller:
         body = messages.encode_application(application, messages.Intent(server=action.listed))
         proof = messages.sign_application(contact.secret, application)
         with self._definer.expect_token(messages.derive_token(contact.secret, application)):
-            await local_node.bus.call(
-                "dcm", "enrol", node=target, body=body, proof=proof, timeout=ENROL_TIMEOUT_SECONDS
-            )
+            await call_dcm(local_node.bus, node=target, timeout=ENROL_TIMEOUT_SECONDS).enrol(body=body, proof=proof)
         log.info("enrolment: admitted by %s", action.server)
 
     async def _promote(self, section: ClusterSection) -> None:
         local_node = self._local_node
         number, cluster = local_node.require_replica().node.number, self._state.snapshot(section).defined
-        await local_node.bus.call("registry", "define_server", server=number, timeout=SERVER_CHANGE_TIMEOUT_SECONDS)
+        await call_registry(local_node.bus, timeout=SERVER_CHANGE_TIMEOUT_SECONDS).define_server(server=number)
         await local_node.audit("enrolment", "registry_define_server", "done", number=number)
         await self._state.save(EnrolmentRecord(section.name, cluster, local_node.require_replica().node.definition_id))

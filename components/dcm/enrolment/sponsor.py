@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any
 
 import msgspec
 
@@ -16,6 +15,8 @@ from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....config.cluster import ClusterSection
 from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, NotFound, Refused, SecretFileError
+from ...interfaces.nodes import ReadmittedNode
+from ...interfaces.registry import Operation, call_registry
 from ..definitions import NodeDefinition, endpoint
 from ..lifecycle.watcher import Watcher
 from ..membership.define_driver import DefineDriver
@@ -156,27 +157,23 @@ class SponsorHandlers:
     async def _remove_server(self, old: NodeDefinition) -> None:
         """Remove a wiped host from the registry servers. The define has verified that its disk is empty."""
         reach_step("e5", self._local_node)
-        await self._local_node.bus.call(
-            "registry", "undefine_server", server=old.number, timeout=SERVER_CHANGE_TIMEOUT_SECONDS
-        )
+        registry = call_registry(self._local_node.bus, timeout=SERVER_CHANGE_TIMEOUT_SECONDS)
+        await registry.undefine_server(server=old.number)
         details = {"number": old.number, "reason": "its host is enrolling with an empty state directory"}
         await self._local_node.audit("enrolment", "registry_undefine_server", "done", None, **details)
 
     @verb(Role.ADMIN)
-    async def node_readmit(self, request: Request, *, name: str) -> dict[str, Any]:
-        """Allow a node that was undefined under this name to enrol again. Returns `{name}`."""
+    async def node_readmit(self, request: Request, *, name: str) -> ReadmittedNode:
+        """Allow a node that was undefined under this name to enrol again."""
         async with self._rpc.audited(request, "node_readmit", name=name):
             self._rpc.require_online("readmit a node")
-            listing = await self._local_node.bus.call(
-                "registry", "ls", prefix=exclusions.EXCLUDED_PREFIX, timeout=READ_TIMEOUT_SECONDS
-            )
-            items = listing["items"]
-            keys = [item["key"] for item in items if item["value"]["name"] == name]
+            bus = self._local_node.bus
+            listing = await call_registry(bus, timeout=READ_TIMEOUT_SECONDS).ls(prefix=exclusions.EXCLUDED_PREFIX)
+            keys = [item.key for item in listing.items if item.value["name"] == name]
             if not keys:
-                names = sorted({item["value"]["name"] for item in items})
+                names = sorted({item.value["name"] for item in listing.items})
                 hint = f"excluded nodes: {', '.join(names[:20])}" if names else "no node is excluded"
                 raise NotFound(f"no undefined node named {name!r} is excluded", hint)
             for key in keys:
-                then = [{"op": "delete", "key": key}]
-                await self._local_node.bus.call("registry", "txn", compare=[], then=then, timeout=WRITE_TIMEOUT_SECONDS)
-            return {"name": name}
+                await call_registry(bus, timeout=WRITE_TIMEOUT_SECONDS).txn(then=(Operation("delete", key),))
+            return ReadmittedNode(name)

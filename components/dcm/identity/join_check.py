@@ -10,6 +10,7 @@ from typing import Literal
 
 import msgspec
 
+from ...interfaces.nodes import Verdict, VerdictAction
 from ..definitions import NodeDefinition, Replacement
 
 
@@ -30,26 +31,12 @@ class CloneEvidence(msgspec.Struct, frozen=True):
 
 
 NO_CLONE_EVIDENCE = CloneEvidence()
-Action = Literal["join", "replace", "erase", "wait", "refuse"]
-
-
-class Verdict(msgspec.Struct, frozen=True):
-    """Result of the check: the three ids, the scenario (None: inconclusive), the action and any error code."""
-
-    original: str | None
-    local: str | None
-    global_: str | None = msgspec.field(name="global")
-    scenario: Literal[1, 2, 3, 4] | None
-    action: Action
-    reason: str
-    code: str = ""
-
 
 DEFINED_SCENARIOS = (1, 3)
 """The scenarios in which the cluster still has the node's definition: with the host's id, or with its earlier one."""
 
 # Maps (original = local, local = global) to the scenario, the action and the reason.
-SCENARIOS: dict[tuple[bool, bool], tuple[Literal[1, 2, 3, 4], Action, str]] = {
+SCENARIOS: dict[tuple[bool, bool], tuple[Literal[1, 2, 3, 4], VerdictAction, str]] = {
     (True, True): (1, "join", "all three ids agree: the node joins"),
     (True, False): (2, "erase", "the node was undefined while it was away: its local definition is removed"),
     (False, True): (
@@ -114,7 +101,7 @@ def check_identity(
     failed with `failure` and `code`. `replacement` is the record of an unfinished id change.
     """
 
-    def verdict(scenario: Literal[1, 2, 3, 4] | None, action: Action, reason: str, code: str = "") -> Verdict:
+    def verdict(scenario: Literal[1, 2, 3, 4] | None, action: VerdictAction, reason: str, code: str = "") -> Verdict:
         local_id, global_id = local.id if local else None, global_.id if global_ else None
         return Verdict(original, local_id, global_id, scenario, action, reason, code)
 
@@ -126,7 +113,7 @@ def check_identity(
     if not global_known:
         return verdict(None, "wait", failure or "the global configuration cannot be read", code)
     scenario: Literal[1, 2, 3, 4]
-    action: Action
+    action: VerdictAction
     if global_ is not None and global_.id != local.id and msgspec.structs.replace(local, id=global_.id) == global_:
         # The definition still exists under another id. It was not undefined, so this is never scenario 2 or 4.
         # An id that is neither this host's nor in its pending record was written by another host.

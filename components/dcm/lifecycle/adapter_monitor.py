@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
+from ....bus.server.interface import call_broker
 from ....config.host.adapter_selection import Selection, is_fixed
 from ....config.host.host_addresses import non_loopback
 from ....errors import CoveyError
@@ -58,7 +59,7 @@ class AdapterMonitor:
             self._warn_once(f"not listening on {external[0]}: `mode: open` and `lab: true` require loopback")
             return False
         try:
-            await self._local_node.bus.call("bus", "listen", adapters=selection.present)
+            await call_broker(self._local_node.bus).listen(adapters=selection.present)
         except CoveyError as error:
             self._warn_once(f"{error.message}; will retry")
             return False

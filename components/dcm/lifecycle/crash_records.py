@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ....bus.capture.capture_file import Segments
-from ....bus.capture.record import Record
+from ....bus.server.interface import call_broker
 from ....errors import CoveyError
 from ..node.state import LocalNode
 from ..settings import CRASH_RECORDING_SECONDS, MAX_CRASH_RECORDINGS, MAX_CRASH_RECORDS
@@ -37,27 +37,24 @@ async def save_recording(local_node: LocalNode, file: Path) -> None:
     segments = Segments(file)
     # One place is left for the recording that is about to be written.
     _prune_oldest(file.parent, "*.pcapng", MAX_CRASH_RECORDINGS - 1)
+    broker = call_broker(local_node.bus)
     try:
-        attached = await local_node.bus.call("bus", "tap_attach", payload=True, last=CRASH_RECORDING_SECONDS)
-        segments.open({attached["node"]: await local_node.bus.call("bus", "tap_state")})
+        attached = await broker.tap_attach(payload=True, last=CRASH_RECORDING_SECONDS)
+        segments.open({attached.node: await broker.tap_state()})
         while True:
-            batch = await local_node.bus.call("bus", "tap_next", tap=attached["tap"])
-            for record in batch["records"]:
-                segments.write(Record(**record))
+            batch = await broker.tap_next(tap=attached.tap)
+            for record in batch.records:
+                segments.write(record)
             # The tap would go on with live traffic, so reading ends when the recorded past is used up.
-            if not batch["counters"]["past"]:
+            if not batch.counters.past:
                 break
-        segments.end(attached["node"], await _detach_tap(local_node, attached["tap"]), 0)
+        last_batch = await broker.tap_detach(tap=attached.tap)
+        segments.end(attached.node, last_batch.counters, 0)
         segments.close()
     except (CoveyError, OSError) as error:
         log.warning("the crash recording %s is incomplete: %s", file.name, error)
         with suppress(OSError):
             segments.close()
-
-
-async def _detach_tap(local_node: LocalNode, tap: int) -> dict[str, int]:
-    result = await local_node.bus.call("bus", "tap_detach", tap=tap)
-    return dict(result["counters"])
 
 
 def _prune_oldest(directory: Path, pattern: str, count: int) -> None:

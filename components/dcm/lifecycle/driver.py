@@ -25,22 +25,26 @@ from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import Signal
 from ....errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Overloaded, Timeout, WrongCluster
 from ....plugins import debugger
+from ...interfaces.liveness import call_liveness
+from ...interfaces.nodes import DefinitionStatus, Verdict
+from ...interfaces.registry import call_registry
+from ...interfaces.resources import call_resources
 from ...liveness.departures import Departure, Kind, record_departure
 from ..definitions import NodeDefinition, NodeTable, Replacement, Replica
-from ..identity.join_check import CloneEvidence, Verdict, id_taken_reason, stored_identity
+from ..identity.join_check import CloneEvidence, id_taken_reason, stored_identity
 from ..machine import START_STEPS, NodeMachine
 from ..messages import Resolve
 from ..model.endpoints import join_endpoints, other_join_endpoints
 from ..model.node_transactions import decision_key, definition_state, modify
 from ..node import lifecycle_events
 from ..node.cluster_queries import (
-    DefinitionStatus,
     GlobalConfig,
     find_running_clone,
     query_define_outcome,
     query_definition_status,
     read_global,
     read_value,
+    run_transaction,
 )
 from ..node.crash_points import reach_step
 from ..node.defined_name import ignored_name_warning
@@ -59,7 +63,6 @@ from ..settings import (
     STATUS_QUERY_ENDPOINTS,
     STATUS_TIMEOUT_SECONDS,
     STOP_TIMEOUT_SECONDS,
-    WRITE_TIMEOUT_SECONDS,
 )
 from ..storage.quarantine import quarantine
 from ..storage.store import read_document, write_document
@@ -616,10 +619,8 @@ class Daemon:
             if entry.definition.id != new:
                 await asyncio.to_thread(local_node.store.save, cluster_id, Replacement(entry.definition.id, new))
                 self._reach_step("r1")
-                result = await local_node.bus.call(
-                    "registry", "txn", **modify(entry, id=new), system=True, timeout=WRITE_TIMEOUT_SECONDS
-                )
-                if not result["succeeded"]:
+                result = await run_transaction(local_node.bus, modify(entry, id=new), system=True)
+                if not result.succeeded:
                     raise CompareFailed("the node's registry entry was changed concurrently")
             self._reach_step("r2")
             await local_node.refresh(with_new_id)
@@ -638,7 +639,8 @@ class Daemon:
 
     async def _discover(self, _effect: lifecycle_events.Discover) -> lifecycle_events.Input:
         self._reach_step("j3")
-        await self._try_call("resources", "discover", DISCOVERY_TIMEOUT_SECONDS)
+        resources = call_resources(self.local_node.bus, timeout=DISCOVERY_TIMEOUT_SECONDS)
+        await _attempt(resources.discover(), "discover the resources")
         self._reach_step("j8")
         return lifecycle_events.DiscoveryDone()
 
@@ -647,7 +649,10 @@ class Daemon:
         # Only a join waits for plugin components. An online node is repeating this for a restarted Liveness.
         if self.machine.state == "configuring":
             await self.hosted.settled(PLUGIN_JOIN_WAIT_SECONDS)
-        return lifecycle_events.Announced(await self._try_call("liveness", "configured", ANNOUNCE_TIMEOUT_SECONDS))
+        liveness = call_liveness(self.local_node.bus, timeout=ANNOUNCE_TIMEOUT_SECONDS)
+        return lifecycle_events.Announced(
+            await _attempt(liveness.configured(), "announce that this node is configured")
+        )
 
     async def _leave(self, _effect: lifecycle_events.Leave) -> lifecycle_events.Input:
         leaving = asyncio.ensure_future(self._leave_view())
@@ -670,27 +675,29 @@ class Daemon:
                 await record_departure(local_node.bus, node.number, departure)
             except CoveyError as error:
                 log.info("cannot record this node's departure: %s", error)
-        await self._try_call("liveness", "leave", LEAVE_TIMEOUT_SECONDS)
+        await _attempt(call_liveness(local_node.bus, timeout=LEAVE_TIMEOUT_SECONDS).leave(), "leave the view")
 
     async def _wait_until_no_primary(self) -> None:
         """Wait until no primary is known. Without one, this node cannot be removed from the view."""
         while True:
             try:
-                status = await self.local_node.bus.call("registry", "status", timeout=STATUS_TIMEOUT_SECONDS)
-                if not status["primary"]:
+                status = await call_registry(self.local_node.bus, timeout=STATUS_TIMEOUT_SECONDS).status()
+                if not status.primary:
                     return
             except CoveyError:
                 # The registry may be stopping. Leaving has its own timeout.
                 pass
             await asyncio.sleep(PRIMARY_POLL_SECONDS)
 
-    async def _try_call(self, service: str, method: str, timeout: float) -> bool:
-        try:
-            await self.local_node.bus.call(service, method, timeout=timeout)
-        except CoveyError as error:
-            log.warning("%s.%s: %s", service, method, error)
-            return False
-        return True
+
+async def _attempt(call: Awaitable[object], action: str) -> bool:
+    """Return whether a call succeeds, and log its error otherwise."""
+    try:
+        await call
+    except CoveyError as error:
+        log.warning("cannot %s: %s", action, error)
+        return False
+    return True
 
 
 def _explain_no_response(replica: Replica, problems: dict[str, CoveyError]) -> tuple[str, str]:

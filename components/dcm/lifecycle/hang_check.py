@@ -8,6 +8,8 @@ import os
 from collections.abc import Callable
 
 from ....bus.rpc.client import Client
+from ....bus.rpc.interface import ping
+from ....bus.server.interface import call_broker
 from ....errors import CoveyError, Timeout
 from ..node.scheduling import StarvationMonitor
 from ..settings import HANG_PING_TIMEOUT_SECONDS, MAX_MISSED_PINGS
@@ -51,10 +53,10 @@ async def _pid_of(bus: Client, name: str) -> int:
     """Return the process id of a component, or 0 if it is not connected. Waits for a slow broker."""
     while True:
         try:
-            status = await bus.call("bus", "status", timeout=HANG_PING_TIMEOUT_SECONDS)
+            status = await call_broker(bus, timeout=HANG_PING_TIMEOUT_SECONDS).status()
         except Timeout:
             continue
-        return next((int(client["pid"] or 0) for client in status["parties"] if client["name"] == name), 0)
+        return next((client.pid for client in status.parties if client.name == name), 0)
 
 
 async def _is_responsive(bus: Client, name: str, overdue: Callable[[], bool] | None) -> bool:
@@ -66,7 +68,7 @@ async def _is_responsive(bus: Client, name: str, overdue: Callable[[], bool] | N
 
 async def _answers_ping(bus: Client, service: str, seconds: float) -> bool:
     try:
-        await bus.call(service, "ping", timeout=seconds)
+        await ping(bus, service, timeout=seconds)
     except Timeout:
         return False
     except CoveyError:

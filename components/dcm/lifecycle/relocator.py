@@ -11,16 +11,18 @@ import logging
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, get_args
+from typing import Any, Protocol, get_args
 
 import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.driver import Background
+from ....bus.rpc.interface import Interface
 from ....bus.rpc.retry_delay import jittered
 from ....bus.rpc.service import Request, verb
 from ....config.host.adapter_selection import Selection
 from ....errors import CoveyError, Denied, IdentityClone, Malformed, NoVerb, Unreachable
+from ...interfaces.registry import call_registry
 from ..definitions import NodeDefinition, endpoint
 from ..network.relocation import (
     LOCATION_TTL_SECONDS,
@@ -35,9 +37,9 @@ from ..network.relocation import (
 from ..network.resolver import lookup_host
 from ..network.validation import parse_node_address
 from ..node import lifecycle_events
-from ..node.cluster_queries import find_running_clone, online_members, read_global
+from ..node.cluster_queries import find_running_clone, online_members, read_global, run_transaction
 from ..node.state import LocalNode
-from ..settings import PEER_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
+from ..settings import PEER_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS
 from .driver import JOINED_STATES, Daemon
 from .watcher import Watcher
 
@@ -63,6 +65,13 @@ OFFLINE_PROBE_TIMEOUT_SECONDS = 0.5
 
 MAX_ADDRESSES = 64
 """Addresses in one announcement."""
+
+
+class _RelocationMethods(Protocol):
+    async def locate(self, *, location: Location, to: int) -> LocationResponse: ...
+
+
+_call_relocator = Interface("dcm", _RelocationMethods)
 
 
 class Relocator:
@@ -194,9 +203,7 @@ class Relocator:
             # A server that has moved announces itself, and there are no other addresses to try.
             return False
         with suppress(CoveyError):
-            return not (await self._local_node.bus.call("registry", "status", timeout=STATUS_TIMEOUT_SECONDS))[
-                "primary"
-            ]
+            return not (await call_registry(self._local_node.bus, timeout=STATUS_TIMEOUT_SECONDS).status()).primary
         return True
 
     async def _record_addresses(self) -> bool:
@@ -213,10 +220,8 @@ class Relocator:
             log.warning("%s cannot be recorded while another node is defined with it", ", ".join(left_out))
         self._left_out = left_out
         if transaction is not None:
-            result = await local_node.bus.call(
-                "registry", "txn", **transaction, system=True, timeout=WRITE_TIMEOUT_SECONDS
-            )
-            if result["succeeded"]:
+            result = await run_transaction(local_node.bus, transaction, system=True)
+            if result.succeeded:
                 old, new = (
                     _format_endpoints(entry.definition),
                     [address for address in own_location.addresses if address not in left_out],
@@ -311,11 +316,9 @@ class Relocator:
         if node is None or target in local_node.endpoints():
             return False
         keyed_target = f"{target}#{node.key}" if node.key else target
+        relocator = _call_relocator(local_node.bus, node=keyed_target, timeout=3 * PEER_TIMEOUT_SECONDS)
         try:
-            response = await local_node.bus.call(
-                "dcm", "locate", node=keyed_target, location=own_location, to=number, timeout=3 * PEER_TIMEOUT_SECONDS
-            )
-            located = msgspec.convert(response, LocationResponse)
+            located = await relocator.locate(location=own_location, to=number)
             await self._accept_location(number, located.location)
         except NoVerb:
             # An older release learns the addresses from the registry.
@@ -326,8 +329,8 @@ class Relocator:
                 self._clone_refusals[number] = error.message
                 self._wakeup.set()
             return False
-        except (CoveyError, msgspec.ValidationError) as error:
-            log.debug("node %d is not at %s: %s", number, target, error)
+        except CoveyError as error:
+            log.debug("node %s is not at %s: %s", node.name, target, error)
             return False
         # If the addresses changed during the call, the other node has the old ones and must be told again.
         if own_location == self._own_location():
@@ -359,7 +362,7 @@ class Relocator:
         if node is None or node.key != request.key or node.number == replica.node.number:
             raise Denied("only another node of this cluster may announce its addresses")
         if to != replica.node.number or self._daemon.machine.state == "failed":
-            raise Unreachable(f"node {to} is not available at this address")
+            raise Unreachable(f"node {replica.name_of(to)} is not available at this address")
         await self._accept_location(node.number, location)
         known = {*replica.servers.all, *local_node.locations.moved(replica.nodes.nodes)} & local_node.nodes.keys()
         return LocationResponse(
@@ -373,12 +376,12 @@ class Relocator:
         if node is None or (location.number, location.definition_id) != (number, node.definition_id):
             raise Denied(f"the announcement is not from the current definition of node {number}")
         if len(location.addresses) > MAX_ADDRESSES or not 0 < location.port < 65535:
-            raise Malformed(f"invalid location of node {node.number}")
+            raise Malformed(f"invalid location of node {node.name}")
         location = msgspec.structs.replace(location, addresses=tuple(map(parse_node_address, location.addresses)))
         if (new := location.apply_to(node)) != node:
             await self._refuse_clone(node, location)
             if local_node.nodes.get(number) != new:
-                log.info("node %d is now at %s", number, _format_endpoints(new))
+                log.info("node %s is now at %s", node.name, _format_endpoints(new))
         await local_node.record_location(self._loop.time(), location)
         self._wakeup.set()
 
@@ -387,7 +390,7 @@ class Relocator:
         local_node = self._local_node
         member = (await online_members(local_node.bus)).get(node.number)
         # The announcement comes from the very boot that is in the view, so the node has moved and is no clone.
-        if member and member.get("boot_id") == location.boot_id:
+        if member and member.boot_id == location.boot_id:
             return
         skipped = [*location.apply_to(node).endpoints(), *local_node.endpoints()]
         timeout = PEER_TIMEOUT_SECONDS if member else OFFLINE_PROBE_TIMEOUT_SECONDS

@@ -7,12 +7,13 @@ Every limit that encloses the stop restarts when the extension ends, so the step
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import Any
 
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, Timeout
+from ...interfaces.dcm import call_dcm
+from ...interfaces.nodes import NodeMethods, NodeState
 
 POLLS_PER_TIMEOUT = 5
 """How often a caller asks for a node's extensions within its own timeout."""
@@ -73,7 +74,7 @@ async def follow_stop_extensions(
         while True:
             await asyncio.sleep(interval)
             with suppress(CoveyError):  # The node is unreachable, or runs a release without extensions.
-                remaining = await bus.call("dcm", "stop_extensions", node=node, timeout=interval)
+                remaining = await call_dcm(bus, node=node, timeout=interval).stop_extensions()
                 if remaining:
                     _postpone(limit, max(remaining.values()) + seconds)
 
@@ -85,15 +86,15 @@ async def follow_stop_extensions(
             task.cancel()
 
 
-async def call_through_stop(bus: Client, method: str, *, node: int | None, timeout: float, **arguments: Any) -> Any:
-    """Call a DCM method that waits for a node's components to stop. Their extensions do not count towards `timeout`."""
+async def call_through_stop(
+    bus: Client, call: Callable[[NodeMethods], Awaitable[NodeState]], *, node: int | None, timeout: float
+) -> NodeState:
+    """Make a call that waits for a node's components to stop. Their extensions do not count towards `timeout`."""
     try:
         async with asyncio.timeout(timeout) as limit, follow_stop_extensions(bus, [node], limit, timeout):
-            return await bus.call("dcm", method, node=node, timeout=None, **arguments)
+            return await call(call_dcm(bus, node=node, timeout=None))
     except TimeoutError:
-        raise Timeout(
-            f"'dcm.{method}' did not finish within {timeout:g} s", "the request may still take effect"
-        ) from None
+        raise Timeout(f"the node did not stop within {timeout:g} s", "the request may still take effect") from None
 
 
 def _postpone(limit: asyncio.Timeout, seconds: float) -> None:

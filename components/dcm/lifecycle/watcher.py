@@ -76,7 +76,7 @@ class Watcher:
     async def _apply_batch(self, cluster_id: str, batch: RegistryBatch) -> None:
         mirror = self._mirror
         if mirror is None or mirror.cluster_id != cluster_id:
-            mirror = GlobalMirror(cluster_id, {"items": [], "revision": 0})
+            mirror = GlobalMirror(cluster_id)
         # A listing must not undo a newer revision that `_reread` has read, and changes need a copy to apply to.
         is_usable = batch.revision >= mirror.revision if batch.is_listing else mirror.revision > 0
         if not is_usable:

@@ -52,11 +52,12 @@ from ..node.cluster_queries import (
     query_define_outcome,
     read_global,
     read_value,
+    run_transaction,
     send_define_message,
 )
 from ..node.crash_points import reach_step
 from ..node.state import LocalNode, new_id
-from ..settings import MAX_RESOLVERS, WRITE_TIMEOUT_SECONDS
+from ..settings import MAX_RESOLVERS
 from . import define_coordinator as coordinator
 from . import define_participant
 from .admission import AdmissionContext
@@ -191,16 +192,11 @@ class DefineDriver:
                 inputs.put_nowait(coordinator.RegistryFailed(error, definite))
 
     async def _record_begin(self, transaction: str, effect: coordinator.RecordBegin) -> coordinator.BeginRecorded:
-        result = await self._local_node.bus.call(
-            "registry",
-            "txn",
-            **node_transactions.begin_define(effect.definition_id, effect.key),
-            request_id=f"{transaction}-begin",
-            timeout=WRITE_TIMEOUT_SECONDS,
-        )
-        if not result["succeeded"]:
+        begin = node_transactions.begin_define(effect.definition_id, effect.key)
+        result = await run_transaction(self._local_node.bus, begin, request_id=f"{transaction}-begin")
+        if not result.succeeded:
             raise CompareFailed("this define has already been started", "try again")
-        return coordinator.BeginRecorded(int(result["revision"]))
+        return coordinator.BeginRecorded(result.revision)
 
     async def _read_registry(self, address: str, effect: coordinator.ReadRegistry) -> RegistryState:
         """Read the registry state that decides a define, and run the preflight checks on the new node."""
@@ -242,14 +238,11 @@ class DefineDriver:
         """Write the node's entry. A resent attempt keeps its request id, so the registry applies it only once."""
         transaction = node_transactions.define(effect.node, effect.erase, effect.begin_revision, effect.token)
         with_exclusions = exclusions.unless_excluded if machine.request.enrolling else exclusions.with_readmission
-        result = await self._local_node.bus.call(
-            "registry",
-            "txn",
-            **with_exclusions(transaction, effect.node),
-            request_id=f"{machine.transaction}-{effect.attempt}",
-            timeout=WRITE_TIMEOUT_SECONDS,
+        request_id = f"{machine.transaction}-{effect.attempt}"
+        result = await run_transaction(
+            self._local_node.bus, with_exclusions(transaction, effect.node), request_id=request_id
         )
-        return coordinator.WriteFinished(bool(result["succeeded"]), int(result["revision"]))
+        return coordinator.WriteFinished(result.succeeded, result.revision)
 
     async def roll_back(self, definition_id: str, token: str = "") -> None:
         """Abort a define or remove its entry. Raises if the registry does not confirm."""

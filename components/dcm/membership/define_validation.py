@@ -93,7 +93,7 @@ def validate_define(request: DefineRequest, prepared: Prepared, state: RegistryS
         if old.number in state.servers.all:
             raise Refused(
                 f"the id {prepared.id!r} belongs to {old.name} ({old.number}), a registry server",
-                f"take it off the server list with `covey registry undefine-server {old.number}` first",
+                f"take it off the server list with `covey registry undefine-server {old.name}` first",
                 server=old.number,
             )
     others = [entry.definition for entry in state.nodes if entry not in same_host]

@@ -6,10 +6,11 @@ Only the holder of a definition's key learns its contents. A query about an unkn
 from __future__ import annotations
 
 from ....errors import Busy, Denied
+from ...interfaces.nodes import DefinitionStatus
 from ..definitions import Replica
 from ..messages import Resolve, Resolved
 from ..model import node_transactions
-from ..node.cluster_queries import DefinitionStatus, read_global, read_value
+from ..node.cluster_queries import read_global, read_value
 from ..node.state import LocalNode
 from .update_driver import compare_and_swap
 

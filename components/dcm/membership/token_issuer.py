@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
+from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any
 
 import msgspec
 
 from ....errors import Busy, UsageError
+from ...interfaces.nodes import TokenStatus
 from ..definitions import Clusters, IssuedToken
 from ..model.join_token import ID_BYTES, SECRET_BYTES, Token, mark_used, rejection_reason
 from ..node.state import LocalNode
@@ -63,7 +64,7 @@ class TokenIssuer:
         await self._change(cancel_unused)
         return cancelled_ids
 
-    def describe_all(self) -> list[dict[str, Any]]:
+    def describe_all(self) -> list[TokenStatus]:
         """Return the tokens that are remembered, without their secrets."""
         tokens, now = self._local_node.clusters.tokens, time.time()
         # A define consumes its token only when it commits; until then it merely holds it.
@@ -73,17 +74,10 @@ class TokenIssuer:
             state: str = rejection_reason(tokens, token, now, self._local_node.key) or (
                 "in use" if token in reserved else "unused"
             )
-            rows.append(
-                {
-                    "id": token,
-                    "state": state,
-                    "made": format_time(issued.issued_at),
-                    "expires": format_time(issued.expires),
-                }
-            )
+            rows.append(TokenStatus(token, state, format_time(issued.issued_at), format_time(issued.expires)))
         return rows
 
-    async def _change(self, update: Any) -> None:
+    async def _change(self, update: Callable[[Clusters], Clusters]) -> None:
         self._local_node.clusters = await asyncio.to_thread(self._local_node.store.update_clusters, update)
 
 

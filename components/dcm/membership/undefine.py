@@ -11,17 +11,19 @@ import asyncio
 import logging
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from ....bus.rpc.driver import Background
 from ....errors import Busy, ConnectionLost, CoveyError, NodeOnline, NotFound, NotOnline, Refused, Unreachable
+from ...interfaces.dcm import call_dcm
+from ...interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMember, UndefinedNode
+from ...interfaces.registry import call_registry
 from ..definitions import NodeDefinition
 from ..lifecycle.driver import Daemon
 from ..lifecycle.stop_extensions import call_through_stop
 from ..model.endpoints import join_endpoints, other_join_endpoints
 from ..model.node_transactions import Transaction, undefine
 from ..node import lifecycle_events
-from ..node.cluster_queries import DefinitionStatus, is_reachable, online_members, query_definition_status, read_global
+from ..node.cluster_queries import is_reachable, online_members, query_definition_status, read_global
 from ..node.crash_points import reach_step
 from ..node.state import LocalNode
 from ..settings import (
@@ -47,17 +49,21 @@ class Undefiner:
         self._background = Background()
         self._removing: list[int] = []
 
-    async def undefine(self, number: int) -> dict[str, Any]:
-        """Remove a node from this cluster. Returns `{number, name, erased}`."""
-        machine = update_machine.UndefineCoordinator(number, self._local_node.require_replica().node.number)
+    async def undefine(self, number: int) -> UndefinedNode:
+        """Remove a node from this cluster."""
+        replica = self._local_node.require_replica()
+        machine = update_machine.UndefineCoordinator(number, replica.node.number)
+        on_step = partial(reach_step, local_node=self._local_node)
         self._removing.append(number)
         try:
-            return dict(await run_machine(machine, self._perform, partial(reach_step, local_node=self._local_node)))
+            undefined: UndefinedNode = await run_machine(machine, self._perform, on_step)
+            return undefined
         except CoveyError as error:
             if self._daemon.machine.state == "online":
                 raise
             raise NotOnline(
-                f"this node went offline while it was undefining node {number}; another node may be undefining it",
+                f"this node went offline while it was undefining node {replica.name_of(number)}; "
+                "another node may be undefining it",
                 "run `covey node ls` on an online node to see which nodes remain",
             ) from error
         finally:
@@ -65,11 +71,12 @@ class Undefiner:
 
     def check_not_mutual(self, caller: int) -> None:
         """Raise Busy if this node and `caller` are undefining each other and this one, the lower number, goes first."""
-        own_number = self._local_node.require_replica().node.number
-        if caller in self._removing and own_number < caller:
+        replica = self._local_node.require_replica()
+        if caller in self._removing and replica.node.number < caller:
+            own_name = replica.node.name
             raise Busy(
-                f"node {own_number} is undefining node {caller} at the same time, and goes first",
-                f"node {own_number} stays defined; to remove it too, undefine it from another node",
+                f"node {own_name} is undefining node {replica.name_of(caller)} at the same time, and goes first",
+                f"node {own_name} stays defined; to remove it too, undefine it from another node",
             )
 
     async def _perform(self, effect: update_machine.Effect) -> update_machine.Input:
@@ -89,10 +96,8 @@ class Undefiner:
             with suppress(Unreachable):  # A node that has just died leaves the view anyway.
                 await call_through_stop(
                     local_node.bus,
-                    "node_offline",
+                    lambda dcm: dcm.node_offline(wait=True, operator=False),
                     node=number,
-                    wait=True,
-                    operator=False,
                     timeout=UNDEFINE_LEAVE_TIMEOUT_SECONDS + 5,
                 )
             await self._wait_until_left(number)
@@ -103,7 +108,7 @@ class Undefiner:
         revision = await submit_transaction(local_node.bus, effect.transaction)
         return update_machine.WriteFinished(revision is not None)
 
-    async def undefine_cluster(self, force: bool) -> dict[str, Any]:
+    async def undefine_cluster(self, force: bool) -> UndefinedCluster:
         """Undefine every node, this one last. Raises if others are online, unless `force`. Safe to retry.
 
         This node first becomes the only registry server, so that it can confirm every other node's tombstone.
@@ -113,38 +118,37 @@ class Undefiner:
         own_number, cluster = replica.node.number, replica.cluster
         online = sorted(set(await online_members(local_node.bus)) - {own_number})
         if online and not force:
+            names = ", ".join(map(replica.name_of, online[:10]))
             raise NodeOnline(
-                f"{len(online)} other nodes of {cluster.name} are online: {', '.join(map(str, online[:10]))}",
+                f"{len(online)} other nodes of {cluster.name} are online: {names}",
                 "take them offline first, or use --force; nothing was changed",
             )
         others = [number for number in replica.servers.all if number != own_number]
         responses = await asyncio.gather(*(is_reachable(local_node.bus, number) for number in others))
         reachable = dict(zip(others, responses, strict=True))
         # Remove unreachable servers first. While they count towards the quorum, removing a live one could lose it.
+        registry = call_registry(local_node.bus, timeout=SERVER_CHANGE_TIMEOUT_SECONDS)
         for number in sorted(others, key=reachable.__getitem__):
-            await local_node.bus.call(
-                "registry", "undefine_server", server=number, forced=True, timeout=SERVER_CHANGE_TIMEOUT_SECONDS
-            )
+            await registry.undefine_server(server=number, forced=True)
         report = []
         for entry in (await read_global(local_node.bus, cluster.id)).entries:
             number, name = entry.definition.number, entry.definition.name
             if number == own_number:
                 continue
-            row: dict[str, Any] = {"number": number, "name": name, "erased": False, "error": None}
             try:
-                row["erased"] = (await self.undefine(number))["erased"]
+                erased = (await self.undefine(number)).erased
             except NotFound:
                 # It was undefined concurrently.
-                pass
-            report.append(row)
+                erased = False
+            report.append(UndefinedMember(number, name, erased))
         proof = await self._undefine_self(own_number, cluster.id)
         self._daemon.feed(lifecycle_events.OfflineRequested("its cluster is undefined", operator=False))
         await self._daemon.wait_for_state(IDLE_STATES)
         # This node's own join may have found the tombstone and erased the data already.
         if local_node.definition_in(cluster.id) is not None:
             await self.erase(cluster.id, proof, "the cluster was undefined")
-        report.append({"number": own_number, "name": replica.node.name, "erased": True, "error": None})
-        return {"name": cluster.name, "id": cluster.id, "nodes": sorted(report, key=lambda row: int(row["number"]))}
+        report.append(UndefinedMember(own_number, replica.node.name, erased=True))
+        return UndefinedCluster(cluster.name, cluster.id, sorted(report, key=lambda member: member.number))
 
     async def _undefine_self(self, own_number: int, cluster_id: str) -> DefinitionStatus:
         """Remove this node's definition, which must be the last one. Return the tombstone as proof."""
@@ -170,20 +174,20 @@ class Undefiner:
                 while number in await online_members(self._local_node.bus):  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
         except TimeoutError:
-            raise NodeOnline(f"node {number} did not leave the view", "check it with `covey node show`") from None
+            name = self._local_node.require_replica().name_of(number)
+            raise NodeOnline(f"node {name} did not leave the view", "check it with `covey node show`") from None
 
     async def _notify(self, endpoints: list[str], cluster_id: str) -> bool:
         """Notify an undefined node, whichever cluster it is in now. Return whether it erased its data."""
         for endpoint in endpoints:
+            dcm = call_dcm(self._local_node.bus, node=endpoint, timeout=5.0)
             try:
-                response = await self._local_node.bus.call(
-                    "dcm", "definition_gone", node=endpoint, cluster_id=cluster_id, timeout=5.0
-                )
+                response = await dcm.definition_gone(cluster_id=cluster_id)
             except CoveyError as error:
                 # The part after "#" is the node's public key, which would only clutter the log.
                 log.info("cannot notify %s that it was undefined: %s", endpoint.partition("#")[0], error)
                 continue
-            return bool(response["erased"])
+            return response.erased
         return False
 
     async def erase_if_undefined(self, cluster_id: str) -> bool:

@@ -9,14 +9,15 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, Unpack
 
 from ....bus.rpc.client import Client
+from ....bus.rpc.interface import CallOptions
 from ....errors import CoveyError, InternalError, Refused
 from ..model.node_transactions import Transaction
+from ..node.cluster_queries import run_transaction
 from ..node.crash_points import reach_step
 from ..node.state import LocalNode
-from ..settings import WRITE_TIMEOUT_SECONDS
 from . import update_machine
 
 Data = TypeVar("Data")
@@ -59,7 +60,7 @@ async def compare_and_swap(
     retry_delay: float = 0.0,
     on_step: Callable[[str], None] = lambda _step: None,
     submit: Submit | None = None,
-    **txn_options: Any,
+    **txn_options: Unpack[CallOptions],
 ) -> tuple[Result, int | None]:
     """Plan and submit a transaction until its comparisons hold. Raises `conflict_error` after `max_attempts`.
 
@@ -113,7 +114,7 @@ async def modify_definition(
     return result
 
 
-async def submit_transaction(bus: Client, transaction: Transaction, **options: Any) -> int | None:
+async def submit_transaction(bus: Client, transaction: Transaction, **options: Unpack[CallOptions]) -> int | None:
     """Submit a transaction to the registry. Return its revision, or None if a comparison failed."""
-    response = await bus.call("registry", "txn", **transaction, **options, timeout=WRITE_TIMEOUT_SECONDS)
-    return int(response["revision"]) if response["succeeded"] else None
+    result = await run_transaction(bus, transaction, **options)
+    return result.revision if result.succeeded else None

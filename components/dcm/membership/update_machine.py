@@ -18,6 +18,7 @@ import msgspec
 
 from ....bus.machine import ImpossibleTransition
 from ....errors import CoveyError, NodeOnline, NotFound, Refused
+from ...interfaces.nodes import UndefinedNode
 from ..definitions import NodeDefinition, ServerList
 from ..model.exclusions import undefine_and_exclude
 from ..model.node_transactions import NodeEntry, Transaction
@@ -209,17 +210,12 @@ class UndefineCoordinator:
             return self._notify()
         self._entry = facts.entry
         if self.number in facts.servers.all:
-            last = facts.servers.servers == (self.number,)
-            return self._finish(
-                False,
-                Refused(
-                    f"node {self.number} is {'the last' if last else 'a'} registry server",
-                    f"`covey registry define-server` another node first, then `covey registry undefine-server "
-                    f"{self.number}`"
-                    if last
-                    else f"`covey registry undefine-server {self.number}` first",
-                ),
-            )
+            name = facts.entry.definition.name
+            remedy = f"`covey registry undefine-server {name}`"
+            if facts.servers.servers == (self.number,):
+                hint = f"`covey registry define-server` another node first, then {remedy}"
+                return self._finish(False, Refused(f"node {name} is the last registry server", hint))
+            return self._finish(False, Refused(f"node {name} is a registry server", f"{remedy} first"))
         if self.number == self._own_number:
             return self._finish(
                 False,
@@ -243,7 +239,9 @@ class UndefineCoordinator:
             return [StepReached("u3"), *self._notify()]
         self._conflicts += 1
         if self._conflicts >= MAX_WRITE_ATTEMPTS:
-            return self._finish(False, Refused(f"too many concurrent changes to node {self.number}", "try again"))
+            assert self._entry is not None
+            name = self._entry.definition.name
+            return self._finish(False, Refused(f"too many concurrent changes to node {name}", "try again"))
         self.state = "reading"
         return [ReadRegistry(self.number)]
 
@@ -256,4 +254,4 @@ class UndefineCoordinator:
         self.state = "done"
         if error is not None or self._entry is None:
             return [Finish(None, error)]
-        return [Finish({"number": self.number, "name": self._entry.definition.name, "erased": erased})]
+        return [Finish(UndefinedNode(self.number, self._entry.definition.name, erased))]

@@ -12,16 +12,16 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from typing import Any, Literal, TypedDict
+from typing import Any, TypedDict
 from urllib.parse import quote
 
 import msgspec
 
+from ...interfaces.nodes import DefinitionState
 from ..definitions import NodeDefinition, to_builtins
 
 NODES_PREFIX = "/nodes/"
 ADDRESSES_PREFIX = "/addresses/"
-DefinitionState = Literal["unknown", "begun", "defined", "gone"]
 
 
 class Transaction(TypedDict):

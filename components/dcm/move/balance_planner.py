@@ -8,25 +8,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping
+from typing import Annotated
 
 import msgspec
 
+from ....bus.rpc.results import Number, one_of
 from ....errors import NotFound
-
-
-class NodePlacement(msgspec.Struct, frozen=True):
-    """A node's current cluster (None: none or unknown) and its state there.
-
-    `clusters` lists all its clusters, `server` marks a registry server, and `problem` is why it did not respond.
-    """
-
-    number: int
-    name: str
-    cluster: str | None
-    state: str = ""
-    clusters: tuple[str, ...] = ()
-    server: bool = False
-    problem: str = ""
+from ...interfaces.nodes import ErrorSummary, NodePlacement
 
 
 class Pool(msgspec.Struct, frozen=True):
@@ -47,6 +35,14 @@ class Move(msgspec.Struct, frozen=True):
     to: str
     pool: str
     reason: str
+
+
+class MoveOutcome(Move, frozen=True):
+    """A move, with its duration or error once it has run."""
+
+    state: Annotated[str, one_of("planned", "done", "failed", "not tried")] = "planned"
+    ms: Number | None = None
+    error: ErrorSummary | None = None
 
 
 class BalancePlan(msgspec.Struct, frozen=True):

@@ -10,13 +10,17 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from ....bus.rpc.driver import Driver, settle
 from ....errors import Busy, CoveyError, NotDefined, Refused
+from ...interfaces.nodes import DefinitionStatus, ErrorSummary, MoveProgress, MoveStep, MoveSummary
+from ...interfaces.registry import call_registry
 from ..definitions import Clusters
 from ..lifecycle.driver import JOINED_STATES, Daemon
 from ..model.endpoints import other_join_endpoints
 from ..node import lifecycle_events
-from ..node.cluster_queries import DefinitionStatus, query_definition_status
+from ..node.cluster_queries import query_definition_status
 from ..node.crash_points import reach_step
 from ..node.state import LocalNode, new_id
 from ..settings import STATUS_TIMEOUT_SECONDS
@@ -37,22 +41,22 @@ class Mover:
         self.machine = machine.MoveMachine()
         self._driver = Driver(self.machine, self._enqueue)
         self._effects: asyncio.Queue[machine.Effect] = asyncio.Queue()
-        self._finished: asyncio.Future[dict[str, Any]] | None = None
-        self._departed: asyncio.Future[dict[str, Any]] | None = None  # resolved when the node starts to leave
+        self._finished: asyncio.Future[MoveSummary] | None = None
+        self._departed: asyncio.Future[MoveSummary] | None = None  # resolved when the node starts to leave
         self._started_at = 0.0
         self._steps: list[tuple[str, float]] = []
-        self._last_result: dict[str, Any] | None = None
+        self._last_result: MoveProgress | None = None
         daemon.on_state = self._on_node_state
         daemon.stop_extensions.listeners.append(self._on_stop_extended)
 
-    def progress(self) -> dict[str, Any]:
-        """Return the current or last move as `{state, from, to, ms, steps, error}`; "idle" means finished."""
+    def progress(self) -> MoveProgress:
+        """Return the current or last move."""
         if self._last_result is not None and not self._local_node.moving:
             return self._last_result
         state = self.machine.state
         summary = self._summary(self.machine.current, self.machine.target)
         # The machine is idle before its result is stored, and a caller must not take that for the end.
-        return {"state": "ending" if self._local_node.moving and state == "idle" else state, **summary, "error": None}
+        return _to_progress("ending" if self._local_node.moving and state == "idle" else state, summary)
 
     def start(self) -> None:
         """Resume an interrupted move, if any. Call before the lifecycle starts."""
@@ -62,8 +66,8 @@ class Mover:
             self._begin()
             self._driver.feed(machine.MoveResumed(clusters.current, clusters.target, clusters.offline))
 
-    async def move_to(self, target: str, force: bool, wait: bool) -> dict[str, Any]:
-        """Move the node and return `{from, to, ms, steps}`. Without `wait`, return once the move has started."""
+    async def move_to(self, target: str, force: bool, wait: bool) -> MoveSummary:
+        """Move the node. Without `wait`, return once the move has started."""
         if self._local_node.moving:
             raise Busy("this node is already being moved", "`covey cluster ls` shows the source and target")
         clusters = self._local_node.clusters
@@ -167,10 +171,12 @@ class Mover:
         problem = effect.problem
         # Include the time of the failed attempt and of the rollback, which come after the last step.
         if problem:
-            summary["ms"] = round((asyncio.get_running_loop().time() - self._started_at) * 1000, 1)
-        await self._local_node.audit("dcm", "moved", problem.code if problem else "done", **summary)
-        error = {"code": problem.code, "message": problem.message, "hint": problem.hint} if problem else None
-        self._last_result, self._local_node.moving = {"state": "idle", **summary, "error": error}, False
+            ms = round((asyncio.get_running_loop().time() - self._started_at) * 1000, 1)
+            summary = msgspec.structs.replace(summary, ms=ms)
+        outcome = problem.code if problem else "done"
+        await self._local_node.audit("dcm", "moved", outcome, **msgspec.to_builtins(summary))
+        self._last_result = _to_progress("idle", summary, problem)
+        self._local_node.moving = False
         for future in (self._finished, self._departed):
             if future is not None:
                 settle(future, problem or summary)
@@ -178,15 +184,15 @@ class Mover:
                 future.exception()
         self._finished = self._departed = None
 
-    def _summary(self, current: str | None, target: str) -> dict[str, Any]:
+    def _summary(self, current: str | None, target: str) -> MoveSummary:
         names = {cluster: known.name for cluster, known in self._local_node.clusters.defined().items()}
         times = [self._started_at, *(at for _, at in self._steps)]
         steps = [
-            {"step": step, "ms": round((at - before) * 1000, 1), "what": lifecycle_events.MOVE_STEPS[step]}
+            MoveStep(step, round((at - before) * 1000, 1), lifecycle_events.MOVE_STEPS[step])
             for (step, at), before in zip(self._steps, times, strict=False)
         ]
         ms = round((times[-1] - self._started_at) * 1000, 1)
-        return {"from": names.get(current or ""), "to": names.get(target), "ms": ms, "steps": steps}
+        return MoveSummary(names.get(current or ""), names.get(target), ms, steps)
 
     # --- checks before a move ---------------------------------------------------------------------------------
 
@@ -195,29 +201,28 @@ class Mover:
         local_node = self._local_node
         if not local_node.is_server or self._daemon.machine.state not in JOINED_STATES:
             return
-        own_number, servers = local_node.require_replica().node.number, local_node.require_replica().servers.servers
+        replica = local_node.require_replica()
+        own_number, servers = replica.node.number, replica.servers.servers
         # A learner does not vote, so the quorum does not depend on it.
         if own_number not in servers:
             return
         try:
-            status = await local_node.bus.call("registry", "status", timeout=STATUS_TIMEOUT_SECONDS)
+            status = await call_registry(local_node.bus, timeout=STATUS_TIMEOUT_SECONDS).status()
         except CoveyError as error:
             raise Refused(
                 f"cannot verify that the registry keeps its quorum without this node: {error}", FORCE_HINT
             ) from error
         remaining = [
-            server["number"]
-            for server in status["servers"]
-            if server["state"] in VOTING_STATES and server["number"] != own_number
+            server.number for server in status.servers if server.state in VOTING_STATES and server.number != own_number
         ]
         if len(remaining) <= len(servers) // 2:
             others = (
                 "none of the others votes"
                 if not remaining
-                else f"only {', '.join(map(str, remaining))} of the others vote"
+                else f"only {', '.join(map(replica.name_of, remaining))} of the others vote"
             )
             raise Refused(
-                f"node {own_number} is a registry server of {local_node.require_replica().cluster.name}, "
+                f"node {replica.node.name} is a registry server of {replica.cluster.name}, "
                 f"which would lose its quorum: {others}",
                 FORCE_HINT,
             )
@@ -257,6 +262,11 @@ class Mover:
                 f"{name} no longer lists this node, according to {status.reported_by}",
                 f"remove its local data with `covey node forget {name}`, or define the node there again",
             )
+
+
+def _to_progress(state: str, move: MoveSummary, problem: CoveyError | None = None) -> MoveProgress:
+    error = ErrorSummary.from_error(problem) if problem else None
+    return MoveProgress(state, move.source, move.to, move.ms, move.steps, error)
 
 
 FORCE_HINT = "add another server with `covey registry define-server` first, or use --force"

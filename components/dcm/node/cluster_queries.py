@@ -4,26 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from operator import attrgetter
-from typing import Any
+from typing import Any, Unpack
 
 import msgspec
 
 from ....bus.codec import DECODE_ERRORS
 from ....bus.machine import Message
 from ....bus.rpc.client import Client
+from ....bus.rpc.interface import CallOptions, ping
 from ....bus.transport.trust import MAX_REVOKED_KEYS
 from ....errors import BadArguments, CoveyError, KeyNotFound, Malformed
+from ...interfaces.dcm import call_dcm
+from ...interfaces.liveness import ViewMember, call_liveness
+from ...interfaces.nodes import DefinitionStatus
+from ...interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
 from ...registry.watch import RegistryBatch
-from ...sections.plan import Stored
 from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
 from ..messages import DefineMessage, Resolve, Resolved
 from ..model.endpoints import is_join_port, peer_endpoints
-from ..model.node_transactions import NODES_PREFIX, REVOKED_PREFIX, DefinitionState, NodeEntry, parse_entry
+from ..model.node_transactions import NODES_PREFIX, REVOKED_PREFIX, NodeEntry, Transaction, parse_entry
 from ..network.transactions import NETWORKS_PREFIX, SUBNETS_PREFIX, parse_table
-from ..settings import PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS
+from ..settings import PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
 from .cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries
 from .state import parse_server_list
 
@@ -73,15 +77,15 @@ class GlobalConfig(msgspec.Struct, frozen=True):
 class GlobalMirror:
     """A copy of the global configuration's keys, which watch events keep up to date without another read.
 
-    `listing` is the result of `registry.ls`. Methods raise Malformed for an invalid definition.
+    Methods raise Malformed for an invalid definition.
     """
 
-    def __init__(self, cluster_id: str, listing: Mapping[str, Any]) -> None:
+    def __init__(self, cluster_id: str, items: Iterable[RegistryEntry] = (), revision: int = 0) -> None:
         self.cluster_id = cluster_id
-        self.revision = int(listing["revision"])
+        self.revision = revision
         self._nodes: dict[str, NodeEntry] = {}
-        self._others: dict[str, Mapping[str, Any]] = {}
-        for item in listing["items"]:
+        self._others: dict[str, RegistryEntry] = {}
+        for item in items:
             self._put(item)
 
     def apply(self, batch: RegistryBatch) -> None:
@@ -94,32 +98,36 @@ class GlobalMirror:
                 self._nodes.pop(change.key, None)
                 self._others.pop(change.key, None)
                 if change.type == "put":
-                    self._put({"key": change.key, "value": change.value, "mod_revision": change.revision})
+                    self._put(RegistryEntry(change.key, change.value, change.revision))
         self.revision = max(self.revision, batch.revision)
 
     def config(self) -> GlobalConfig:
         """Return the configuration as of `revision`."""
         others, revision = self._others, self.revision
         with _malformed_on_error():
-            cluster = msgspec.convert(others["/cluster/definition"]["value"], ClusterDefinition)
+            cluster = msgspec.convert(others["/cluster/definition"].value, ClusterDefinition)
             entries = sorted(self._nodes.values(), key=attrgetter("definition.number"))
             revocations = sorted(
-                (item["mod_revision"], key) for key, item in others.items() if key.startswith(REVOKED_PREFIX)
+                (item.mod_revision, key) for key, item in others.items() if key.startswith(REVOKED_PREFIX)
             )
             # The broker holds a limited number of revoked keys, so the newest are chosen.
             revoked = tuple(key.removeprefix(REVOKED_PREFIX) for _, key in revocations[-MAX_REVOKED_KEYS:])
-            servers = parse_server_list(others["/cluster/servers"]["value"], revision)
-            networks = parse_table([others[key] for key in sorted(others)], revision)
-            controllers = Stored(CONTROLLERS_PREFIX, others.values()).values
+            servers = parse_server_list(others["/cluster/servers"].value, revision)
+            networks = parse_table([msgspec.structs.asdict(others[key]) for key in sorted(others)], revision)
+            controllers = {
+                key.removeprefix(CONTROLLERS_PREFIX): item.value
+                for key, item in others.items()
+                if key.startswith(CONTROLLERS_PREFIX)
+            }
             return GlobalConfig(cluster, servers, tuple(entries), revision, networks, revoked, controllers)
 
-    def _put(self, item: Mapping[str, Any]) -> None:
+    def _put(self, item: RegistryEntry) -> None:
         with _malformed_on_error():
-            entry = parse_entry(item["key"], item["value"], item["mod_revision"])
+            entry = parse_entry(item.key, item.value, item.mod_revision)
         if entry:
-            self._nodes[item["key"]] = entry
+            self._nodes[item.key] = entry
         else:
-            self._others[item["key"]] = item
+            self._others[item.key] = item
 
 
 @contextmanager
@@ -132,8 +140,8 @@ def _malformed_on_error() -> Iterator[None]:
 
 async def read_mirror(bus: Client, cluster_id: str) -> GlobalMirror:
     """Read the global configuration's keys. Raises registry errors, including WrongCluster."""
-    listing = await bus.call("registry", "ls", prefix=GLOBAL_PREFIXES, cluster=cluster_id, timeout=READ_TIMEOUT_SECONDS)
-    return GlobalMirror(cluster_id, listing)
+    listing = await call_registry(bus, cluster=cluster_id, timeout=READ_TIMEOUT_SECONDS).ls(prefix=GLOBAL_PREFIXES)
+    return GlobalMirror(cluster_id, listing.items, listing.revision)
 
 
 async def read_global(bus: Client, cluster_id: str) -> GlobalConfig:
@@ -144,19 +152,29 @@ async def read_global(bus: Client, cluster_id: str) -> GlobalConfig:
 async def read_value(bus: Client, key: str, cluster_id: str = "") -> tuple[Any, int]:
     """Return a key's current value and its modification revision; (None, 0) when there is none."""
     try:
-        item = await bus.call("registry", "get", key=key, cluster=cluster_id, timeout=READ_TIMEOUT_SECONDS)
+        item = await call_registry(bus, cluster=cluster_id, timeout=READ_TIMEOUT_SECONDS).get(key=key)
     except KeyNotFound:
         return None, 0
-    return item["value"], int(item["mod_revision"])
+    return item.value, item.mod_revision
 
 
-async def online_members(bus: Client) -> dict[int, dict[str, Any]]:
+async def run_transaction(
+    bus: Client, transaction: Transaction, *, system: bool = False, **options: Unpack[CallOptions]
+) -> WriteResult:
+    """Submit a transaction to the registry. `system` is as in `registry.txn`."""
+    options.setdefault("timeout", WRITE_TIMEOUT_SECONDS)
+    compare = msgspec.convert(transaction["compare"], tuple[Comparison, ...])
+    then = msgspec.convert(transaction["then"], tuple[Operation, ...])
+    return await call_registry(bus, **options).txn(compare=compare, then=then, system=system)
+
+
+async def online_members(bus: Client) -> dict[int, ViewMember]:
     """Return the members of this node's view by number; empty if Liveness does not respond."""
     try:
-        status = await bus.call("liveness", "status", timeout=STATUS_TIMEOUT_SECONDS)
+        status = await call_liveness(bus, timeout=STATUS_TIMEOUT_SECONDS).status()
     except CoveyError:
         return {}
-    return {int(member["number"]): member for member in (status.get("view") or {}).get("members", [])}
+    return {member.number: member for member in status.view.members} if status.view else {}
 
 
 # --- other DCMs -----------------------------------------------------------------------------------------------
@@ -165,7 +183,7 @@ async def online_members(bus: Client) -> dict[int, dict[str, Any]]:
 async def is_reachable(bus: Client, number: int) -> bool:
     """Return whether a node responds now. The view still lists a dead node for a few seconds."""
     try:
-        await bus.call("bus", "ping", node=number, timeout=PEER_TIMEOUT_SECONDS)
+        await ping(bus, "bus", node=number, timeout=PEER_TIMEOUT_SECONDS)
     except CoveyError:
         return False
     return True
@@ -183,8 +201,9 @@ def decode_define_message(body: bytes) -> DefineMessage:
 async def send_define_message(bus: Client, target: str, message: Message) -> DefineMessage:
     """Send a message to the DCM at an endpoint and return the response."""
     body = msgspec.msgpack.encode(message)
-    method = "join_message" if is_join_port(target) else "define_message"
-    return decode_define_message(await bus.call("dcm", method, node=target, body=body, timeout=PEER_TIMEOUT_SECONDS))
+    dcm = call_dcm(bus, node=target, timeout=PEER_TIMEOUT_SECONDS)
+    send = dcm.join_message if is_join_port(target) else dcm.define_message
+    return decode_define_message(await send(body=body))
 
 
 async def query_define_outcome(bus: Client, targets: Iterable[str], request: Resolve) -> Resolved | None:
@@ -198,25 +217,6 @@ async def query_define_outcome(bus: Client, targets: Iterable[str], request: Res
         if isinstance(response, Resolved):
             return response
     return None
-
-
-class DefinitionStatus(msgspec.Struct, frozen=True):
-    """A definition's status as reported by the member at `reported_by`. "gone" means that a tombstone exists.
-
-    `replaced`: the node was not undefined, but a host with the same id was defined in its place.
-    """
-
-    state: DefinitionState = msgspec.field(name="standing")
-    definition_id: str
-    key: str = ""
-    revision: int = 0
-    reported_by: str = msgspec.field(default="", name="place")
-    replaced: bool = False
-
-    def proof(self) -> dict[str, Any]:
-        """Return the evidence to audit when local data is erased."""
-        source = self.reported_by or "registry"
-        return {"definition_id": self.definition_id, "revision": self.revision, "said_by": source}
 
 
 async def query_definition_status(
@@ -234,21 +234,15 @@ async def query_definition_status(
     unknown: DefinitionStatus | None = None
     for target in targets:
         endpoint = target.partition("#")[0]
+        dcm = call_dcm(bus, node=target, timeout=PEER_TIMEOUT_SECONDS)
         try:
-            response = await bus.call(
-                "dcm",
-                "verdict",
-                node=target,
-                cluster_id=cluster_id,
-                definition_id=node.definition_id,
-                timeout=PEER_TIMEOUT_SECONDS,
-            )
-            status = msgspec.convert({**response, "place": endpoint}, DefinitionStatus)
-        except (CoveyError, msgspec.ValidationError, TypeError) as error:
+            status = await dcm.verdict(cluster_id=cluster_id, definition_id=node.definition_id)
+        except CoveyError as error:
             log.info("cannot get the status of this node's definition from %s: %s", endpoint, error)
             if problems is not None:
-                problems[target] = error if isinstance(error, CoveyError) else Malformed(str(error))
+                problems[target] = error
             continue
+        status = msgspec.structs.replace(status, reported_by=endpoint)
         if status.state in ("defined", "gone") and (status.definition_id, status.key) == (node.definition_id, node.key):
             return status
         log.info("%s reports an inconclusive status for this node's definition: %s", endpoint, status.state)
@@ -273,11 +267,11 @@ async def find_running_clone(
 
     async def probe(target: str) -> str:
         try:
-            local = await bus.call("dcm", "local", node=target, timeout=timeout)
+            local = await call_dcm(bus, node=target, timeout=timeout).local()
         except CoveyError:
             return ""
-        same = (local["cluster_id"], local["node"]) == (cluster_id, node.number)
-        return target.partition("#")[0] if same and local["boot_id"] not in ("", boot_id) else ""
+        same = (local.cluster_id, local.node) == (cluster_id, node.number)
+        return target.partition("#")[0] if same and local.boot_id not in ("", boot_id) else ""
 
     candidates = [target for target in peer_endpoints(node) if target.partition("#")[0] not in own_endpoints]
     endpoints = await asyncio.gather(*(probe(target) for target in candidates))

@@ -10,8 +10,9 @@ from typing import Literal
 
 import msgspec
 
+from ...interfaces.nodes import Verdict
 from ..definitions import Replacement
-from ..identity.join_check import NO_CLONE_EVIDENCE, CloneEvidence, StoredIdentity, Verdict
+from ..identity.join_check import NO_CLONE_EVIDENCE, CloneEvidence, StoredIdentity
 from ..settings import DISCOVERY_WAIT_SECONDS
 
 State = Literal["new", "undefined", "offline", "checking", "starting", "configuring", "online", "leaving", "failed"]

@@ -16,8 +16,9 @@ from typing import Any
 
 import msgspec
 
-from ....bus.messages import Peer
+from ....bus.messages import NodeInfo, Peer, SubnetRoute
 from ....bus.rpc.client import Client
+from ....bus.server.interface import call_broker
 from ....bus.transport.keys import load_keys
 from ....config.host.adapter_selection import Selection
 from ....config.host.host_addresses import scan_addresses
@@ -56,6 +57,10 @@ DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 def new_id() -> str:
     """Return a new id for a cluster, a definition, a boot or a transaction."""
     return uuid.uuid4().hex
+
+
+_BrokerSettings = tuple[NodeInfo, dict[str, SubnetRoute], tuple[str, ...]]
+"""This node's identity, its routes by subnetwork, and the revoked keys."""
 
 
 class LocalNode:
@@ -98,7 +103,7 @@ class LocalNode:
         self.sources = sources
         self._identity = config.node.identity
         # The settings and peers that the broker last confirmed, or None if they are unknown.
-        self._broker_state: tuple[dict[str, Any], dict[int, Peer]] | None = None
+        self._broker_state: tuple[_BrokerSettings, dict[int, Peer]] | None = None
         self._latest_broker_call = object()  # identifies the latest call to the broker
         self._node_changes = NodeChanges(new_id())
         self._reserved: set[str] = set()
@@ -440,20 +445,19 @@ class LocalNode:
 
     async def configure_broker(self, force: bool = False) -> None:
         """Send this node's identity and peers to the broker if they changed, or if `force` is set."""
-        info: dict[str, Any] = {}
+        info = NodeInfo()
         routes = Routes({}, {})
         revoked: tuple[str, ...] = ()
         if self.replica is not None:
             node, cluster = self.replica.node, self.replica.cluster
-            info = {"number": node.number, "name": node.name, "id": node.id, "boot_id": self.boot_id}
-            info |= {"cluster_id": cluster.id, "cluster_name": cluster.name}
+            info = NodeInfo(node.number, node.name, node.id, cluster.id, cluster.name, self.boot_id)
             routes = self.routes
             revoked = self.replica.nodes.revoked
         # `force` is for a broker that may have restarted, which also loses the roles and the reserved names.
         if force:
             await self.configure_roles()
             await self.reserve_names()
-        settings: dict[str, Any] = {"info": info, "ways": msgspec.to_builtins(routes.paths), "revoked": revoked}
+        settings = (info, routes.paths, revoked)
         peers, previous = routes.peers, self._broker_state
         if (settings, peers) == previous and not force:
             return
@@ -463,9 +467,9 @@ class LocalNode:
         # `update_peers` can only add or change peers, but it avoids sending the whole table of a large cluster.
         if previous is not None and previous[0] == settings and previous[1].keys() <= peers.keys() and not force:
             changed = {number: peer for number, peer in peers.items() if previous[1].get(number) != peer}
-            await self.bus.call("bus", "update_peers", peers=msgspec.to_builtins(changed))
+            await call_broker(self.bus).update_peers(peers=changed)
         else:
-            await self.bus.call("bus", "configure", peers=msgspec.to_builtins(peers), **settings)
+            await call_broker(self.bus).configure(info=info, peers=peers, ways=routes.paths, revoked=revoked)
         # If a later call has begun meanwhile, the broker will end up with that one's values.
         if self._latest_broker_call is call:
             self._broker_state = (settings, peers)
@@ -474,11 +478,11 @@ class LocalNode:
         """Reserve the names of plugin components on the bus, now and after a broker restart."""
         self._reserved.update(names)
         if self._reserved:
-            await self.bus.call("bus", "reserve", names=sorted(self._reserved))
+            await call_broker(self.bus).reserve(names=sorted(self._reserved))
 
     async def configure_roles(self) -> None:
         """Send the roles of local users to the broker."""
-        await self.bus.call("bus", "know_roles", roles=roles_by_uid(self.config))
+        await call_broker(self.bus).know_roles(roles=roles_by_uid(self.config))
 
     async def audit(self, actor: str, action: str, outcome: str, /, uid: int | None = None, **details: Any) -> None:
         """Append an audit entry; write errors are only logged. `uid` is None for the DCM or an unknown user."""
@@ -509,7 +513,7 @@ def _key_changed_error(node: NodeDefinition, cluster: ClusterDefinition, curve: 
     was = f"with the key {node.key[:16]}…" if node.key else "without a key, in mode open"
     now = "a different key" if curve and node.key else "a key" if curve else "mode open"
     return KeyChanged(
-        f"node {node.number} was defined to {cluster.name} {was}, but its YAML now sets {now}: peers would reject it",
+        f"node {node.name} was defined to {cluster.name} {was}, but its YAML now sets {now}: peers would reject it",
         "restore the original key file and `security: mode`, or run `covey node forget` and define the node again",
     )
 

@@ -170,7 +170,7 @@ def _check_no_conflict(other: NodeDefinition, host: HostIdentity) -> None:
     for field, value in shared:
         if value:
             raise AlreadyDefined(
-                f"node {other.number} of the cluster has this host's {field}, {value}",
+                f"node {other.name} of the cluster has this host's {field}, {value}",
                 f"replace it with --number {other.number}, or give this host another {field}",
             )
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from typing import Any
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import CoveyError, NotFound, NotOnline, Refused
-from ..definitions import check_name_not_id, to_builtins
+from ...interfaces.nodes import DefinedCluster, ErrorSummary, ListedCluster, NodeOutcome, UndefinedCluster
+from ...interfaces.registry import call_registry
+from ..definitions import check_name_not_id
 from ..membership.bootstrap import bootstrap
 from ..membership.undefine import Undefiner
 from ..settings import STATUS_TIMEOUT_SECONDS
@@ -26,23 +26,18 @@ class ClusterHandlers:
         self._undefiner = undefiner
 
     @verb()
-    def cluster_ls(self) -> list[dict[str, Any]]:
+    def cluster_ls(self) -> list[ListedCluster]:
         """Return the clusters this node is defined to, marking the current and the target cluster."""
         clusters = self._local_node.clusters
         if not clusters.clusters:
             self._local_node.raise_if_damaged()
         return [
-            {
-                "name": known.name,
-                "id": cluster,
-                "current": cluster == clusters.current,
-                "target": cluster == clusters.target,
-            }
+            ListedCluster(known.name, cluster, current=cluster == clusters.current, target=cluster == clusters.target)
             for cluster, known in clusters.defined().items()
         ]
 
     @verb(Role.ADMIN)
-    async def cluster_define(self, request: Request, *, name: str, if_absent: bool = False) -> dict[str, Any]:
+    async def cluster_define(self, request: Request, *, name: str, if_absent: bool = False) -> DefinedCluster:
         """Create a cluster with this node as its first node and registry server, and join it.
 
         With `if_absent`, a cluster of that name in which this node is defined is returned with `created` false.
@@ -51,14 +46,14 @@ class ClusterHandlers:
         if if_absent and any(known.name == name for known in self._local_node.clusters.defined().values()):
             cluster_id, _ = self._rpc.find_cluster(name)
             node = await asyncio.to_thread(self._local_node.store.node, cluster_id)
-            return {"name": name, "id": cluster_id, "node": to_builtins(node), "created": False}
+            return DefinedCluster(name, cluster_id, node, created=False)
         async with self._rpc.audited(request, "cluster_define", name=name), self._rpc.exclusive():
             replica = await bootstrap(self._local_node, self._daemon, name)
-            return {"name": name, "id": replica.cluster.id, "node": to_builtins(replica.node), "created": True}
+            return DefinedCluster(name, replica.cluster.id, replica.node, created=True)
 
     @verb(Role.ADMIN)
-    async def cluster_undefine(self, request: Request, *, which: str, force: bool = False) -> dict[str, Any]:
-        """Remove this cluster from all its nodes. Returns `{name, id, nodes}` with a result per node.
+    async def cluster_undefine(self, request: Request, *, which: str, force: bool = False) -> UndefinedCluster:
+        """Remove this cluster from all its nodes. Returns a result per node.
 
         `which` is its name or id. Other nodes must be offline; `force` takes them offline.
         """
@@ -75,21 +70,21 @@ class ClusterHandlers:
                     "run `covey cluster online` first, or `covey node forget` if no registry server is left",
                 )
             if not self._local_node.is_server:
-                server = replica.servers.running[0]
+                server = replica.name_of(replica.servers.running[0])
                 raise Refused("this node runs no registry server", f"run this on node {server}")
             return await self._undefiner.undefine_cluster(force)
 
     @verb(Role.OPERATOR)
-    async def cluster_online(self, request: Request) -> list[dict[str, Any]]:
+    async def cluster_online(self, request: Request) -> list[NodeOutcome]:
         """Bring every defined node online. Returns a result per node."""
         async with self._rpc.audited(request, "cluster_online"):
             if self._local_node.problem:
                 await self._rpc.reload_if_idle()
             numbers = sorted(self._local_node.require_replica().nodes.nodes)
-            return await self._call_on_nodes("node_online", numbers)
+            return await asyncio.gather(*map(self._bring_online, numbers))
 
     @verb(Role.OPERATOR)
-    async def cluster_offline(self, request: Request) -> list[dict[str, Any]]:
+    async def cluster_offline(self, request: Request) -> list[NodeOutcome]:
         """Take every defined node offline. Returns a result per node.
 
         Leaving needs a writable registry, so its servers go last, one at a time, then the primary, then this node.
@@ -100,34 +95,34 @@ class ClusterHandlers:
             others = [number for number in replica.servers.all if number not in (own_number, primary)]
             servers = [*others, *([primary] if primary not in (0, own_number) else [])]
             non_servers = [number for number in sorted(replica.nodes.nodes) if number not in (*servers, own_number)]
-            results = await self._call_on_nodes("node_offline", non_servers, wait=True)
+            results = await asyncio.gather(*map(self._take_offline, non_servers))
             for number in servers:
                 if number in replica.nodes.nodes:
-                    results += await self._call_on_nodes("node_offline", [number], wait=True)
-            return results + await self._call_on_nodes("node_offline", [own_number])
+                    results.append(await self._take_offline(number))
+            return [*results, await self._take_offline(own_number, wait=False)]
 
     async def _primary_number(self) -> int:
         """Return the number of the primary registry server's node, or 0 if it is unknown."""
         try:
-            return int(
-                (await self._local_node.bus.call("registry", "status", timeout=STATUS_TIMEOUT_SECONDS))["primary"] or 0
-            )
+            return (await call_registry(self._local_node.bus, timeout=STATUS_TIMEOUT_SECONDS).status()).primary or 0
         except CoveyError:
             return 0
 
-    async def _call_on_nodes(self, method: str, numbers: Iterable[int], **arguments: Any) -> list[dict[str, Any]]:
-        async def call(number: int) -> dict[str, Any]:
-            row = {"number": number, "name": self._local_node.require_replica().nodes.nodes[number].name}
-            try:
-                response = await self._rpc.forward(method, number, **arguments)
-            except CoveyError as error:
-                if "cluster" in error.details and method == "node_offline":
-                    # It is in another cluster, so it is already offline in this one.
-                    return row | {"state": f"in {error.details['cluster']}", "error": None}
-                return row | {
-                    "state": None,
-                    "error": {"code": error.code, "message": error.message, "hint": error.hint},
-                }
-            return row | {"state": response["state"], "error": None}
+    async def _bring_online(self, number: int) -> NodeOutcome:
+        name = self._local_node.require_replica().name_of(number)
+        try:
+            response = await self._rpc.forward(number, lambda dcm: dcm.node_online())
+        except CoveyError as error:
+            return NodeOutcome(number, name, None, ErrorSummary.from_error(error))
+        return NodeOutcome(number, name, response.state, None)
 
-        return list(await asyncio.gather(*(call(number) for number in numbers)))
+    async def _take_offline(self, number: int, wait: bool = True) -> NodeOutcome:
+        name = self._local_node.require_replica().name_of(number)
+        try:
+            response = await self._rpc.forward(number, lambda dcm: dcm.node_offline(wait=wait), waits_for_stop=wait)
+        except CoveyError as error:
+            if "cluster" in error.details:
+                # The node is in another cluster, so it is already offline in this one.
+                return NodeOutcome(number, name, f"in {error.details['cluster']}", None)
+            return NodeOutcome(number, name, None, ErrorSummary.from_error(error))
+        return NodeOutcome(number, name, response.state, None)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request
 from ....errors import Ambiguous, Busy, CoveyError, Denied, NodeOnline, NotFound, NotOnline, Unreachable
+from ...interfaces.dcm import call_dcm
+from ...interfaces.nodes import NodeMethods, NodeState
 from ..definitions import NodeDefinition
 from ..lifecycle.driver import Daemon
 from ..lifecycle.stop_extensions import call_through_stop
@@ -17,6 +19,8 @@ from ..membership.undefine import IDLE_STATES
 from ..model.endpoints import join_endpoints
 from ..node.state import LocalNode
 from ..settings import CONTROL_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
+
+T = TypeVar("T")
 
 AUDITED_AT_START = ("define", "modify", "define_server")
 """Suffixes of operations that are also audited when they begin: they may commit even if this daemon crashes."""
@@ -93,35 +97,31 @@ class RpcContext:
                 return
         raise Denied("only nodes that share a cluster with this node may call this method")
 
-    async def forward(self, method: str, number: int, **arguments: Any) -> dict[str, Any]:
+    async def forward(
+        self, number: int, call: Callable[[NodeMethods], Awaitable[NodeState]], *, waits_for_stop: bool = False
+    ) -> NodeState:
         """Call an idempotent method on a node's DCM, retrying once in case the link is stale.
 
         Raises NodeOnline, with the detail `cluster`, if the node is in another cluster.
         """
 
-        async def call() -> dict[str, Any]:
-            target = number if self.is_remote(number) else None
+        async def attempt() -> NodeState:
+            bus, target = self.local_node.bus, number if self.is_remote(number) else None
             # A component may extend its stop, so waiting for it can outlast a fixed timeout.
-            if arguments.get("wait"):
-                return dict(
-                    await call_through_stop(
-                        self.local_node.bus, method, node=target, timeout=CONTROL_TIMEOUT_SECONDS, **arguments
-                    )
-                )
-            return dict(
-                await self.local_node.bus.call("dcm", method, node=target, timeout=CONTROL_TIMEOUT_SECONDS, **arguments)
-            )
+            if waits_for_stop:
+                return await call_through_stop(bus, call, node=target, timeout=CONTROL_TIMEOUT_SECONDS)
+            return await call(call_dcm(bus, node=target, timeout=CONTROL_TIMEOUT_SECONDS))
 
         with suppress(Unreachable):
-            return await call()
+            return await attempt()
         try:
-            return await call()
+            return await attempt()
         except Unreachable:
             if not (cluster := await self.other_cluster(number)):
                 raise
-        cluster_name = self.local_node.require_replica().cluster.name
-        hint = f"run `covey node move --to {cluster_name}` on that node"
-        raise NodeOnline(f"node {number} is in the cluster {cluster}", hint, cluster=cluster)
+        replica = self.local_node.require_replica()
+        hint = f"run `covey node move --to {replica.cluster.name}` on that node"
+        raise NodeOnline(f"node {replica.name_of(number)} is in the cluster {cluster}", hint, cluster=cluster)
 
     async def other_cluster(self, number: int) -> str:
         """Return the name of the other cluster that a node is in, or "" if there is none or it is unknown."""
@@ -130,21 +130,17 @@ class RpcContext:
         if node is None:
             return ""
         try:
-            response = await self.call_join_port(node, "whereabouts")
+            response = await self.call_join_port(node, lambda dcm: dcm.whereabouts(cluster_id=replica.cluster.id))
         except CoveyError:
             return ""
-        return str(response["cluster"]) if response["cluster_id"] not in (None, replica.cluster.id) else ""
+        return response.cluster if response.cluster and response.cluster_id != replica.cluster.id else ""
 
-    async def call_join_port(self, node: NodeDefinition, method: str, **arguments: Any) -> dict[str, Any]:
+    async def call_join_port(self, node: NodeDefinition, call: Callable[[NodeMethods], Awaitable[T]]) -> T:
         """Call a node's join port on each of its addresses in turn; raise the last error if all fail."""
-        cluster_id = self.local_node.require_replica().cluster.id
         last_error: CoveyError = NotFound(f"{node.name} has no address")
         for target in join_endpoints(node):
             try:
-                response = await self.local_node.bus.call(
-                    "dcm", method, node=target, cluster_id=cluster_id, timeout=PEER_TIMEOUT_SECONDS, **arguments
-                )
-                return dict(response)
+                return await call(call_dcm(self.local_node.bus, node=target, timeout=PEER_TIMEOUT_SECONDS))
             except CoveyError as error:
                 last_error = error
         raise last_error

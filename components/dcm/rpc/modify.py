@@ -13,7 +13,8 @@ import msgspec
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import AlreadyDefined, NotFound, UsageError
-from ..definitions import NodeDefinition, check_name, check_name_not_id, to_builtins
+from ...interfaces.dcm import call_dcm
+from ..definitions import ClusterDefinition, NodeDefinition, check_name, check_name_not_id
 from ..lifecycle.watcher import Watcher
 from ..membership.update_driver import modify_definition
 from ..model.endpoints import join_endpoint
@@ -47,7 +48,7 @@ class ModifyHandlers:
         name: str | None = None,
         addresses: list[str] | None = None,
         port: int | None = None,
-    ) -> dict[str, Any]:
+    ) -> NodeDefinition:
         """Change a node's name, `addresses` (ADDRESS/PREFIX) or `port`, and return its definition.
 
         This tells other nodes where to connect. The node's own YAML sets where it listens.
@@ -68,7 +69,7 @@ class ModifyHandlers:
             await self._watcher.catch_up()
             if not changes.keys().isdisjoint(("addresses", "port")):
                 await self._announce_new_address(number)
-            return dict(to_builtins(node))
+            return node
 
     async def _announce_new_address(self, moved: int) -> None:
         """Have the nodes that this change may cut off from the registry fetch the configuration from this node.
@@ -77,11 +78,9 @@ class ModifyHandlers:
         """
         replica = self._local_node.require_replica()
         others = ({*replica.nodes.nodes} if moved in replica.servers.all else {moved}) - {replica.node.number}
+        bus, endpoints = self._local_node.bus, self._local_node.endpoints()
         calls = (
-            self._local_node.bus.call(
-                "dcm", "renew", node=number, endpoints=self._local_node.endpoints(), timeout=PEER_TIMEOUT_SECONDS
-            )
-            for number in others
+            call_dcm(bus, node=number, timeout=PEER_TIMEOUT_SECONDS).renew(endpoints=endpoints) for number in others
         )
         # An unreachable node gets the change at its next join.
         await asyncio.gather(*calls, return_exceptions=True)
@@ -101,32 +100,32 @@ class ModifyHandlers:
             local_node,
             lambda: read_global(local_node.bus, local_node.require_replica().cluster.id),
             lambda config: plan_modification(config, number, changes),
-            f"the definition of node {number}",
+            f"the definition of node {local_node.require_replica().name_of(number)}",
         )
 
     @verb(Role.ADMIN)
-    async def cluster_modify(self, request: Request, *, name: str) -> dict[str, Any]:
-        """Rename the cluster, keeping its id. Returns `{name, id}`."""
+    async def cluster_modify(self, request: Request, *, name: str) -> ClusterDefinition:
+        """Rename the cluster, keeping its id."""
         async with self._rpc.audited(request, "cluster_modify", name=name):
             check_name_not_id(name, "cluster name")
             self._rpc.require_online("rename the cluster")
             cluster = self._local_node.require_replica().cluster
 
-            def decide(read: tuple[Any, int]) -> tuple[Transaction | None, dict[str, Any]]:
+            def decide(read: tuple[Any, int]) -> tuple[Transaction | None, None]:
                 value, revision = read
                 compare = [{"key": CLUSTER_DEFINITION_KEY, "mod_revision": revision}]
                 then = [{"op": "put", "key": CLUSTER_DEFINITION_KEY, "value": {**value, "name": name}}]
                 unchanged = value["name"] == name
-                return None if unchanged else {"compare": compare, "then": then}, {"name": name, "id": cluster.id}
+                return None if unchanged else {"compare": compare, "then": then}, None
 
-            renamed = await modify_definition(
+            await modify_definition(
                 self._local_node,
                 lambda: read_value(self._local_node.bus, CLUSTER_DEFINITION_KEY, cluster.id),
                 decide,
                 "the cluster's definition",
             )
             await self._watcher.catch_up()
-            return dict(renamed)
+            return ClusterDefinition(name, cluster.id)
 
 
 def plan_modification(
@@ -142,7 +141,7 @@ def plan_modification(
         if other.name == updated.name:
             raise AlreadyDefined(f"node {other.number} is named {updated.name!r}", "choose another name")
         if shared := sorted(set(other.hosts()) & set(updated.hosts())):
-            raise AlreadyDefined(f"{shared[0]} is an address of node {other.number}", "choose another address")
+            raise AlreadyDefined(f"{shared[0]} is an address of node {other.name}", "choose another address")
     return None if updated == entry.definition else modify(entry, **changes), updated
 
 

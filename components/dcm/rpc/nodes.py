@@ -3,13 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
-import msgspec
+from msgspec.structs import asdict
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import CoveyError, NotFound, Refused, WrongCluster
+from ...interfaces.dcm import call_dcm
+from ...interfaces.nodes import (
+    BootStep,
+    DefinedNode,
+    MoveProgress,
+    MoveSummary,
+    NodeDetails,
+    NodeState,
+    NodeVerdict,
+    UndefinedNode,
+    Verdict,
+)
 from ..definitions import normalize_endpoint
 from ..identity import join_check
 from ..lifecycle.watcher import Watcher
@@ -51,34 +62,35 @@ class NodeHandlers:
     # --- queries ----------------------------------------------------------------------------------------------
 
     @verb()
-    async def node_show(self, *, number: int | None = None) -> dict[str, Any]:
+    async def node_show(self, *, number: int | None = None) -> NodeDetails:
         """Return one node: by default this one."""
         target = self._local_node.require_replica().node.number if number is None else number
-        for node in msgspec.to_builtins(await self._status.node_ls()):
-            if node["number"] == target:
-                if target == self._local_node.require_replica().node.number:
-                    machine = self._daemon.machine
-                    return dict(node) | {
-                        "phase": machine.state,
-                        "reason": machine.reason,
-                        "code": machine.verdict.code if machine.verdict and machine.state == "failed" else "",
-                        "waiting_for": machine.waiting_for if node["state"] == "pending online" else [],
-                    }
-                return dict(node)
-        raise NotFound(f"no node has the number {target}", "`covey node ls` lists the nodes")
+        node = next((node for node in await self._status.node_ls() if node.number == target), None)
+        if node is None:
+            raise NotFound(f"no node has the number {target}", "`covey node ls` lists the nodes")
+        if self._rpc.is_remote(target):
+            return NodeDetails(**asdict(node))
+        machine = self._daemon.machine
+        return NodeDetails(
+            **asdict(node),
+            phase=machine.state,
+            reason=machine.reason,
+            code=machine.verdict.code if machine.verdict and machine.state == "failed" else "",
+            waiting_for=machine.waiting_for if node.state == "pending online" else [],
+        )
 
     @verb()
-    async def node_verdict(self) -> dict[str, Any]:
+    async def node_verdict(self) -> NodeVerdict:
         """Return the last identity check result, with the remedy as `fix`. Read-only."""
         verdict = await self._last_verdict()
-        return {**msgspec.to_builtins(verdict), "fix": join_check.remedy_for(verdict)}
+        return NodeVerdict(**asdict(verdict), fix=join_check.remedy_for(verdict))
 
-    async def _last_verdict(self) -> join_check.Verdict:
+    async def _last_verdict(self) -> Verdict:
         """Return the last identity check's result or, if there is none, what the local files alone show."""
         local_node = self._local_node
         # The local files are unusable, so there is nothing to compare.
         if local_node.problem:
-            return join_check.Verdict(
+            return Verdict(
                 local_node.original_id, None, None, None, "wait", local_node.problem, local_node.problem_code
             )
         if last := await asyncio.to_thread(self._daemon.last_verdict):
@@ -92,14 +104,14 @@ class NodeHandlers:
         return join_check.check_identity(local_node.original_id, local, None, global_known=False, failure=reason)
 
     @verb()
-    async def node_boot_log(self, *, number: int | None = None) -> list[dict[str, Any]]:
+    async def node_boot_log(self, *, number: int | None = None) -> list[BootStep]:
         """Return the last boot of a node as a timeline."""
         if self._rpc.is_remote(number):
-            return list(await self._local_node.bus.call("dcm", "node_boot_log", node=number, timeout=5.0))
+            return await call_dcm(self._local_node.bus, node=number, timeout=5.0).node_boot_log()
         timeline = self._local_node.boot_log.timeline(self._daemon.waiting())
         if reason := self._status.enrolment_wait_reason():
-            step = {"step": 0, "component": "dcm", "event": "enrol in the cluster", "at": None, "ms": None}
-            timeline.insert(0, step | {"how": "waiting", "waiting_for": reason.removeprefix("waiting for ")})
+            waiting_for = reason.removeprefix("waiting for ")
+            timeline.insert(0, BootStep(0, "dcm", "enrol in the cluster", None, None, "waiting", waiting_for))
         return timeline
 
     # --- changing nodes ---------------------------------------------------------------------------------------
@@ -116,7 +128,7 @@ class NodeHandlers:
         token: str | None = None,
         replace: bool = True,
         if_absent: bool = False,
-    ) -> dict[str, Any]:
+    ) -> DefinedNode:
         """Define the node at an address, which then joins. Returns its definition, with warnings as `findings`.
 
         `token` comes from `covey node prepare` on that node and is required in mode curve. With `if_absent`, a node
@@ -131,17 +143,16 @@ class NodeHandlers:
             self._rpc.require_online("define a node")
             config = await read_global(self._local_node.bus, self._local_node.require_replica().cluster.id)
             if existing := find_existing_definition(define_request, config.node_table().nodes.values()):
-                return {**msgspec.to_builtins(existing), "findings": [], "created": False}
+                return DefinedNode(**asdict(existing), findings=(), created=False)
         details = {"address": endpoint, "name": name, "number": number, "token": join_token.id if join_token else None}
         async with self._rpc.audited(request, "node_define", **details):
             self._rpc.require_online("define a node")
             node, findings = await self._definer.define(define_request)
             await self._watcher.catch_up()
-            definition: dict[str, Any] = msgspec.to_builtins(node)
-            return definition | {"findings": msgspec.to_builtins(findings), "created": True}
+            return DefinedNode(**asdict(node), findings=findings, created=True)
 
     @verb(Role.ADMIN)
-    async def node_undefine(self, request: Request, *, number: int) -> dict[str, Any]:
+    async def node_undefine(self, request: Request, *, number: int) -> UndefinedNode:
         """Remove a node from the cluster, taking it offline gracefully first."""
         async with self._rpc.audited(request, "node_undefine", number=number):
             self._rpc.require_online("undefine a node")
@@ -150,7 +161,7 @@ class NodeHandlers:
             return undefined
 
     @verb(Role.OPERATOR)
-    async def node_online(self, request: Request, *, number: int | None = None) -> dict[str, Any]:
+    async def node_online(self, request: Request, *, number: int | None = None) -> NodeState:
         """Bring a node online. Returns once the join has started."""
         async with self._rpc.audited(request, "node_online", number=number):
             async with self._rpc.cluster_lock:
@@ -161,16 +172,18 @@ class NodeHandlers:
                     self._local_node.require_replica()
                     self._daemon.feed(lifecycle_events.OnlineRequested(self._local_node.is_server, new_id()))
                     return self._own_state()
-            return await self._rpc.forward("node_online", number)
+            return await self._rpc.forward(number, lambda dcm: dcm.node_online())
 
     @verb(Role.OPERATOR)
     async def node_offline(
         self, request: Request, *, number: int | None = None, wait: bool = False, operator: bool = True
-    ) -> dict[str, Any]:
+    ) -> NodeState:
         """Take a node offline, persistently across restarts. With `wait`, return only once it is offline."""
         async with self._rpc.audited(request, "node_offline", number=number):
             if number is not None and self._rpc.is_remote(number):
-                return await self._rpc.forward("node_offline", number, wait=wait, operator=operator)
+                return await self._rpc.forward(
+                    number, lambda dcm: dcm.node_offline(wait=wait, operator=operator), waits_for_stop=wait
+                )
             self._require_same_cluster(request)
             self._local_node.require_replica()
             # Such a request comes from another node's undefine, not from a person.
@@ -195,20 +208,16 @@ class NodeHandlers:
     @verb(Role.ADMIN)
     async def node_move(
         self, request: Request, *, to: str, force: bool = False, wait: bool = True, number: int | None = None
-    ) -> dict[str, Any]:
-        """Move a node to another of its clusters. Returns `{from, to, ms, steps}` once it is online there.
+    ) -> MoveSummary:
+        """Move a node to another of its clusters. Returns once it is online there.
 
         Without `wait`, or for another node, returns once the move has started. `force` allows the source cluster to
         lose its quorum.
         """
         async with self._rpc.audited(request, "node_move", number=number, to=to, force=force or None) as record:
             if self._rpc.is_remote(number):
-                arguments: dict[str, Any] = {"to": to, "force": force, "wait": False}
-                return dict(
-                    await self._local_node.bus.call(
-                        "dcm", "node_move", node=number, timeout=CONTROL_TIMEOUT_SECONDS, **arguments
-                    )
-                )
+                dcm = call_dcm(self._local_node.bus, node=number, timeout=CONTROL_TIMEOUT_SECONDS)
+                return await dcm.node_move(to=to, force=force, wait=False)
             self._require_same_cluster(request)
             async with self._rpc.cluster_lock:
                 cluster_id, name = self._rpc.find_cluster(to)
@@ -218,21 +227,15 @@ class NodeHandlers:
             return await self._mover.move_to(cluster_id, force, wait)
 
     @verb()
-    def node_moving(self) -> dict[str, Any]:
-        """Return this daemon's current or last move as `{state, from, to, ms, steps, error}`."""
+    def node_moving(self) -> MoveProgress:
+        """Return this daemon's current or last move."""
         return self._mover.progress()
 
     # --- helpers ----------------------------------------------------------------------------------------------
 
-    def _own_state(self) -> dict[str, Any]:
-        replica = self._local_node.require_replica()
-        state = self._daemon.machine.state
-        return {
-            "number": replica.node.number,
-            "name": replica.node.name,
-            "state": state,
-            "reason": self._daemon.machine.reason,
-        }
+    def _own_state(self) -> NodeState:
+        node, machine = self._local_node.require_replica().node, self._daemon.machine
+        return NodeState(node.number, node.name, machine.state, machine.reason)
 
     def _require_same_cluster(self, request: Request) -> None:
         """Refuse a request from a cluster that this node has left, where its number may mean another node."""

@@ -8,19 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any, Protocol
-
-import msgspec
+from typing import Protocol
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import CoveyError, Denied, NodeOnline, Refused
+from ...interfaces.dcm import call_dcm
+from ...interfaces.nodes import CancelledTokens, DefinitionStatus, Erasure, ForgottenCluster, PreparedNode, TokenList
 from ..definitions import NodeDefinition
 from ..membership.define_driver import DefineDriver
 from ..membership.token_issuer import TokenIssuer, format_time
 from ..membership.undefine import IDLE_STATES, Undefiner
 from ..model.endpoints import other_join_endpoints
-from ..node.cluster_queries import DefinitionStatus, query_definition_status
+from ..node.cluster_queries import query_definition_status
 from ..settings import PEER_TIMEOUT_SECONDS, TOKEN_LIFETIME_SECONDS
 from .context import RpcContext, resolve_cluster
 
@@ -70,57 +70,49 @@ class TrustHandlers:
         return await self._definer.handle_message(body, "")
 
     @verb(anywhere=True)
-    async def verdict(self, request: Request, *, cluster_id: str, definition_id: str) -> dict[str, Any]:
+    async def verdict(self, request: Request, *, cluster_id: str, definition_id: str) -> DefinitionStatus:
         """Return the status of the calling node's own definition. Read-only."""
         key = request.key
         try:
-            status = await self._definer.resolver.definition_status(cluster_id, definition_id, key)
+            return await self._definer.resolver.definition_status(cluster_id, definition_id, key)
         except Denied:
             await self._definer.audit_rejection("not_yours", key)
             raise
-        response: dict[str, Any] = msgspec.to_builtins(status)
-        return response
 
     @verb(anywhere=True)
-    async def definition_gone(self, request: Request, *, cluster_id: str) -> dict[str, Any]:
+    async def definition_gone(self, request: Request, *, cluster_id: str) -> Erasure:
         """Notify this node that it was undefined. It erases its data only after the cluster confirms."""
         await self._rpc.require_peer(request, cluster_id)
-        return {"erased": await self._undefiner.erase_if_undefined(cluster_id)}
+        return Erasure(await self._undefiner.erase_if_undefined(cluster_id))
 
     # --- join tokens ------------------------------------------------------------------------------------------
 
     @verb(Role.ADMIN)
-    async def node_prepare(self, request: Request, *, ttl: float = TOKEN_LIFETIME_SECONDS[1]) -> dict[str, Any]:
+    async def node_prepare(self, request: Request, *, ttl: float = TOKEN_LIFETIME_SECONDS[1]) -> PreparedNode:
         """Issue a single-use join token, valid for `ttl` seconds, and return it with its id and expiry."""
         async with self._rpc.audited(request, "node_prepare", ttl=ttl) as record:
             token = await self._tokens.issue(ttl)
             record["token"] = token.id
-        local_node = self._local_node
-        return {
-            "token": token.text(),
-            "id": token.id,
-            "expires": format_time(token.expires),
-            "key": token.key,
-            "name": local_node.name,
-            "addresses": local_node.endpoints(),
-        }
+        name, endpoints = self._local_node.name, self._local_node.endpoints()
+        return PreparedNode(token.text(), token.id, format_time(token.expires), token.key, name, endpoints)
 
     @verb(Role.ADMIN)
-    async def node_tokens(self) -> dict[str, Any]:
+    async def node_tokens(self) -> TokenList:
         """Return this node's join tokens, without secrets, and the rejection counts by reason."""
-        return {"tokens": self._tokens.describe_all(), "refused": dict(sorted(self._definer.counters.items()))}
+        return TokenList(self._tokens.describe_all(), dict(sorted(self._definer.counters.items())))
 
     @verb(Role.ADMIN)
-    async def node_tokens_cancel(self, request: Request) -> dict[str, Any]:
+    async def node_tokens_cancel(self, request: Request) -> CancelledTokens:
         """Cancel this node's unused join tokens and return their ids."""
         async with self._rpc.audited(request, "node_tokens_cancel") as record:
-            record["tokens"] = await self._tokens.cancel()
-        return {"cancelled": record["tokens"]}
+            cancelled = await self._tokens.cancel()
+            record["tokens"] = cancelled
+        return CancelledTokens(cancelled)
 
     # --- forgetting a cluster ---------------------------------------------------------------------------------
 
     @verb(Role.ADMIN)
-    async def node_forget(self, request: Request, *, which: str) -> dict[str, Any]:
+    async def node_forget(self, request: Request, *, which: str) -> ForgottenCluster:
         """Erase this node's data for a cluster that no longer exists. `which` is its name or id."""
         async with self._rpc.audited(request, "node_forget", cluster=which) as record, self._rpc.exclusive():
             cluster_id, name = self._resolve_cluster(which)
@@ -145,7 +137,7 @@ class TrustHandlers:
             proof = status if status is not None and status.state == "gone" else None
             await self._undefiner.erase(cluster_id, proof, "requested by an operator")
             await self._enrolment.forget(cluster_id)
-            return {"name": name, "id": cluster_id, "proved": proof is not None}
+            return ForgottenCluster(name, cluster_id, proved=proof is not None)
 
     def _resolve_cluster(self, name_or_id: str) -> tuple[str, str]:
         """Return the id and name of a defined, pending or recorded cluster."""
@@ -172,18 +164,13 @@ class TrustHandlers:
         """Return the endpoint of another node that reports being online in the cluster, or ""."""
 
         async def probe(target: str) -> str:
+            dcm = call_dcm(self._local_node.bus, node=target, timeout=PEER_TIMEOUT_SECONDS)
             try:
-                response = await self._local_node.bus.call(
-                    "dcm", "whereabouts", node=target, cluster_id=cluster_id, timeout=PEER_TIMEOUT_SECONDS
-                )
+                response = await dcm.whereabouts(cluster_id=cluster_id)
             except CoveyError:
                 return ""
-            return (
-                # A target has the form HOST:PORT#KEY, and the public key would only clutter the message.
-                target.partition("#")[0]
-                if (response["cluster_id"], response["state"]) == (cluster_id, "online")
-                else ""
-            )
+            # A target has the form HOST:PORT#KEY, and the public key would only clutter the message.
+            return target.partition("#")[0] if (response.cluster_id, response.state) == (cluster_id, "online") else ""
 
         _, targets = await self._load_peers(cluster_id)
         return next(filter(None, await asyncio.gather(*map(probe, targets))), "")

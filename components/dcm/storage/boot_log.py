@@ -12,9 +12,11 @@ import os
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, cast, get_args
+from typing import Literal, NamedTuple, cast, get_args
 
 import msgspec
+
+from ...interfaces.nodes import BootStep
 
 log = logging.getLogger(__name__)
 
@@ -142,10 +144,10 @@ class BootLog:
     def reached(self, step: int) -> bool:
         return any(record.step == step and record.how in ("done", "remote") for record in self._records)
 
-    def timeline(self, waits: Mapping[str, Iterable[str]] | None = None) -> list[dict[str, Any]]:
+    def timeline(self, waits: Mapping[str, Iterable[str]] | None = None) -> list[BootStep]:
         """Return the events in order, then the steps not reached. `waits` lists what each component waits for."""
         rows = [
-            {**msgspec.to_builtins(record), "waiting_for": None}
+            BootStep(record.step, record.component, record.event, record.at, record.ms, record.how, None)
             for record in sorted(self._records, key=lambda record: (record.ms, record.step))
         ]
         seen = {record.step for record in self._records}
@@ -155,17 +157,8 @@ class BootLog:
                 continue
             missing = [before for before in prerequisites(step.number) if not self.reached(before)]
             reason = ", ".join(f"step {before} ({STEPS[before].text})" for before in missing)
-            rows.append(
-                {
-                    "step": step.number,
-                    "component": step.component,
-                    "event": step.text,
-                    "at": None,
-                    "ms": None,
-                    "how": "waiting",
-                    "waiting_for": reason or ", ".join(open_waits.get(step.component, [])) or step.component,
-                }
-            )
+            waiting_for = reason or ", ".join(open_waits.get(step.component, [])) or step.component
+            rows.append(BootStep(step.number, step.component, step.text, None, None, "waiting", waiting_for))
         return rows
 
 

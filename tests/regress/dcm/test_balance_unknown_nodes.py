@@ -51,4 +51,4 @@ def test_a_define_returns_without_moving_and_a_balance_moves_only_defined_nodes(
         assert (done.code, moves) == (0, [("n3", "done")]), done
         assert "n4 cannot go to night" in done.out
         refused = first.covey("-o", "json", "node", "online", "n3")
-        assert refused.error["message"] == "node 3 is in the cluster night", "the error names the other cluster"
+        assert refused.error["message"] == "node n3 is in the cluster night", "the error names the other cluster"

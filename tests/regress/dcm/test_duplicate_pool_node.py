@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 from covey.cli.cluster.balance import _plan_moves
 from covey.components.dcm.move.balance_file import load_balance
+from covey.components.interfaces.dcm import DcmMethods, call_dcm
 from covey.errors import InvalidFile
+from support.status import node_status
 
 
 class FakeSession:
@@ -17,7 +19,10 @@ class FakeSession:
 
     async def call(self, service: str, what: str) -> list[dict[str, Any]]:
         assert (service, what) == ("dcm", "node_ls")
-        return [{"number": 3, "name": "n3"}]
+        return [node_status(3)]
+
+    def dcm(self) -> DcmMethods:
+        return call_dcm(self)
 
 
 @pytest.mark.parametrize(

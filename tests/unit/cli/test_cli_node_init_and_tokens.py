@@ -13,6 +13,7 @@ from covey.bus.transport.keys import load_keys
 from covey.components.dcm.model.join_token import Token
 from covey.config import check_node, load_node
 from covey.config.cluster import default_node_name
+from support.status import node_definition
 
 TOKEN = Token("0123456789abcdef", b"s" * 16, "a" * 64, 1_800_003_600).text()
 PREPARED = {
@@ -130,8 +131,8 @@ def test_prepare_lists_and_revokes_tokens(covey: Any, bus: Any) -> None:
 
 @pytest.mark.parametrize(("words", "typed"), [(["--token", TOKEN], None), (["--token", "-"], f"{TOKEN}\n")])
 def test_define_forwards_the_token(words: list[str], typed: str | None, covey: Any, bus: Any) -> None:
-    bus.responses["dcm", "node_define"] = {"number": 2, "name": "n2"}
-    bus.responses["dcm", "cluster_places"] = [{"number": 2, "cluster": None, "cluster_id": None}]
+    bus.responses["dcm", "node_define"] = node_definition(2)
+    bus.responses["dcm", "cluster_places"] = [{"number": 2, "name": "n2", "cluster": None, "cluster_id": None}]
     assert covey("node", "define", "10.0.0.2:7400", *words, input=typed).exit_code == 0
     assert bus.calls[0][2]["token"].strip() == TOKEN
 

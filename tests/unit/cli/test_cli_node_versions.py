@@ -3,11 +3,12 @@
 import json
 
 from covey.errors import NoVerb, Timeout
+from support.status import cluster_status, node_status
 
 
 def list_nodes(covey, bus, responses, states):
-    nodes = [{"number": number, "name": f"n{number}", "state": state} for number, state in enumerate(states, 1)]
-    bus.responses["dcm", "cluster_status"] = {"quorate": True, "nodes": nodes}
+    nodes = [node_status(number, state) for number, state in enumerate(states, 1)]
+    bus.responses["dcm", "cluster_status"] = cluster_status(nodes)
     bus.responses["dcm", "version"] = lambda: responses[bus.options[-1]["node"] or 1]
     output = json.loads(covey("node", "ls", "-o", "json").stdout)
     return [node["version"] for node in output["data"]], output["warnings"]

@@ -7,18 +7,15 @@ from typing import Any
 
 import pytest
 from covey.bus.messages import NodeInfo
+from support.status import cluster_status, node_definition, node_status
 
-NODES = [
-    {"number": 1, "name": "n1", "id": "a", "boot_id": "b1", "state": "online", "addresses": ["127.1.0.1/16"]},
-    {"number": 2, "name": "db", "id": "b", "boot_id": "b2", "state": "offline", "addresses": ["127.1.0.2/16"]},
-    {"number": 3, "name": "db", "id": "c", "boot_id": "b3", "state": "online", "addresses": ["127.1.0.3/16"]},
-]
+NODES = [node_status(1), node_status(2, "offline", name="db"), node_status(3, name="db")]
 
 
 @pytest.fixture
 def nodes(bus: Any) -> Any:
     bus.responses["dcm", "node_ls"] = NODES
-    bus.responses["dcm", "cluster_status"] = {"nodes": NODES, "quorate": True}
+    bus.responses["dcm", "cluster_status"] = cluster_status(NODES)
     bus.responses["dcm", "node_show"] = lambda number: NODES[number - 1]
     return bus
 
@@ -39,9 +36,12 @@ def test_unknown_or_ambiguous_name_is_rejected(typed: str, code: int, message: s
     assert (result.exit_code, message in result.stderr) == (code, True)
 
 
-def test_show_says_that_a_node_is_down(covey, nodes) -> None:
-    nodes.responses["resources", "ls"] = {"items": [{"key": {"Name": "db"}, "attributes": {"State": "down"}}]}
-    assert json.loads(covey("node", "show", "2", "-o", "json").stdout)["data"] == NODES[1] | {"health": "down"}
+def test_show_and_ls_say_that_a_node_is_down(covey, nodes) -> None:
+    down = NODES[1] | {"health": "down"}
+    nodes.responses["dcm", "node_show"] = down
+    nodes.responses["dcm", "cluster_status"] = cluster_status([down])
+    assert json.loads(covey("node", "show", "2", "-o", "json").stdout)["data"] == down
+    assert covey("node", "ls").stdout.splitlines()[1].split()[:3] == ["2", "db", "down"]
 
 
 def test_show_fails_and_ls_works_outside_a_cluster(covey, nodes) -> None:
@@ -57,18 +57,18 @@ def test_ls_prints_a_table_and_warns_without_quorum(covey, nodes) -> None:
     nodes.responses["dcm", "version"] = "0.3.0"
     lines = covey("node", "ls").stdout.splitlines()
     assert lines[0].split() == ["NUMBER", "NAME", "STATE", "ADDRESSES", "ID", "VERSION"]
-    assert lines[2].split() == ["2", "db", "offline", "127.1.0.2/16", "b", "-"]
+    assert lines[2].split() == ["2", "db", "offline", "127.1.0.2/16", "id-2", "-"]
     assert covey("node", "ls").stderr == ""
-    nodes.responses["dcm", "cluster_status"] = {"nodes": NODES, "quorate": False}
+    nodes.responses["dcm", "cluster_status"] = cluster_status(NODES, quorate=False)
     assert "has no quorum" in covey("node", "ls").stderr
 
 
 def test_define_with_wait_checks_that_the_node_is_online(covey, nodes) -> None:
-    nodes.responses["dcm", "node_define"] = {"number": 3, "name": "db"}
-    nodes.responses["dcm", "cluster_places"] = [{"number": 3, "cluster": None, "cluster_id": None}]
+    nodes.responses["dcm", "node_define"] = node_definition(3, findings=[])
+    nodes.responses["dcm", "cluster_places"] = [{"number": 3, "name": "n3", "cluster": None, "cluster_id": None}]
     result = covey("node", "define", "127.1.0.3:7400", "--number", "3", "--wait", "-o", "json")
     assert result.exit_code == 0, result.stdout
-    assert json.loads(result.stdout)["data"] == {"number": 3, "name": "db"}
+    assert json.loads(result.stdout)["data"] == node_definition(3)
     arguments = {"address": "127.1.0.3:7400", "name": None, "number": 3, "id": None, "token": None}
     assert nodes.calls[0] == ("dcm", "node_define", arguments)
     # The last call checks that the node is online.
@@ -76,12 +76,12 @@ def test_define_with_wait_checks_that_the_node_is_online(covey, nodes) -> None:
 
 
 def test_online_waits_only_with_the_wait_option(covey, nodes, monkeypatch) -> None:
-    nodes.responses["dcm", "node_online"] = {"number": 2, "state": "pending online"}
+    nodes.responses["dcm", "node_online"] = {"number": 2, "name": "db", "state": "checking", "reason": ""}
     assert covey("node", "online", "2").exit_code == 0
     assert [verb for _, verb, _ in nodes.calls] == ["node_online"]
     monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)  # No second poll fits the timeout.
     result = covey("node", "online", "2", "--wait")
-    assert (result.exit_code, "node 2 is offline" in result.stderr) == (7, True)
+    assert (result.exit_code, "node db is offline" in result.stderr) == (7, True)
 
 
 def test_undefine_requires_confirmation(covey, nodes) -> None:
@@ -96,6 +96,7 @@ def test_undefine_requires_confirmation(covey, nodes) -> None:
 
 def test_verdict_prints_text_and_json(covey, nodes) -> None:
     verdict = {"original": "a", "local": "a", "global": "a", "scenario": 1, "action": "join", "reason": "all agree"}
+    verdict |= {"code": "", "fix": None}
     nodes.responses["dcm", "node_verdict"] = verdict
     assert "scenario  1" in covey("node", "verdict").stdout
     assert json.loads(covey("node", "verdict", "-o", "json").stdout)["data"] == verdict
@@ -167,10 +168,11 @@ def test_move_of_another_node_does_not_wait(covey, nodes) -> None:
     assert nodes.calls[-1] == ("dcm", "node_move", {"to": "B", "force": False, "wait": False, "number": 2})
 
 
-def test_modify_sends_changes_and_prints_number_and_name(covey, nodes) -> None:
-    nodes.responses["dcm", "node_modify"] = {"number": 2, "name": "web", "definition_id": "d", "key": "k"}
+def test_modify_sends_changes_and_prints_the_definition(covey, nodes) -> None:
+    nodes.responses["dcm", "node_modify"] = node_definition(2, name="web", port=7402)
     result = covey("node", "modify", "2", "--name", "web", "--address", "127.1.0.2/16", "--port", "7402")
-    assert result.stdout.splitlines() == ["number  2", "name    web"]
+    fields = {"number": "2", "name": "web", "id": "id-2", "addresses": "127.1.0.2/16", "port": "7402"}
+    assert dict(map(str.split, result.stdout.splitlines())) == fields
     arguments = {"number": 2, "name": "web", "addresses": ["127.1.0.2/16"], "port": 7402}
     assert nodes.calls[-1] == ("dcm", "node_modify", arguments)
 

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 from covey.errors import IdentityClone
-
-DEFINED_NODE = {"number": 2, "name": "n2", "id": "m", "addresses": ["10.0.0.3/24"], "port": 7400}
+from support.status import node_definition
 
 
 @pytest.mark.parametrize(
@@ -23,8 +22,8 @@ def test_define_confirms_replacement_on_a_terminal(
         stream = SimpleNamespace(isatty=lambda: terminal)
         monkeypatch.setattr(f"covey.cli.{module}.sys", SimpleNamespace(stdin=stream, stderr=stream))
     clone = IdentityClone("the same id as n2 (2)", replaces="n2 (2)")
-    bus.responses["dcm", "node_define"] = lambda replace=True, **_: dict(DEFINED_NODE) if replace else clone
-    bus.responses["dcm", "cluster_places"] = [{"cluster_id": None}]
+    bus.responses["dcm", "node_define"] = lambda replace=True, **_: node_definition(2) if replace else clone
+    bus.responses["dcm", "cluster_places"] = [{"number": 2, "name": "n2", "cluster": None, "cluster_id": None}]
     result = covey("node", "define", "10.0.0.3", "--no-wait", *words, input=typed)
     assert (result.exit_code == 0) == replaced, result.stderr
     assert any(verb == "node_define" and "replace" not in arguments for _, verb, arguments in bus.calls) == replaced

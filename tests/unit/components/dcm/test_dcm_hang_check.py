@@ -17,6 +17,7 @@ from covey.components.dcm.lifecycle.hang_check import is_hung
 from covey.components.dcm.node import scheduling
 from covey.components.dcm.node.scheduling import Usage, read_usage
 from covey.errors import Timeout
+from support.bus.samples import broker_status, party
 
 NEVER = float("inf")
 
@@ -31,7 +32,7 @@ class Bus:
         if method == "ping" and asyncio.get_running_loop().time() < self._at[service]:
             await asyncio.sleep(timeout)
             raise Timeout("no response")
-        return {"parties": [{"name": "groups", "pid": os.getpid() + 1}]}
+        return broker_status(parties=[party("groups", os.getpid() + 1)])
 
 
 def check_hang(

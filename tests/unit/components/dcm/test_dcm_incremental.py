@@ -18,6 +18,7 @@ from covey.components.dcm.network.routes import compute_routes, unaffected_peers
 from covey.components.dcm.network.topology import Networks
 from covey.components.dcm.node.cluster_queries import GlobalMirror
 from covey.components.dcm.node.node_changes import NodeChanges
+from covey.components.interfaces.registry import RegistryEntry
 from covey.components.registry.watch import RegistryBatch, RegistryChange
 from covey.errors import Malformed
 
@@ -29,15 +30,14 @@ def node(number: int, host: int = 0) -> NodeDefinition:
     return NodeDefinition(number, f"n{number}", f"id{number}", f"d{number}", addresses, 7400)
 
 
-def listed(items: dict[str, tuple[Any, int]], revision: int) -> dict[str, Any]:
-    rows = [{"key": key, "value": value, "mod_revision": at} for key, (value, at) in sorted(items.items())]
-    return {"items": rows, "revision": revision}
+def mirror_of(items: dict[str, tuple[Any, int]], revision: int) -> GlobalMirror:
+    return GlobalMirror("c", [RegistryEntry(key, value, at) for key, (value, at) in sorted(items.items())], revision)
 
 
 def test_a_mirror_equals_a_new_read_even_if_batches_overlap() -> None:
     rng = random.Random(1)
     items = {key: (value, 1) for key, value in BASE.items()}
-    mirror, events = GlobalMirror("c", listed(items, 1)), []
+    mirror, events = mirror_of(items, 1), []
     for revision in range(2, 300):
         number = rng.randint(1, 12)
         key, value = rng.choice(
@@ -55,11 +55,11 @@ def test_a_mirror_equals_a_new_read_even_if_batches_overlap() -> None:
         events.append(RegistryChange(kind, key, value, revision))
         mirror.apply(RegistryBatch(events[-3:], revision))
         mirror.apply(RegistryBatch(events[-9:-4], revision - 4))
-        assert mirror.config() == GlobalMirror("c", listed(items, revision)).config()
+        assert mirror.config() == mirror_of(items, revision).config()
 
 
 def test_an_invalid_node_in_a_change_is_reported() -> None:
-    mirror = GlobalMirror("c", listed({key: (value, 1) for key, value in BASE.items()}, 1))
+    mirror = mirror_of({key: (value, 1) for key, value in BASE.items()}, 1)
     with pytest.raises(Malformed):
         mirror.apply(RegistryBatch([RegistryChange("put", "/nodes/2", {}, 2)], 2))
 

@@ -144,7 +144,7 @@ def test_the_node_number_comes_from_the_key_the_id_or_the_option(saved_backup: b
     ],
 )
 def test_a_conflict_with_another_node_is_refused(what: str, other: Any, saved_backup: backup.Backup) -> None:
-    with pytest.raises(AlreadyDefined, match=f"node 3 of the cluster has this host's {what}") as caught:
+    with pytest.raises(AlreadyDefined, match=f"node n3 of the cluster has this host's {what}") as caught:
         restore_backup.plan_restore(saved_backup, host_identity(**other), number=2)
     assert "--number 3" in caught.value.hint
 

@@ -27,6 +27,7 @@ from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.rpc.context import RpcContext
 from covey.components.dcm.rpc.trust import TrustHandlers
 from covey.components.dcm.settings import MAX_VALID_TOKENS
+from covey.components.interfaces.nodes import ForgottenCluster
 from covey.errors import Ambiguous, Busy, Denied, KeyNotFound, NodeOnline, NotFound, Refused, UsageError
 from support.dcm.define_world import Registry
 
@@ -51,6 +52,7 @@ class Bus:
         """Discard the event."""
 
     async def call(self, service: str, method: str, /, **arguments: Any) -> Any:
+        arguments = msgspec.to_builtins(arguments)
         self.calls.append((f"{service}.{method}", arguments.get("node")))
         if service == "bus":
             self.broker_calls.append(arguments)
@@ -60,16 +62,16 @@ class Bus:
             if isinstance(response, Exception):
                 raise response
             return response
-        data = self.registry.data
+        data, read = self.registry.data, {"revision": self.registry.revision, "consistency": "linear"}
         if method == "get":
             if arguments["key"] not in data:
                 raise KeyNotFound(arguments["key"])
             value, revision = data[arguments["key"]]
-            return {"value": value, "mod_revision": revision, "revision": self.registry.revision}
+            return {"key": arguments["key"], "value": value, "mod_revision": revision, **read}
         if method == "ls":
             prefix = arguments["prefix"]
             items = [{"key": k, "value": v, "mod_revision": r} for k, (v, r) in data.items() if k.startswith(prefix)]
-            return {"items": items, "revision": self.registry.revision}
+            return {"items": items, "more": False, **read}
         succeeded, revision = self.registry.txn({"compare": arguments["compare"], "then": arguments["then"]})
         return {"succeeded": succeeded, "revision": revision}
 
@@ -123,7 +125,7 @@ def test_a_token_is_stored_privately_before_it_is_returned(tmp_path: Path) -> No
     reloaded = make_local_node(tmp_path)
     assert reloaded.clusters.tokens[token.id].secret == token.secret
     (listed,) = TokenIssuer(reloaded).describe_all()
-    assert (listed["id"], listed["state"]) == (token.id, "unused")
+    assert (listed.id, listed.state) == (token.id, "unused")
     assert "secret" not in str(listed)
 
 
@@ -136,7 +138,7 @@ async def test_valid_tokens_are_limited_and_can_all_be_cancelled(tmp_path: Path)
     with pytest.raises(Busy):
         await tokens.issue(600)
     assert sorted(await tokens.cancel()) == sorted(token.id for token in issued)
-    assert {item["state"] for item in tokens.describe_all()} == {"cancelled"}
+    assert {item.state for item in tokens.describe_all()} == {"cancelled"}
     assert all(stored.secret == b"" for stored in local_node.clusters.tokens.values())
     for _ in range(10):
         for _ in range(MAX_VALID_TOKENS):
@@ -320,7 +322,7 @@ def test_an_operator_can_forget_an_unreachable_cluster(tmp_path: Path) -> None:
     bus = Bus(others={"127.1.0.1:7400": Refused("nobody there")})
     local_node, daemon = make_local_node(tmp_path, bus), FakeDaemon()
     store_definition(local_node)
-    assert forget(local_node, "lab", daemon) == {"name": "lab", "id": CLUSTER.id, "proved": False}
+    assert forget(local_node, "lab", daemon) == ForgottenCluster("lab", CLUSTER.id, proved=False)
     assert local_node.clusters.clusters == {}
     assert not (tmp_path / CLUSTER.id).exists()
     assert len(daemon.fed) == 1

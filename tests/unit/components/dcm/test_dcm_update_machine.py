@@ -12,6 +12,7 @@ import pytest
 from covey.bus.machine import ImpossibleTransition
 from covey.components.dcm.membership import update_machine
 from covey.components.dcm.node import lifecycle_events
+from covey.components.interfaces.nodes import UndefinedNode
 from covey.errors import AlreadyDefined, NodeOnline, NotFound, Refused, Timeout
 from support.dcm.change_world import World, rename_concurrently
 from support.dcm.move_world import A
@@ -58,7 +59,7 @@ def test_an_operation_passes_through_its_steps_in_order(operation: Operation, st
     if operation is rename:
         assert world.ended[0].result.name == "new"
     else:
-        assert world.ended[0].result == {"number": 2, "name": "n2", "erased": True}
+        assert world.ended[0].result == UndefinedNode(2, "n2", erased=True)
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
