@@ -130,7 +130,8 @@ answers:
   network.priority: *network
   network.undefine: {name: text}
   network.explain: {service: text, from: int, addresses: [{address: text, node: int, subnet: text, network: text,
-    priority~: int, hops: int, local: bool}], rejected: [{address: text, reason: text}]}
+    priority~: int, hops: int, local: bool, (node_name): text}], rejected: [{address: text, reason: text}],
+    (from_name): text}
   network.measure: [{from: text, to: text, address: text, hops~: int, known: int}]
   network.traffic: [&traffic {network: text, service: text, messages_out: int, messages_in: int, bytes_out: int,
     bytes_in: int}]
@@ -266,9 +267,10 @@ answers:
       bytes_in: int, resent: int, duplicates: int, gaps: int, refused: int, lost: int, resumed: int, downs: int,
       malformed: int, last_reason: text, rtt: number, (node_name): text}],
     links: [{<<: *session, addresses: [text], address: text, state: text, calm: bool}]}
-  log.audit: [{node~: int, at: time, who: text, uid~: int, what: text, outcome: text, (with): {<name>: any}}]
-  log.show: [&line {node~: int, at: time, component: text, level: text, message: text, logger: text, (cause): text,
-    (trace): text}]
+  log.audit: [{node~: int, node_name~: text, at: time, who: text, uid~: int, what: text, outcome: text,
+    (with): {<name>: any}}]
+  log.show: [&line {node~: int, node_name~: text, at: time, component: text, level: text, message: text, logger: text,
+    (cause): text, (trace): text}]
   bus.services: [{<<: &served {requests: int, errors: int, unanswered: int, rate: number, error_rate: number,
       p50_ms~: number, p99_ms~: number}, service: text, builtin: bool, shared~: node|cluster, queued: int,
     nodes: [{<<: *served, node: int, name: text, queued: int, providers: [{client: text, pid~: int}]}]}]
