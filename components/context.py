@@ -8,6 +8,7 @@ from typing import Any
 from ..bus.rpc import component_context
 from ..errors import CoveyError, UsageError
 from .connection import Connection
+from .interfaces.dcm import call_dcm
 
 MAX_STOP_EXTENSION_SECONDS = 24 * 3600.0
 
@@ -49,6 +50,5 @@ class ComponentContext(component_context.ComponentContext):
         if not 0 <= seconds <= MAX_STOP_EXTENSION_SECONDS:
             raise UsageError(f"cannot extend a stop by {seconds} seconds", "ask for 0 seconds to 24 hours at a time")
         with suppress(CoveyError):
-            await self.bus.call(
-                "dcm", "extend_stop", component=self.name, seconds=float(seconds), timeout=EXTEND_STOP_TIMEOUT_SECONDS
-            )
+            dcm = call_dcm(self.bus, timeout=EXTEND_STOP_TIMEOUT_SECONDS)
+            await dcm.extend_stop(component=self.name, seconds=float(seconds))

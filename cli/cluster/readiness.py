@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from ...components.interfaces.health import ClusterStatus
 from ...components.readiness import CALL_TIMEOUT_SECONDS, Obstacle, describe_obstacles, find_obstacles, only_failures
 from ..core.session import Session
 from ..core.waiting import poll_until
@@ -13,7 +14,7 @@ from ..core.waiting import poll_until
 class Readiness(NamedTuple):
     """A cluster status, and what kept nodes from being ready at that time."""
 
-    status: dict[str, Any]
+    status: ClusterStatus
     obstacles: list[Obstacle]
 
     def describe(self) -> str:
@@ -29,7 +30,7 @@ async def poll_until_ready(
     call_timeout = min(CALL_TIMEOUT_SECONDS, session.timeout / 3)
 
     async def fetch() -> Readiness:
-        status = await session.call("dcm", "cluster_status")
+        status = await session.dcm().cluster_status()
         return Readiness(status, await find_obstacles(session.bus, status, timeout=call_timeout))
 
     def is_done(result: Readiness) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import click
 
@@ -11,6 +12,9 @@ from ..core.command_types import standalone_command
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..plugin.options import RESTART_TIMEOUT_SECONDS, force_argument, force_option
+
+if TYPE_CHECKING:
+    from ...components.interfaces.plugins import Reload, SettingChange
 
 CONTROLLERS = "covey.controllers"
 FAILOVER_TIMEOUT_SECONDS = 10.0
@@ -32,57 +36,70 @@ def command(plan: bool, force: bool) -> int:
     `systemctl reload` runs this command. SIGHUP also triggers a reload; see `covey log show` for the result.
     """
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        plugins = data.get("plugins", [])
-        if not data["changed"] and not plugins:
-            return [f"nothing changed in {data['file']}"]
-        when = "on reload" if plan else "now"
+    def render(result: Reload) -> list[Block]:
+        if not result.changed and not result.plugins:
+            return [f"nothing changed in {result.file}"]
 
-        def effect(change: dict[str, Any]) -> str:
-            if change.get("enrolment_only"):
+        def when_reloaded(services: Sequence[str]) -> str:
+            if services:
+                return f"on restart of the service{'s' * (len(services) > 1)} {', '.join(services)}"
+            return "on reload" if plan else "now"
+
+        def effect(change: SettingChange) -> str:
+            if change.enrolment_only:
                 return "at the next enrolment"
-            if not change.get("at_once", True):
-                return "on restart"
-            services = change.get("services", ())
-            return f"on restart of the service{'s' * (len(services) > 1)} {', '.join(services)}" if services else when
+            return when_reloaded(change.services or ()) if change.at_once else "on restart"
 
-        rows = [(change["setting"], effect(change)) for change in data["changed"]]
-        rows += dict.fromkeys((f"plugin {change['name']} ({change['change']})", effect(change)) for change in plugins)
+        rows = [(change.setting, effect(change)) for change in result.changed]
+        rows += dict.fromkeys(
+            (f"plugin {each.name} ({each.change})", when_reloaded(each.services or ())) for each in result.plugins or ()
+        )
         return [Table(("setting", "takes effect"), rows)]
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> Reload:
+        import msgspec
+
         # systemd may ask for a reload as soon as the node has started.
         await session.bus.wait_for_service("dcm")
         async with session.allowing_for_stops(None):
-            result = await session.call("dcm", "reload", plan=plan, **force_argument(force))
-        session.warnings += result.pop("warnings")
-        await _mark_failover_services(session, result)
-        return result
+            result = await session.dcm().reload(plan=plan, **force_argument(force))
+        session.warnings += result.warnings or ()
+        return await _mark_failover_services(session, msgspec.structs.replace(result, warnings=msgspec.UNSET))
 
     return run_query(request, render, timeout=RESTART_TIMEOUT_SECONDS)
 
 
-async def _mark_failover_services(session: Session, result: dict[str, Any]) -> None:
+async def _mark_failover_services(session: Session, result: Reload) -> Reload:
     """Add `services` to each change that failover services follow only after a restart, and warn about them."""
-    settings = {each["setting"]: each for each in result["changed"] if each["setting"].startswith("controllers.")}
-    controllers = {each["name"]: each for each in result.get("plugins", ()) if each["group"] == CONTROLLERS}
+    from msgspec import UNSET
+    from msgspec.structs import replace
+
+    from ...components.failover.interface import call_failover
+
+    settings = [each.setting for each in result.changed if each.setting.startswith("controllers.")]
+    controllers = [each.name for each in result.plugins or () if each.group == CONTROLLERS]
     if not settings and not controllers:
-        return
+        return result
     try:
-        services = await session.call_with_timeout(
-            "failover", "dependents", FAILOVER_TIMEOUT_SECONDS, settings=list(settings), controllers=list(controllers)
-        )
+        failover = call_failover(session, timeout=FAILOVER_TIMEOUT_SECONDS)
+        services = await failover.dependents(settings=settings, controllers=controllers)
     except NoService:
-        return  # The component has no process while no service is defined.
+        return result  # The component has no process while no service is defined.
     except CoveyError as error:
         reason = "this node runs an older release" if isinstance(error, NoVerb) else error.message
         session.warnings.append(f"it is unknown whether a failover service needs a restart: {reason}")
-        return
+        return result
+    by_setting: dict[str, list[str]] = {}
+    by_plugin: dict[tuple[str, str], list[str]] = {}
     for service in services:
-        changes = [settings[name] for name in service["settings"]]
-        for change in changes + [controllers[name] for name in service["controllers"]]:
-            change.setdefault("services", []).append(service["name"])
+        for setting in service.settings:
+            by_setting.setdefault(setting, []).append(service.name)
+        for controller in service.controllers:
+            by_plugin.setdefault((CONTROLLERS, controller), []).append(service.name)
         session.warnings.append(
-            f"the failover service {service['name']} needs a restart, since it keeps the settings that it was started "
-            f"with; {service['hint']}"
+            f"the failover service {service.name} needs a restart, since it keeps the settings that it was started "
+            f"with; {service.hint}"
         )
+    changed = [replace(each, services=by_setting.get(each.setting, UNSET)) for each in result.changed]
+    plugins = [replace(each, services=by_plugin.get((each.group, each.name), UNSET)) for each in result.plugins or ()]
+    return replace(result, changed=changed, plugins=plugins or result.plugins)

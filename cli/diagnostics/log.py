@@ -6,7 +6,7 @@ directly if the daemon is not running.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
@@ -14,9 +14,12 @@ from ...errors import NoDaemon
 from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
 from ..core.options import settings
-from ..core.output import Block, Stream, Table, one_line, print_note
+from ..core.output import Block, Stream, Table, fields_of, one_line, print_note
 from ..core.session import Session, print_local_result, run_in_session, run_query
 from ..registry.commands import value_text
+
+if TYPE_CHECKING:
+    from ...components.interfaces.plugins import AuditEntry, LogEntry, LogLine
 
 command = CommandGroup(
     "log",
@@ -29,6 +32,22 @@ command = CommandGroup(
 
 LEVELS = ("debug", "info", "warning", "error", "critical")
 FOLLOW_INTERVAL_SECONDS = 0.5
+
+Entry = TypeVar("Entry", bound="LogEntry")
+
+
+class _Source(NamedTuple):
+    """A node whose log is read. `target` is None for the local node, which has no number outside a cluster."""
+
+    target: int | None = None
+    number: int | None = None
+    name: str | None = None
+
+    def label(self, entries: list[Entry]) -> list[Entry]:
+        """Return the entries with this node's number and name."""
+        import msgspec
+
+        return [msgspec.structs.replace(entry, node=self.number, node_name=self.name) for entry in entries]
 
 
 class LineCount(click.IntRange):
@@ -70,48 +89,42 @@ def audit(select: str, node: str | None, last: int) -> int:
     syntax. Modified or truncated entries produce a warning. Requires the operator role.
     """
 
-    async def request(session: Session) -> list[dict[str, Any]]:
+    async def request(session: Session) -> list[AuditEntry]:
         entries = []
-        for number in await _nodes_to_query(session, node):
-            response = await session.call("dcm", "log_audit", node=number, select=select, last=last)
-            source = session.bus.node.number if number is None else number
-            entries += [{"node": source or None, **entry} for entry in response["entries"]]
-            session.warnings += [
-                f"node {source}: {_format_chain_break(chain_break)}" for chain_break in response["breaks"]
-            ]
-        return sorted(entries, key=lambda entry: str(entry["at"]))[-last:]
+        for source in await _nodes_to_query(session, node):
+            response = await session.dcm(node=source.target).log_audit(select=select, last=last)
+            entries += source.label(response.entries)
+            where = f"node {source.name or source.number}" if source.number else "this node"
+            session.warnings += [f"{where}: {each.file}, line {each.line}: {each.reason}" for each in response.breaks]
+        return sorted(entries, key=lambda entry: entry.at)[-last:]
 
     return run_query(request, _render_audit)
 
 
-async def _nodes_to_query(session: Session, node: str | None) -> list[int | None]:
-    """Return the node numbers to query; None is the local node, which may have no number."""
+async def _nodes_to_query(session: Session, node: str | None) -> list[_Source]:
     if node is None:
-        return [None]
+        own = session.bus.node
+        return [_Source(None, own.number, own.name) if own.number else _Source()]
+    nodes = await session.dcm().node_ls()
     if node != "all":
-        return [await node_number(session, node)]
-    nodes = await session.call("dcm", "node_ls")
-    skipped = [f"node {listed['number']}" for listed in nodes if listed["state"] != "online"]
-    if skipped:
+        number = await node_number(session, node)
+        return [_Source(number, number, next((each.name for each in nodes if each.number == number), None))]
+    if skipped := [each.name for each in nodes if each.state != "online"]:
         session.warnings.append(f"skipped because not online: {', '.join(skipped)}")
-    return [int(listed["number"]) for listed in nodes if listed["state"] == "online"]
+    return [_Source(each.number, each.number, each.name) for each in nodes if each.state == "online"]
 
 
-def _format_chain_break(chain_break: dict[str, Any]) -> str:
-    return f"{chain_break['file']}, line {chain_break['line']}: {chain_break['reason']}"
-
-
-def _render_audit(data: list[dict[str, Any]]) -> list[Block]:
+def _render_audit(data: list[AuditEntry]) -> list[Block]:
     rows = [
         (
-            entry["at"],
-            entry["node"],
-            entry["who"],
-            entry["uid"],
-            entry["what"],
-            entry["outcome"],
+            entry.at,
+            entry.node_name or entry.node,
+            entry.who,
+            entry.uid,
+            entry.what,
+            entry.outcome,
             " ".join(
-                f"{name}={value_text(value)}" for name, value in entry.get("with", {}).items() if value is not None
+                f"{name}={value_text(value)}" for name, value in (entry.details or {}).items() if value is not None
             ),
         )
         for entry in data
@@ -136,20 +149,17 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
     Also works when the local daemon is not running. EXPR can use the fields at, component, level, message, logger and
     cause (the trace id); see `covey tap --help` for the syntax. Requires the operator role.
     """
-    selection: dict[str, Any] = {"select": select, "level": level, "last": last}
 
-    async def fetch_entries(session: Session, cursors: dict[int | None, str]) -> list[dict[str, Any]]:
+    async def fetch_entries(session: Session, cursors: dict[_Source, str]) -> list[LogLine]:
         lines = []
-        for number, after in cursors.items():
-            response = await session.call_with_timeout(
-                "dcm", "log_show", session.timeout, node=number, after=after, **selection
-            )
-            source = session.bus.node.number if number is None else number
-            lines += [{"node": source or None, **line} for line in response["lines"]]
-            cursors[number] = response["next"]
-        return sorted(lines, key=lambda line: str(line["at"]))
+        for source, after in cursors.items():
+            dcm = session.dcm(node=source.target, timeout=session.timeout)
+            response = await dcm.log_show(select=select, level=level, last=last, after=after)
+            lines += source.label(response.lines)
+            cursors[source] = response.next
+        return sorted(lines, key=lambda line: line.at)
 
-    async def fetch_once(session: Session) -> list[dict[str, Any]]:
+    async def fetch_once(session: Session) -> list[LogLine]:
         return (await fetch_entries(session, dict.fromkeys(await _nodes_to_query(session, node), "")))[-last:]
 
     async def follow_log(session: Session) -> int:
@@ -158,7 +168,7 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
         stream, cursors = Stream(settings()), dict.fromkeys(await _nodes_to_query(session, node), "")
         while True:
             for line in await fetch_entries(session, cursors):
-                stream.line(line, _format_entry(line))
+                stream.line(fields_of(line), _format_entry(line))
                 for text in _traceback_lines(line):
                     stream.print_status(text)
             await asyncio.sleep(FOLLOW_INTERVAL_SECONDS)
@@ -171,21 +181,21 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
         from ...components.dcm.rpc.logs import read_log_lines
         from ...components.dcm.storage.layout import Layout
 
-        result = read_log_lines(Layout(settings().state_directory).node_log, **selection)
-        if node is not None or not result["next"]:
+        result = read_log_lines(Layout(settings().state_directory).node_log, select, level, last)
+        if node is not None or not result.next:
             raise
         print_note("the daemon is not running; reading its log file")
-        return print_local_result([{"node": None, **line} for line in result["lines"]], _render_log)
+        return print_local_result(_Source().label(result.lines), _render_log)
 
 
-def _render_log(data: list[dict[str, Any]]) -> list[Block]:
+def _render_log(data: list[LogLine]) -> list[Block]:
     return [text for entry in data for text in (_format_entry(entry), *_traceback_lines(entry))] or ["no entries"]
 
 
-def _format_entry(entry: dict[str, Any]) -> str:
-    where = "" if entry["node"] is None else f" {entry['node']}"
-    return one_line(f"{entry['at']}{where} {entry['component']} {entry['level']}: {entry['message']}")
+def _format_entry(entry: LogLine) -> str:
+    where = f" {entry.node_name or entry.node}" if entry.node else ""
+    return one_line(f"{entry.at}{where} {entry.component} {entry.level}: {entry.message}")
 
 
-def _traceback_lines(entry: dict[str, Any]) -> list[str]:
-    return [f"    {one_line(line)}" for line in entry.get("trace", "").splitlines()]
+def _traceback_lines(entry: LogLine) -> list[str]:
+    return [f"    {one_line(line)}" for line in (entry.trace or "").splitlines()]

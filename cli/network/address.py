@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -11,6 +11,10 @@ from ..core.node_names import NODE, node_number
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from .changes import run_change
+
+if TYPE_CHECKING:
+    from ...components.interfaces.networks import ChangedAddress
+    from ...controllers.builtin.dcm_interface import AddressRow
 
 command = CommandGroup(
     "address",
@@ -24,7 +28,7 @@ command = CommandGroup(
 @command.subcommand("ls", examples=["covey address ls", "covey address ls -o json"])
 def ls() -> int:
     """List all node addresses with their subnet and network."""
-    return run_query(lambda session: session.call("dcm", "address_ls"), _render_table)
+    return run_query(lambda session: session.dcm().address_ls(), _render_table)
 
 
 @command.subcommand("define", examples=["covey address define 10.1.0.7/16 --node 7"])
@@ -36,9 +40,9 @@ def ls() -> int:
 def define(address: str, node: str, subnet: str | None) -> int:
     """Add an address to a node."""
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> ChangedAddress:
         number = await node_number(session, node)
-        return await session.call("dcm", "address_define", address=address, number=number, subnet=subnet)
+        return await session.dcm().address_define(address=address, number=number, subnet=subnet)
 
     return run_query(request, _render_one)
 
@@ -48,7 +52,7 @@ def define(address: str, node: str, subnet: str | None) -> int:
 @click.option("--to", metavar="ADDRESS/BITS", required=True, help="New address and prefix length.")
 def modify(address: str, to: str) -> int:
     """Change a node's address or its prefix length."""
-    return run_change("address_modify", _render_one, address=address, to=to)
+    return run_change(lambda session: session.dcm().address_modify(address=address, to=to), _render_one)
 
 
 @command.subcommand("undefine", examples=["covey address undefine 10.1.0.7"])
@@ -58,16 +62,15 @@ def undefine(address: str) -> int:
 
     A node must keep at least one address.
     """
-    return run_change("address_undefine", lambda data: [f"address {address} removed"], address=address)
+    return run_change(
+        lambda session: session.dcm().address_undefine(address=address), lambda data: [f"address {address} removed"]
+    )
 
 
-def _render_one(data: dict[str, Any]) -> list[Block]:
+def _render_one(data: AddressRow) -> list[Block]:
     return _render_table([data])
 
 
-def _render_table(data: list[dict[str, Any]]) -> list[Block]:
-    rows = [
-        (f"{entry['address']}/{entry['mask']}", entry["node"], entry["name"], entry["subnet"], entry["network"])
-        for entry in data
-    ]
+def _render_table(data: list[AddressRow]) -> list[Block]:
+    rows = [(f"{entry.address}/{entry.mask}", entry.node, entry.name, entry.subnet, entry.network) for entry in data]
     return [Table(("address", "node", "name", "subnet", "network"), rows, "no addresses")]

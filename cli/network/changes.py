@@ -2,20 +2,38 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, TypeVar
 
-from ..core.session import Render, Session, run_query
+from ..core.output import Block
+from ..core.session import Session, run_query
+
+if TYPE_CHECKING:
+    from ...components.interfaces.networks import (
+        ChangedAddress,
+        ChangedNetwork,
+        ChangedSubnet,
+        RemovedAddress,
+        RemovedNetwork,
+        RemovedSubnet,
+    )
 
 CHANGE_TIMEOUT_SECONDS = 30.0
 """The nodes may try the new routes twice before the change is written."""
 
+Outcome = TypeVar(
+    "Outcome", bound="ChangedAddress | ChangedNetwork | ChangedSubnet | RemovedAddress | RemovedNetwork | RemovedSubnet"
+)
 
-def run_change(method: str, render: Render, /, **arguments: Any) -> int:
-    """Call a method of the DCM, and print its result and its warnings about unconfirmed routes."""
 
-    async def request(session: Session) -> Any:
-        result = await session.call("dcm", method, **arguments)
-        session.warnings += result.pop("warnings", ())
-        return result
+def run_change(change: Callable[[Session], Awaitable[Outcome]], render: Callable[[Outcome], Iterable[Block]]) -> int:
+    """Make a change, and print its result and its warnings about unconfirmed routes."""
+
+    async def request(session: Session) -> Outcome:
+        import msgspec
+
+        result = await change(session)
+        session.warnings += result.warnings or ()
+        return msgspec.structs.replace(result, warnings=msgspec.UNSET)
 
     return run_query(request, render, timeout=CHANGE_TIMEOUT_SECONDS)

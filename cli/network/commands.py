@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,6 +12,11 @@ from ..core.options import Converter, settings
 from ..core.output import Block, Fields, Stream, Table
 from ..core.session import Session, run_in_session, run_query
 from .changes import run_change
+
+if TYPE_CHECKING:
+    from ...bus.counters import TrafficCounters
+    from ...components.interfaces.networks import AddressOrder, ChangedNetwork, Distance
+    from ...controllers.builtin.dcm_interface import NetworkRow
 
 command = CommandGroup(
     "network",
@@ -50,11 +55,11 @@ PRIORITY = Priority()
 def ls() -> int:
     """List networks with their subnets and priorities."""
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
-        rows = [(entry["name"], ", ".join(entry["subnets"]), _format_priorities(entry)) for entry in data]
+    def render(data: list[NetworkRow]) -> list[Block]:
+        rows = [(entry.name, ", ".join(entry.subnets), _format_priorities(entry.priorities)) for entry in data]
         return [Table(("network", "subnets", "priorities"), rows)]
 
-    return run_query(lambda session: session.call("dcm", "network_ls"), render)
+    return run_query(lambda session: session.dcm().network_ls(), render)
 
 
 @command.subcommand("define", examples=["covey network define fast registry=3 bulk=0", "covey network define storage"])
@@ -66,7 +71,7 @@ def define(name: str, priorities: tuple[tuple[str, int | None], ...]) -> int:
     Add subnets to it with `covey subnet modify`.
     """
     by_service = dict(priorities) or None
-    return run_change("network_define", _render_network, name=name, priorities=by_service)
+    return run_change(lambda session: session.dcm().network_define(name=name, priorities=by_service), _render_network)
 
 
 @command.subcommand("modify", examples=["covey network modify fast --name front"])
@@ -77,14 +82,16 @@ def modify(name: str, new_name: str) -> int:
 
     It keeps its subnets. To change priorities, use `covey network priority`.
     """
-    return run_change("network_modify", _render_network, name=name, new_name=new_name)
+    return run_change(lambda session: session.dcm().network_modify(name=name, new_name=new_name), _render_network)
 
 
 @command.subcommand("undefine", examples=["covey network undefine fast"])
 @click.argument("name", metavar="NAME")
 def undefine(name: str) -> int:
     """Remove a network that has no subnets."""
-    return run_change("network_undefine", lambda data: [f"network {name} removed"], name=name)
+    return run_change(
+        lambda session: session.dcm().network_undefine(name=name), lambda data: [f"network {name} removed"]
+    )
 
 
 @command.subcommand(
@@ -102,7 +109,7 @@ def priority(name: str, priorities: tuple[tuple[str, int | None], ...]) -> int:
     the remaining ones, and the change is refused if it would make a node unreachable.
     """
     by_service = dict(priorities)
-    return run_change("network_priority", _render_network, name=name, priorities=by_service)
+    return run_change(lambda session: session.dcm().network_priority(name=name, priorities=by_service), _render_network)
 
 
 @command.subcommand(
@@ -117,32 +124,32 @@ def explain(service: str, from_: str | None) -> int:
     number to spread the load.
     """
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> AddressOrder:
         number = await node_number(session, from_) if from_ is not None else None
-        return await session.call("dcm", "network_explain", service=service, number=number)
+        return await session.dcm().network_explain(service=service, number=number)
 
-    def render(data: dict[str, Any]) -> list[Block]:
+    def render(data: AddressOrder) -> list[Block]:
         rows = [
             (
                 position,
-                entry["address"],
-                entry["node"],
-                entry["subnet"],
-                entry["network"],
-                "not set" if entry["priority"] is None else entry["priority"],
-                "local" if entry["local"] else entry["hops"],
+                entry.address,
+                entry.node_name or entry.node,
+                entry.subnet,
+                entry.network,
+                "not set" if entry.priority is None else entry.priority,
+                "local" if entry.local else entry.hops,
             )
-            for position, entry in enumerate(data["addresses"], 1)
+            for position, entry in enumerate(data.addresses, 1)
         ]
         columns = ("order", "address", "node", "subnet", "network", "priority", "hops")
         blocks: list[Block] = [
-            f"{data['service']} from node {data['from']}",
+            f"{data.service} from node {data.from_name or data.from_}",
             Table(columns, rows, "no usable addresses"),
         ]
-        if data["rejected"]:
+        if data.rejected:
             blocks += [
                 "",
-                Table(("excluded", "reason"), [(entry["address"], entry["reason"]) for entry in data["rejected"]]),
+                Table(("excluded", "reason"), [(entry.address, entry.reason) for entry in data.rejected]),
             ]
         return blocks
 
@@ -158,19 +165,18 @@ def measure(apply_: bool) -> int:
     If they do not, the hop count remains as set by `covey subnet modify --hops` (default: 2).
     """
 
-    async def request(session: Session) -> Any:
-        distances = await session.call("dcm", "network_measure")
+    async def request(session: Session) -> list[Distance]:
+        distances = await session.dcm().network_measure()
         for entry in distances if apply_ else ():
-            if entry["hops"] is not None:
-                await session.call("dcm", "subnet_modify", subnet=entry["from"], hops={entry["to"]: entry["hops"]})
+            if entry.hops is not None:
+                await session.dcm().subnet_modify(subnet=entry.from_, hops={entry.to: entry.hops})
         return distances
 
-    columns = ("from", "to", "address", "hops", "known")
-    return run_query(
-        request,
-        lambda data: [Table(columns, [[entry[name] for name in columns] for entry in data], "no other subnets")],
-        timeout=MEASURE_TIMEOUT_SECONDS,
-    )
+    def render(distances: list[Distance]) -> list[Block]:
+        rows = [(entry.from_, entry.to, entry.address, entry.hops, entry.known) for entry in distances]
+        return [Table(("from", "to", "address", "hops", "known"), rows, "no other subnets")]
+
+    return run_query(request, render, timeout=MEASURE_TIMEOUT_SECONDS)
 
 
 @command.subcommand(
@@ -187,17 +193,14 @@ def traffic(node: str | None, watch: bool, count: int | None) -> int:
     handshakes, acknowledgements and heartbeats. Traffic from before the node joined has no network and is shown as `-`.
     """
 
-    async def fetch_counters(session: Session) -> Any:
+    async def fetch_counters(session: Session) -> list[TrafficCounters]:
         number = await node_number(session, node) if node is not None else None
-        return await session.call_with_timeout("dcm", "network_traffic", session.timeout, number=number)
+        return await session.dcm(timeout=session.timeout).network_traffic(number=number)
 
     if count and not watch:
         raise click.UsageError("--count requires --watch", click.get_current_context())
     if not watch:
-        return run_query(
-            fetch_counters,
-            lambda data: [Table(_TRAFFIC_COLUMNS, [[entry[name] for name in _TRAFFIC_COLUMNS] for entry in data])],
-        )
+        return run_query(fetch_counters, _render_traffic)
     stream = Stream(settings())
 
     async def follow(session: Session) -> int:
@@ -211,10 +214,9 @@ def traffic(node: str | None, watch: bool, count: int | None) -> int:
             remaining = remaining - 1 if remaining else None
             current = _by_network_and_service(await fetch_counters(session))
             for key, counts in current.items():
-                previous = before.get(key, {})
-                added = {name: counts[name] - previous.get(name, 0) for name in _TRAFFIC_COLUMNS[2:]}
-                if any(added.values()):
-                    line = {"network": key[0], "service": key[1], **added}
+                added = [now - then for now, then in zip(counts, before.get(key, (0, 0, 0, 0)), strict=True)]
+                if any(added):
+                    line = dict(zip(_TRAFFIC_COLUMNS, (*key, *added), strict=True))
                     stream.line(line, "  ".join(f"{name} {value}" for name, value in line.items()))
             before = current
         return 0
@@ -222,13 +224,20 @@ def traffic(node: str | None, watch: bool, count: int | None) -> int:
     return run_in_session(follow, endless=True)
 
 
-def _by_network_and_service(data: list[dict[str, Any]]) -> dict[tuple[str, str], dict[str, Any]]:
-    return {(entry["network"], entry["service"]): entry for entry in data}
+def _by_network_and_service(data: list[TrafficCounters]) -> dict[tuple[str, str], tuple[int, ...]]:
+    """Return the counters in the order of `_TRAFFIC_COLUMNS`."""
+    return {
+        (row.network, row.service): (row.messages_out, row.messages_in, row.bytes_out, row.bytes_in) for row in data
+    }
 
 
-def _render_network(data: dict[str, Any]) -> list[Block]:
-    return [Fields([("network", data["name"]), ("priorities", _format_priorities(data))])]
+def _render_traffic(data: list[TrafficCounters]) -> list[Block]:
+    return [Table(_TRAFFIC_COLUMNS, [(*key, *counts) for key, counts in _by_network_and_service(data).items()])]
 
 
-def _format_priorities(network: dict[str, Any]) -> str:
-    return ", ".join(f"{service}={number}" for service, number in sorted(network["priorities"].items())) or "none"
+def _render_network(network: ChangedNetwork) -> list[Block]:
+    return [Fields([("network", network.name), ("priorities", _format_priorities(network.priorities))])]
+
+
+def _format_priorities(priorities: dict[str, int]) -> str:
+    return ", ".join(f"{service}={number}" for service, number in sorted(priorities.items())) or "none"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,6 +11,11 @@ from ..core.options import Converter
 from ..core.output import Block, Table, print_warning
 from ..core.session import run_query
 from .changes import run_change
+
+if TYPE_CHECKING:
+    from ...components.interfaces.networks import Subnet, SubnetRow
+
+_COLUMNS = ("subnet", "prefix", "network", "hops")
 
 command = CommandGroup(
     "subnet",
@@ -37,7 +42,7 @@ class Hops(Converter):
 @command.subcommand("ls", examples=["covey subnet ls", "covey subnet ls -o json"])
 def ls() -> int:
     """List subnets and the number of node addresses in each."""
-    return run_query(lambda session: session.call("dcm", "subnet_ls"), _render_table)
+    return run_query(lambda session: session.dcm().subnet_ls(), _render_table)
 
 
 @command.subcommand("define", examples=["covey subnet define front 10.1.0.0/16 --network fast"])
@@ -49,7 +54,9 @@ def define(name: str, prefix: str, network: str) -> int:
 
     Its prefix must not overlap another subnet's.
     """
-    return run_change("subnet_define", _render_one, name=name, prefix=prefix, network=network)
+    return run_change(
+        lambda session: session.dcm().subnet_define(name=name, prefix=prefix, network=network), _render_one
+    )
 
 
 @command.subcommand(
@@ -77,10 +84,14 @@ def modify(
     for other, count in hops:
         if counts[other] != count:
             print_warning(f"--hops {other}={counts[other]} overrides the earlier --hops {other}={count}")
-    changes: dict[str, Any] = {"name": name, "prefix": prefix, "network": network, "hops": counts or None}
-    if not any(changes.values()):
+    if not (name or prefix or network or counts):
         raise click.UsageError("pass --name, --prefix, --network or --hops", click.get_current_context())
-    return run_change("subnet_modify", _render_one, subnet=subnet, **changes)
+    return run_change(
+        lambda session: session.dcm().subnet_modify(
+            subnet=subnet, name=name, prefix=prefix, network=network, hops=counts or None
+        ),
+        _render_one,
+    )
 
 
 @command.subcommand("undefine", examples=["covey subnet undefine front"])
@@ -90,21 +101,20 @@ def undefine(subnet: str) -> int:
 
     A subnet that has addresses must first be moved to the network `default`, where the addresses remain.
     """
-    return run_change("subnet_undefine", lambda data: [f"subnet {subnet} removed"], subnet=subnet)
+    return run_change(
+        lambda session: session.dcm().subnet_undefine(subnet=subnet), lambda data: [f"subnet {subnet} removed"]
+    )
 
 
-def _render_one(data: dict[str, Any]) -> list[Block]:
-    return _render_table([data])
+def _render_one(subnet: Subnet) -> list[Block]:
+    return [Table(_COLUMNS, [_cells(subnet)])]
 
 
-def _render_table(data: list[dict[str, Any]]) -> list[Block]:
-    columns = ["subnet", "prefix", "network", "hops"]
-    rows = [[entry["name"], entry["prefix"], entry["network"], _hops(entry)] for entry in data]
-    if data and "addresses" in data[0]:
-        columns += ["addresses", "defined"]
-        rows = [[*row, entry["addresses"], entry["defined"]] for row, entry in zip(rows, data, strict=True)]
-    return [Table(columns, rows)]
+def _render_table(subnets: list[SubnetRow]) -> list[Block]:
+    rows = [(*_cells(subnet), subnet.addresses, subnet.defined) for subnet in subnets]
+    return [Table((*_COLUMNS, "addresses", "defined"), rows)]
 
 
-def _hops(subnet: dict[str, Any]) -> str:
-    return ", ".join(f"{prefix}={count}" for prefix, count in sorted(subnet["hops"].items()))
+def _cells(subnet: Subnet) -> tuple[str, ...]:
+    hops = ", ".join(f"{prefix}={count}" for prefix, count in sorted(subnet.hops.items()))
+    return subnet.name, subnet.prefix, subnet.network, hops

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
 from ..core.command_types import CommandGroup
-from ..core.output import Block, Fields, Table
+from ..core.output import Block, Fields, Table, fields_of
 from ..core.session import Session, run_query
 from . import authoring
 from .dev import dev
 from .options import RESTART_TIMEOUT_SECONDS, force_argument, force_option
 from .purge import purge
+
+if TYPE_CHECKING:
+    from ...components.interfaces.plugins import ExplainedPlugin, PluginRow, RestartedPlugin
+    from ...plugins.log_handlers import Level
 
 command = CommandGroup(
     "plugin",
@@ -33,18 +37,18 @@ def ls() -> int:
     and found (installed, but not required to run). See `covey plugin why NAME` for details.
     """
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
-        columns = ("name", "package", "version", "state", "classes", "reason")
-        return [Table(columns, [tuple(plugin.get(column) for column in columns) for plugin in data], "no plugins")]
+    def render(plugins: list[PluginRow]) -> list[Block]:
+        rows = [(each.name, each.package, each.version, each.state, each.classes, each.reason) for each in plugins]
+        return [Table(("name", "package", "version", "state", "classes", "reason"), rows, "no plugins")]
 
-    return run_query(lambda session: session.call("dcm", "plugins"), render)
+    return run_query(lambda session: session.dcm().plugins(), render)
 
 
 @command.subcommand("why", examples=["covey plugin why filesystem"])
 @click.argument("name")
 def why(name: str) -> int:
     """Explain a plugin's state: where it was found, any errors and how to fix them."""
-    return run_query(lambda session: session.call("dcm", "plugin_why", name=name), _render_explanation)
+    return run_query(lambda session: session.dcm().plugin_why(name=name), _render_explanation)
 
 
 @command.subcommand("restart", examples=["covey plugin restart gpu"])
@@ -58,21 +62,23 @@ def restart(name: str, force: bool) -> int:
     node has already imported; a warning says so.
     """
 
-    async def request(session: Session) -> Any:
-        async with session.allowing_for_stops(None):
-            result = await session.call("dcm", "plugin_restart", name=name, **force_argument(force))
-        session.warnings += result.pop("warnings")
-        return result
+    async def request(session: Session) -> RestartedPlugin:
+        import msgspec
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        state = "not running yet" if data["state"] == "found" else data["state"]
-        return [f"{name} was restarted: {state}" + (f": {data['reason']}" if data["reason"] else "")]
+        async with session.allowing_for_stops(None):
+            result = await session.dcm().plugin_restart(name=name, **force_argument(force))
+        session.warnings += result.warnings or ()
+        return msgspec.structs.replace(result, warnings=msgspec.UNSET)
+
+    def render(data: RestartedPlugin) -> list[Block]:
+        state = "not running yet" if data.state == "found" else data.state
+        return [f"{name} was restarted: {state}" + (f": {data.reason}" if data.reason else "")]
 
     return run_query(
         request,
         render,
         timeout=RESTART_TIMEOUT_SECONDS,
-        code=lambda data: int(data["state"] not in ("running", "found")),
+        code=lambda data: int(data.state not in ("running", "found")),
     )
 
 
@@ -81,15 +87,15 @@ def restart(name: str, force: bool) -> int:
 @click.argument(
     "level", metavar="[LEVEL]", required=False, type=click.Choice(["debug", "info", "warning", "error", "default"])
 )
-def log_level(name: str, level: str | None) -> int:
+def log_level(name: str, level: Level | None) -> int:
     """Show or change a controller's log level on this node, without restarting it.
 
     LEVEL is debug, info, warning, error or default, which is info unless the controller sets its own. It lasts until
     the node restarts. Read the log with `covey log show`.
     """
     return run_query(
-        lambda session: session.call("dcm", "plugin_log_level", name=name, level=level),
-        lambda data: [f"the log level of {name} is {data['level']}"],
+        lambda session: session.dcm().plugin_log_level(name=name, level=level),
+        lambda data: [f"the log level of {name} is {data.level}"],
     )
 
 
@@ -105,11 +111,11 @@ def block(name: str, reason: str, force: bool) -> int:
     `covey plugin unblock NAME`.
     """
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> PluginRow:
         async with session.allowing_for_stops(None):
-            return await session.call("dcm", "plugin_block", name=name, reason=reason, **force_argument(force))
+            return await session.dcm().plugin_block(name=name, reason=reason, **force_argument(force))
 
-    return run_query(request, lambda data: [f"{name} is blocked: {data['reason']}"], timeout=RESTART_TIMEOUT_SECONDS)
+    return run_query(request, lambda data: [f"{name} is blocked: {data.reason}"], timeout=RESTART_TIMEOUT_SECONDS)
 
 
 @command.subcommand("unblock", examples=["covey plugin unblock gpu"])
@@ -117,16 +123,13 @@ def block(name: str, reason: str, force: bool) -> int:
 @force_option
 def unblock(name: str, force: bool) -> int:
     """Allow a blocked controller or component to run again."""
+    return run_query(
+        lambda session: session.dcm().plugin_unblock(name=name, **force_argument(force)),
+        lambda data: [f"{name} is unblocked"],
+        timeout=RESTART_TIMEOUT_SECONDS,
+    )
 
-    def request(session: Session) -> Any:
-        return session.call("dcm", "plugin_unblock", name=name, **force_argument(force))
 
-    return run_query(request, lambda data: [f"{name} is unblocked"], timeout=RESTART_TIMEOUT_SECONDS)
-
-
-def _render_explanation(data: Any) -> list[Block]:
-    if isinstance(data, dict):
-        explanation = data.get("story") or data.get("lines")
-        pairs = Fields([(name, value) for name, value in data.items() if name not in ("story", "lines")])
-        return [pairs, "", *(str(line) for line in explanation)] if explanation else [pairs]
-    return [str(line) for line in data] if isinstance(data, list) else [str(data)]
+def _render_explanation(plugin: ExplainedPlugin) -> list[Block]:
+    pairs = Fields([(name, value) for name, value in fields_of(plugin).items() if name != "story"])
+    return [pairs, "", *plugin.story] if plugin.story else [pairs]

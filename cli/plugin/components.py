@@ -17,5 +17,4 @@ def command(dot: bool) -> int:
     startup order. A plugin component that is disabled, or whose dependencies are missing or form a cycle, is omitted;
     see `covey plugin ls`.
     """
-    form = "dot" if dot else "text"
-    return run_query(lambda session: session.call("dcm", "components"), lambda data: [data[form]])
+    return run_query(lambda session: session.dcm().components(), lambda data: [data.dot if dot else data.text])

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import click
 
 from ...bus.rpc.client import Client
+from ...components.interfaces.dcm import call_dcm
 from ...errors import CoveyError, InvalidFile, Refused
 from .dev_node import DevNode
 from .options import RESTART_TIMEOUT_SECONDS
@@ -127,15 +128,15 @@ async def _restart_on_changes(node: DevNode, bus: Client, files: FileWatcher, na
             last_printed.clear()
             for name in names:
                 with suppress(Refused):  # It is blocked or disabled, which is printed next.
-                    await bus.call("dcm", "plugin_restart", name=name, force=True, timeout=RESTART_TIMEOUT_SECONDS)
+                    await call_dcm(bus, timeout=RESTART_TIMEOUT_SECONDS).plugin_restart(name=name, force=True)
 
 
 async def _print_state_change(bus: Client, name: str, last_printed: dict[str, str]) -> None:
-    status = await bus.call("dcm", "plugin_why", name=name)
-    line = f"{name}: {status['state']}" + (f": {status['reason']}" if status["reason"] else "")
+    status = await call_dcm(bus).plugin_why(name=name)
+    line = f"{name}: {status.state}" + (f": {status.reason}" if status.reason else "")
     if last_printed.get(name) != line:
         last_printed[name] = line
-        _print(line + (f" ({', '.join(status['classes'])})" if status["classes"] else ""))
+        _print(line + (f" ({', '.join(status.classes)})" if status.classes else ""))
 
 
 def _print(text: str) -> None:

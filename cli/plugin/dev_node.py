@@ -13,6 +13,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 from ...bus.rpc.client import Client, connect
+from ...components.interfaces.dcm import call_dcm
 from ...controllers.kit.temporary_install import install_for_test
 from ...errors import CoveyError, NoDaemon
 from ...plugins.debugger import BREAKPOINT_HOOK
@@ -73,11 +74,11 @@ class DevNode:
             with suppress(NoDaemon):
                 async with connect(self.state) as bus:
                     await bus.wait_for_service("dcm", timeout=START_TIMEOUT_SECONDS)
-                    state = (await bus.call("dcm", "cluster_status"))["node_state"]
+                    state = (await call_dcm(bus).cluster_status()).node_state
                     if state == "online":
                         return
                     if state == "undefined":
-                        await bus.call("dcm", "cluster_define", name="dev", timeout=START_TIMEOUT_SECONDS)
+                        await call_dcm(bus, timeout=START_TIMEOUT_SECONDS).cluster_define(name="dev")
             await asyncio.sleep(0.1)
         raise CoveyError(f"the node did not come online within {START_TIMEOUT_SECONDS:g} s")
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
 from ..core.command_types import standalone_command
 from ..core.output import Block
-from ..core.session import run_query
+from ..core.session import Session, run_query
 from ..core.waiting import confirm, yes_option
+
+if TYPE_CHECKING:
+    from ...components.interfaces.resources import Purged
 
 TIMEOUT_SECONDS = 120.0
 """Default timeout in seconds, enough to delete the resources of large controllers."""
@@ -29,17 +32,21 @@ def purge(name: str, plan: bool, skip_offline: bool, yes: bool) -> int:
     if not plan:
         confirm(f"Delete the resources and alerts of {name} on all nodes?", yes)
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        counts = f"{', '.join(data['classes'])}: resources {data['resources']}, alert records {data['alerts']}"
+    node_names: dict[int, str] = {}
+
+    async def request(session: Session) -> Purged:
+        if skip_offline:
+            node_names.update({node.number: node.name for node in await session.dcm().node_ls()})
+        return await session.resources().purge(name=name, skip_offline=skip_offline, plan=plan)
+
+    def render(data: Purged) -> list[Block]:
+        counts = f"{', '.join(data.classes)}: resources {data.resources}, alert records {data.alerts}"
         lines: list[Block] = [f"{'would delete' if plan else 'deleted'} {counts}"]
-        if data["skipped"]:
-            lines.append(f"kept the resources of unreachable nodes: {', '.join(map(str, data['skipped']))}")
-        if data["conditions"]:
-            lines.append(f"still defined: {', '.join(data['conditions'])}; see `covey condition undefine`")
+        if data.skipped:
+            skipped = ", ".join(node_names.get(number, str(number)) for number in data.skipped)
+            lines.append(f"kept the resources of unreachable nodes: {skipped}")
+        if data.conditions:
+            lines.append(f"still defined: {', '.join(data.conditions)}; see `covey condition undefine`")
         return lines
 
-    return run_query(
-        lambda session: session.call("resources", "purge", name=name, skip_offline=skip_offline, plan=plan),
-        render,
-        timeout=TIMEOUT_SECONDS,
-    )
+    return run_query(request, render, timeout=TIMEOUT_SECONDS)

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Protocol
 from msgspec import UNSET, field
 
 from ...bus.rpc.component_context import ComponentMethods
-from ...bus.rpc.results import Maybe, Number, Result, Time, one_of
+from ...bus.rpc.results import Maybe, Result, Time, one_of
 from ...plugins.log_handlers import Level
 
 PluginState = Annotated[str, one_of("found", "running", "blocked", "failed", "shadowed", "incompatible")]
@@ -83,7 +83,7 @@ class PluginObstacle(Result, frozen=True):
     """Why a plugin is not ready. If it has `failed`, waiting may not help."""
 
     reason: str
-    failed: bool
+    failed: bool = False
 
 
 class SettingChange(Result, frozen=True):
@@ -110,10 +110,10 @@ class ControllerAction(Result, frozen=True):
 
     controller: str
     id: str
-    class_: str = field(name="class")
+    cls: str = field(name="class")
     key: Any
     action: str
-    seconds: Number
+    seconds: float
 
 
 class Reload(Result, frozen=True):

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from covey.components.dcm.rpc.readiness import ReadinessHandlers
+from covey.components.interfaces.dcm import call_dcm
 from covey.components.readiness import Obstacle, find_obstacles, wait_until_ready
 from covey.errors import Timeout
 from covey.testing import HostedCluster, HostedNode, clock, cluster
@@ -71,7 +72,8 @@ def release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def obstacles(node: HostedNode, numbers: list[int] | None = None) -> list[Obstacle]:
-    return node.run(find_obstacles(node.bus, node.call("dcm", "cluster_status"), numbers))
+    status = node.run(call_dcm(node.bus).cluster_status())
+    return node.run(find_obstacles(node.bus, status, numbers))
 
 
 def wait(node: HostedNode, seconds: float = 60.0, **options: Any) -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import Any
 
+from msgspec.structs import asdict
+
+from ....controllers.runtime.interface import ControllerMethods, RunningOperation, call_controller
 from ....errors import Busy, CoveyError
+from ...interfaces.plugins import ControllerAction
 from ..lifecycle.driver import Daemon
 from ..node import lifecycle_events
 from ..node.plugin_status import BUILTIN_PROCESS, PluginList
@@ -17,8 +20,8 @@ from ..settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, DRAIN_TIMEOUT_SECONDS,
 CONTROLLER_TOPIC = "dcm.controller"
 """Event `{name, process, blocked, removed}`, published when a controller may start or must not run any more."""
 
-Action = dict[str, Any]
-"""A running action: `{controller, id, class, key, action, seconds}`."""
+Operations = dict[str, list[RunningOperation]]
+"""The running operations by controller."""
 
 
 class ControllerProcesses:
@@ -29,6 +32,11 @@ class ControllerProcesses:
         self._daemon = daemon
         self._plugins = plugins
 
+    def methods_of(self, name: str, wait: float = 0.0) -> ControllerMethods:
+        """Return a controller's methods. Their timeout allows for a method that waits for `wait` seconds."""
+        timeout = wait + CONTROLLER_STATUS_TIMEOUT_SECONDS
+        return call_controller(self._local_node.bus, service=f"controller.{name}", timeout=timeout)
+
     def sharing_process(self, names: Iterable[str]) -> list[str]:
         """Return the controllers that stop when the processes of these are restarted."""
         processes = {self._plugins.process_of(name) for name in names}
@@ -36,17 +44,19 @@ class ControllerProcesses:
             {name for name in self._plugins.controller_names() if self._plugins.process_of(name) in processes}
         )
 
-    async def running_actions(self, names: Iterable[str]) -> list[Action]:
+    async def running_actions(self, names: Iterable[str]) -> list[ControllerAction]:
         """Return the actions that these controllers are running."""
-        return _flatten_actions(await self._call_each(names, "running"))
+        return _flatten_actions(await self._call_each(names, lambda controller: controller.running()))
 
     @asynccontextmanager
     async def drained(self, names: Iterable[str], *, force: bool = False) -> AsyncIterator[None]:
         """Wait for the actions of these controllers and hold off new ones, unless `force`. Raises Busy."""
         # Only controllers that answer a quick call are drained, so that a hung one does not cost the whole wait.
-        responding = [] if force else list(await self._call_each(names, "running"))
+        responding = [] if force else list(await self._call_each(names, lambda controller: controller.running()))
         try:
-            if unfinished := _flatten_actions(await self._call_each(responding, "drain", wait=DRAIN_TIMEOUT_SECONDS)):
+            wait = DRAIN_TIMEOUT_SECONDS
+            remaining = await self._call_each(responding, lambda controller: controller.drain(wait=wait), wait)
+            if unfinished := _flatten_actions(remaining):
                 raise Busy(
                     f"still running after {DRAIN_TIMEOUT_SECONDS:g} s: {describe_actions(unfinished)}; "
                     "nothing was changed",
@@ -55,18 +65,20 @@ class ControllerProcesses:
             yield
         finally:
             # Let the controllers that were not restarted accept actions again.
-            await self._call_each(responding, "drain", wait=0, hold=0)
+            await self._call_each(responding, lambda controller: controller.drain(wait=0, hold=0))
 
-    async def _call_each(self, names: Iterable[str], method: str, **arguments: Any) -> dict[str, list[Action]]:
+    async def _call_each(
+        self,
+        names: Iterable[str],
+        request: Callable[[ControllerMethods], Awaitable[list[RunningOperation]]],
+        wait: float = 0.0,
+    ) -> Operations:
         """Call a method of each controller. Those that are down or hung are omitted, so that they can be stopped."""
         responses = {}
 
         async def call(name: str) -> None:
-            timeout = arguments.get("wait", 0) + CONTROLLER_STATUS_TIMEOUT_SECONDS
             with suppress(CoveyError):
-                responses[name] = await self._local_node.bus.call(
-                    f"controller.{name}", method, timeout=timeout, **arguments
-                )
+                responses[name] = await request(self.methods_of(name, wait))
 
         await asyncio.gather(*map(call, names))
         return responses
@@ -99,25 +111,23 @@ class ControllerProcesses:
         self, name: str, seconds: float = CONTROLLER_STATUS_TIMEOUT_SECONDS
     ) -> tuple[str, str]:
         """Wait for a controller to start; return its state (`running`, `failed` or `found`) and the reason."""
-        service = f"controller.{name}"
         try:
-            await self._local_node.bus.wait_for_service(service, timeout=seconds)
-            status = await self._local_node.bus.call(service, "status", timeout=CONTROLLER_STATUS_TIMEOUT_SECONDS)
+            await self._local_node.bus.wait_for_service(f"controller.{name}", timeout=seconds)
+            status = await self.methods_of(name).status()
         except CoveyError:
             crash = self._daemon.crashed.get(self._plugins.process_of(name))
             return ("failed", f"its process ended: {crash}") if crash else ("found", "it has not started yet")
-        return ("failed", status["reason"]) if status["state"] == "failed" else ("running", "")
+        return ("failed", status.reason) if status.state == "failed" else ("running", "")
 
 
-def describe_actions(actions: list[Action]) -> str:
+def describe_actions(actions: list[ControllerAction]) -> str:
     """Name some running actions in one line."""
     names = [
-        f"{action['class']}.{action['action']} {action['id']}".rstrip() + f" ({action['seconds']:.0f} s)"
-        for action in actions[:3]
+        f"{action.cls}.{action.action} {action.id}".rstrip() + f" ({action.seconds:.0f} s)" for action in actions[:3]
     ]
     more = f" and {len(actions) - 3} more" if len(actions) > 3 else ""
     return f"the action{'s' * (len(actions) > 1)} {', '.join(names)}{more}"
 
 
-def _flatten_actions(responses: dict[str, list[Action]]) -> list[Action]:
-    return [{"controller": name, **action} for name, actions in sorted(responses.items()) for action in actions]
+def _flatten_actions(responses: Operations) -> list[ControllerAction]:
+    return [ControllerAction(name, **asdict(each)) for name, running in sorted(responses.items()) for each in running]

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
+from ...interfaces.registry import call_registry
 from ...registry.watch import RegistryWatch
 from ..settings import LONG_POLL_SECONDS, READ_TIMEOUT_SECONDS, WATCH_BACKOFF_SECONDS
 
 
 async def has_key(bus: Client, prefix: str) -> tuple[bool, int]:
     """Return whether a key exists under a prefix, and the revision."""
-    listing = await bus.call("registry", "ls", prefix=prefix, limit=1, timeout=READ_TIMEOUT_SECONDS)
-    return bool(listing["items"]), listing["revision"]
+    listing = await call_registry(bus, timeout=READ_TIMEOUT_SECONDS).ls(prefix=prefix, limit=1)
+    return bool(listing.items), listing.revision
 
 
 async def wait_for_key(bus: Client, prefix: str) -> None:

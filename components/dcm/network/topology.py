@@ -10,9 +10,8 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-import msgspec
-
 from ....bus.transport.prefix_table import Prefixes
+from ...interfaces.networks import Choice, Rejection
 from ..definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition
 from .address_order import Candidate, order_candidates
 
@@ -29,25 +28,6 @@ class NodeAddress(NamedTuple):
 
     node: int
     address: str
-
-
-class Choice(msgspec.Struct, frozen=True):
-    """An address with the attributes that determine its rank."""
-
-    address: str
-    node: int
-    subnet: str
-    network: str
-    priority: int | None
-    hops: int
-    local: bool
-
-
-class Rejection(msgspec.Struct, frozen=True):
-    """An address that is not tried, and why."""
-
-    address: str
-    reason: str
 
 
 class Networks:

@@ -13,7 +13,10 @@ from contextlib import suppress
 
 from ....bus.peers.endpoints import with_source
 from ....bus.rpc.client import Client
+from ....bus.server.interface import call_broker
 from ....errors import CoveyError, NoVerb, Refused
+from ...interfaces.dcm import call_dcm
+from ...interfaces.liveness import call_liveness
 from ..definitions import endpoint
 from .topology import Networks
 from .trial import Path, Report, Trial
@@ -37,8 +40,8 @@ async def confirm_routes(bus: Client, old: Networks, new: Networks, servers: Col
 
 
 async def _run_trial(bus: Client, old: Networks, new: Networks, servers: Collection[int]) -> list[str]:
-    status = await bus.call("liveness", "status", timeout=REPORT_TIMEOUT_SECONDS)
-    online = {member["number"] for member in (status.get("view") or {}).get("members", ())}
+    status = await call_liveness(bus, timeout=REPORT_TIMEOUT_SECONDS).status()
+    online = {member.number for member in status.view.members} if status.view else set()
     trial = await asyncio.to_thread(Trial, old, new, online, servers)
     requests = trial.requests()
     reports = await asyncio.gather(*(_request_report(bus, new, *request) for request in requests.items()))
@@ -51,8 +54,8 @@ async def _request_report(bus: Client, networks: Networks, number: int, paths: C
         node = networks.nodes[path.node]
         by_target[with_source(endpoint(path.host, node.port), node.key, path.source)] = path
     try:
-        working = await bus.call(
-            "dcm", "network_try", node=number, targets=sorted(by_target), timeout=REPORT_TIMEOUT_SECONDS
+        working = await call_dcm(bus, node=number, timeout=REPORT_TIMEOUT_SECONDS).network_try(
+            targets=sorted(by_target)
         )
     except NoVerb:
         return Report(too_old=True)
@@ -67,7 +70,7 @@ async def responding_targets(bus: Client, targets: Collection[str]) -> list[str]
 
     async def responds(target: str) -> bool:
         try:
-            await bus.call("bus", "echo", node=target, data=payload, timeout=PATH_TIMEOUT_SECONDS)
+            await call_broker(bus, node=target, timeout=PATH_TIMEOUT_SECONDS).echo(data=payload)
         except CoveyError as error:
             return isinstance(error, NoVerb)  # An older release has received the request too.
         return True

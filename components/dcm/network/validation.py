@@ -110,7 +110,7 @@ def modify_subnet(topology: Networks, reference: str, id: str, changes: Mapping[
             member for member in topology.addresses_in_subnet(old.id) if not _contains(fields["prefix"], member.address)
         ]
         if outside:
-            where = f"{outside[0].address} of node {outside[0].node}"
+            where = f"{outside[0].address} of node {topology.nodes[outside[0].node].name}"
             raise Refused(f"the address {where} would be outside its subnetwork {old.name}", "choose a wider prefix")
     if "hops" in fields:
         hops = dict(old.hops)
@@ -139,7 +139,7 @@ def undefine_subnet(topology: Networks, reference: str) -> NetworkTable:
         raise Refused(f"the subnetwork {old.name} is implicit", "it disappears with its last address")
     used = topology.addresses_in_subnet(old.id)
     if used and old.network != DEFAULT_NETWORK:
-        where = f"{used[0].address} of node {used[0].node}"
+        where = f"{used[0].address} of node {topology.nodes[used[0].node].name}"
         raise Refused(
             f"the subnetwork {old.name} is in use: {len(used)} addresses are in it, {where} among them",
             f"run `covey subnet modify {old.name} --network default` first, so that removing it reroutes no traffic",

@@ -13,6 +13,7 @@ from ....controllers.runtime.options import has_work
 from ....errors import NotFound, Refused
 from ....plugins.discovery import CORE, Candidate
 from ....plugins.manager import PluginManager, PluginStatus
+from ...interfaces.plugins import ExplainedPlugin, PluginRow
 from ..definitions import BlockRecord
 
 COMPONENTS = "covey.components"
@@ -81,9 +82,9 @@ class PluginList:
         """Return why each controller that is blocked, disabled or cannot be loaded does not run."""
         loadable = {plugin.name for plugin in self._manager.loadable(CONTROLLERS) if self.may_run(plugin.name)}
         return {
-            row["name"]: f"its controller is {row['state']}: {row['reason']}"
-            for row in self.rows({}, [])
-            if row["group"] == CONTROLLERS and row["state"] != "shadowed" and row["name"] not in loadable
+            row.name: f"its controller is {row.state}: {row.reason}"
+            for row in self.list_rows({}, [])
+            if row.group == CONTROLLERS and row.state != "shadowed" and row.name not in loadable
         }
 
     def process_of(self, name: str) -> str:
@@ -133,6 +134,15 @@ class PluginList:
         self._reports[name] = report
 
     def rows(self, crashed: dict[str, str], running: list[str]) -> list[dict[str, Any]]:
+        """Return the result of `list_rows` as plain data."""
+        return [msgspec.structs.asdict(row) for row in self.list_rows(crashed, running)]
+
+    def row(self, name: str, crashed: dict[str, str], running: list[str]) -> dict[str, Any] | None:
+        """Return the result of `find_row` as plain data."""
+        row = self.find_row(name, crashed, running)
+        return msgspec.structs.asdict(row) if row else None
+
+    def list_rows(self, crashed: dict[str, str], running: list[str]) -> list[PluginRow]:
         """Return the rows of `plugin ls`. `crashed` and `running` are by process name."""
         rows = []
         for status in self._manager.status():
@@ -161,31 +171,23 @@ class PluginList:
             elif status.group == CONTROLLERS and status.state == "found":
                 started = process in running or BUILTIN_PROCESS in running
                 reason = "waiting for its first status report" if started else "not started: the node is not online"
+            idle = status.group == CONTROLLERS and status.name in self._idle and state == "found"
             rows.append(
-                {
-                    "name": status.name,
-                    "group": status.group,
-                    "package": status.package,
-                    "version": status.version,
-                    "state": state,
-                    "classes": list(classes),
-                    "reason": reason,
-                    "idle": status.group == CONTROLLERS and status.name in self._idle and state == "found",
-                }
+                PluginRow(status.name, status.group, status.package, status.version, state, list(classes), reason, idle)
             )
         return rows
 
-    def row(self, name: str, crashed: dict[str, str], running: list[str]) -> dict[str, Any] | None:
+    def find_row(self, name: str, crashed: dict[str, str], running: list[str]) -> PluginRow | None:
         """Return the most relevant row of this name: a component's or controller's, and of these a failed one."""
-        matches = [row for row in self.rows(crashed, running) if row["name"] == name]
+        matches = [row for row in self.list_rows(crashed, running) if row.name == name]
         return min(matches, key=_relevance_order, default=None)
 
-    def explain(self, name: str, crashed: dict[str, str], running: list[str]) -> dict[str, Any]:
+    def explain(self, name: str, crashed: dict[str, str], running: list[str]) -> ExplainedPlugin:
         """Return a plugin's row with its load history."""
-        rows = self.rows(crashed, running)
-        best = self.row(name, crashed, running)
+        rows = self.list_rows(crashed, running)
+        best = self.find_row(name, crashed, running)
         if best is None:
-            similar = closest_match(name, [row["name"] for row in rows])
+            similar = closest_match(name, [row.name for row in rows])
             suggested = f"did you mean {similar}? " if similar else ""
             raise NotFound(
                 f"this node has no plugin {name!r}",
@@ -195,21 +197,21 @@ class PluginList:
         # Components and controllers run in other processes, so the plugin manager must be given their states.
         process_statuses = [
             PluginStatus(
-                **{key: value for key, value in row.items() if key not in ("classes", "idle")},
-                detail=detail if row["group"] == COMPONENTS else "",
+                **{key: value for key, value in msgspec.structs.asdict(row).items() if key not in ("classes", "idle")},
+                detail=detail if row.group == COMPONENTS else "",
             )
             for row in rows
-            if row["name"] == name and row["group"] != HOOKS and row["state"] != "shadowed"
+            if row.name == name and row.group != HOOKS and row.state != "shadowed"
         ]
-        # "story" is the released key for the lines of the load history.
-        return {**best, "story": self._manager.why(name, process_statuses).splitlines()}
+        story = self._manager.why(name, process_statuses).splitlines()
+        return ExplainedPlugin(**msgspec.structs.asdict(best), story=story)
 
 
-def _relevance_order(row: dict[str, Any]) -> tuple[bool, bool, bool]:
+def _relevance_order(row: PluginRow) -> tuple[bool, bool, bool]:
     """Sort rows of one name: shadowed plugins last, hook plugins before those, and failed ones first among equals."""
-    is_shadowed = row["state"] == "shadowed"
-    is_hook_plugin = row["group"] == HOOKS
-    has_failed = row["state"] == "failed"
+    is_shadowed = row.state == "shadowed"
+    is_hook_plugin = row.group == HOOKS
+    has_failed = row.state == "failed"
     return is_shadowed, is_hook_plugin, not has_failed
 
 

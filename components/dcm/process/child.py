@@ -20,8 +20,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from ....bus import loop
 from ....bus.rpc.client import Client, connect, opened
 from ....bus.rpc.component_context import ComponentContext, Local
@@ -36,6 +34,7 @@ from ....plugins import journal, log_handlers
 from ....plugins.discovery import CORE, rescan
 from ....plugins.manager import PluginManager
 from ...connection import Connection
+from ...interfaces.dcm import call_dcm
 from ...liveness.messages import PROBE_KEY_TOPIC
 from ..hosting.runner import run_plugin
 from ..lifecycle.component_runs import POLL_GRACE_SECONDS, POLL_SECONDS
@@ -247,7 +246,7 @@ async def _fetch_local_config(bus: Client) -> Local:
     """Fetch the local configuration from the DCM, retrying until it responds."""
     while True:
         try:
-            return msgspec.convert(await bus.call("dcm", "local"), Local)
+            return await call_dcm(bus).local()
         except CoveyError:
             # The DCM is being restarted.
             await asyncio.sleep(0.02)
@@ -255,14 +254,10 @@ async def _fetch_local_config(bus: Client) -> Local:
 
 async def _wait_for_other_run(bus: Client, name: str, boot_id: str) -> None:
     """Wait until the DCM wants this process to run under a boot id other than `boot_id`."""
+    dcm = call_dcm(bus, timeout=POLL_SECONDS + POLL_GRACE_SECONDS / 2)
     while True:
         try:
-            if (
-                await bus.call(
-                    "dcm", "life", component=name, boot_id=boot_id, timeout=POLL_SECONDS + POLL_GRACE_SECONDS / 2
-                )
-                != boot_id
-            ):
+            if await dcm.life(component=name, boot_id=boot_id) != boot_id:
                 return
         except CoveyError:
             # The DCM is being restarted.

@@ -23,6 +23,7 @@ from ....config.node import NodeConfig
 from ....errors import CoveyError, Timeout, UsageError
 from ....plugins.manager import PluginManager
 from ...connection import Connection
+from ...interfaces.dcm import call_dcm
 from ...registry.locks.clock import inject_lease_clock, lease_clock
 from .inline import run_node
 
@@ -211,16 +212,14 @@ async def _start_cluster(
         bus = await _start_node(config, stack)
         nodes.append(HostedNode(number, directory / f"n{number}", bus, clock))
     first, *others = nodes
-    await _wait_until_online(first, first.bus.call("dcm", "cluster_define", name="test"))
+    await _wait_until_online(first, call_dcm(first.bus).cluster_define(name="test"))
     for node, addresses in zip(others, adapters[1:], strict=True):
         address = f"{addresses[0].partition('/')[0]}:{port}"
         await _wait_until_online(
-            node, first.bus.call("dcm", "node_define", address=address, name=node.name, number=node.number)
+            node, call_dcm(first.bus).node_define(address=address, name=node.name, number=node.number)
         )
     for node in nodes:
-        await node.bus.call(
-            "dcm", "components_settled", wait=COMPONENTS_WAIT_SECONDS, timeout=2 * COMPONENTS_WAIT_SECONDS
-        )
+        await call_dcm(node.bus, timeout=2 * COMPONENTS_WAIT_SECONDS).components_settled(wait=COMPONENTS_WAIT_SECONDS)
     return nodes
 
 

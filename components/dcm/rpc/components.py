@@ -7,11 +7,14 @@ from typing import Any
 import msgspec
 
 from ....bus.messages import Role
+from ....bus.rpc.component_context import FunctionState, Local
 from ....bus.rpc.deadlines import clamp_wait
 from ....bus.rpc.service import Request, verb
 from ....errors import BadArguments, NotFound
 from ....plugins.discovery import CORE
+from ...interfaces.plugins import ComponentOverview, ExplainedPlugin, PluginRow, StartedControllers
 from ..hosting.host import ComponentHost
+from ..hosting.runner import Assignment
 from ..model import dependencies
 from ..node import lifecycle_events
 from ..node.crash_points import reach_step
@@ -36,20 +39,20 @@ class ComponentHandlers:
         self._host = host
 
     @verb(anywhere=True)
-    def local(self, request: Request, *, since: str = "") -> dict[str, Any]:
+    def local(self, request: Request, *, since: str = "") -> Local:
         """Return this node's local configuration; with `since`, a `nodes_version`, only the nodes that changed.
 
         Plugins' options may contain passwords. Below the admin role they are empty, and `options_withheld` is set.
         """
-        local = self._local_node.local_config(since)
+        local = msgspec.convert(self._local_node.local_config(since), Local)
         if request.role >= Role.ADMIN:
             return local
-        settings = local["settings"]
+        settings = local.settings
         emptied = {
             section: {name: {**entry, "options": {}} for name, entry in settings[section].items()}
             for section in ("controllers", "components")
         }
-        return local | {"settings": settings | emptied, "options_withheld": True}
+        return msgspec.structs.replace(local, settings=settings | emptied, options_withheld=True)
 
     @verb(Role.COMPONENT)
     def step(self, *, number: int, component: str, event: str, how: str = "done") -> None:
@@ -86,10 +89,9 @@ class ComponentHandlers:
             self._host.ready(component, functions)
 
     @verb(Role.COMPONENT)
-    def component_assignment(self, *, component: str) -> dict[str, Any]:
+    def component_assignment(self, *, component: str) -> Assignment:
         """Return the declaration and the options of a plugin component that is starting."""
-        declaration, options = self._host.assignment(component)
-        return {"declaration": msgspec.to_builtins(declaration), "options": options}
+        return Assignment(*self._host.assignment(component))
 
     @verb(Role.COMPONENT)
     def component_started(self, *, component: str) -> None:
@@ -117,18 +119,18 @@ class ComponentHandlers:
         return await self._daemon.runs.poll(component, boot_id)
 
     @verb(Role.COMPONENT)
-    async def function_wait(self, *, function: str, component: str, wait: float) -> dict[str, Any]:
+    async def function_wait(self, *, function: str, component: str, wait: float) -> FunctionState:
         """Wait up to `wait` seconds for a function to be ready."""
         if function not in self._daemon.open_functions and function not in (known := self._host.graphs().functions):
             raise NotFound(f"no component offers {function!r}", "available: " + ", ".join(sorted(known)))
-        return {"ready": await self._daemon.wait_for_function(function, component, clamp_wait(wait, 60.0))}
+        return FunctionState(await self._daemon.wait_for_function(function, component, clamp_wait(wait, 60.0)))
 
     @verb(Role.COMPONENT)
-    def controllers_start(self) -> dict[str, Any]:
+    def controllers_start(self) -> StartedControllers:
         """Start the processes of all installed controllers (step 21). `stopped` says why some cannot run."""
         names = self._plugins.processes()
         self._daemon.feed(lifecycle_events.ControllersRequested(tuple(names)))
-        return {"processes": names, "stopped": self._plugins.stopped_controllers()}
+        return StartedControllers(names, self._plugins.stopped_controllers())
 
     @verb(Role.COMPONENT)
     def plugin_state(
@@ -146,20 +148,19 @@ class ComponentHandlers:
         await self._local_node.audit(who, what, outcome, uid if uid >= 0 else None, **about)
 
     @verb()
-    def components(self) -> dict[str, Any]:
+    def components(self) -> ComponentOverview:
         """Return the dependency graphs, the start order and the state of each component."""
         machine = self._daemon.machine
         graphs = self._host.graphs()
-        result: dict[str, Any] = msgspec.to_builtins(graphs)
-        crashed = self._daemon.crashed
-        return result | {
-            "text": dependencies.format_text(graphs),
-            "dot": dependencies.format_dot(graphs),
-            "ready": sorted(self._daemon.open_functions | self._host.machine.functions),
-            "running": [*machine.running, *self._host.running()],
-            "waiting": self._daemon.waiting(),
-            "crashed": dict(sorted(crashed.items())),
-        }
+        return ComponentOverview(
+            **msgspec.structs.asdict(graphs),
+            text=dependencies.format_text(graphs),
+            dot=dependencies.format_dot(graphs),
+            ready=sorted(self._daemon.open_functions | self._host.machine.functions),
+            running=[*machine.running, *self._host.running()],
+            waiting=self._daemon.waiting(),
+            crashed=dict(sorted(self._daemon.crashed.items())),
+        )
 
     @verb()
     async def components_settled(self, *, wait: float) -> None:
@@ -176,11 +177,11 @@ class ComponentHandlers:
         await self._host.settled(wait / 2, [name])
 
     @verb()
-    def plugins(self) -> list[dict[str, Any]]:
+    def plugins(self) -> list[PluginRow]:
         """Return every plugin with its state."""
-        return self._plugins.rows(self._daemon.crashed, self._daemon.machine.running)
+        return self._plugins.list_rows(self._daemon.crashed, self._daemon.machine.running)
 
     @verb()
-    def plugin_why(self, *, name: str) -> dict[str, Any]:
+    def plugin_why(self, *, name: str) -> ExplainedPlugin:
         """Return a plugin's state and load history."""
         return self._plugins.explain(name, self._daemon.crashed, self._daemon.machine.running)

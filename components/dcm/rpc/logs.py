@@ -8,10 +8,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from ....bus.messages import Role
 from ....bus.rpc.service import verb
 from ....config.expressions.predicate import FieldType, compile_predicate
 from ....errors import BadArguments, CoveyError
+from ...interfaces.plugins import AuditEntries, AuditEntry, BrokenLink, LogLines, SupportReport
 from ..node.state import LocalNode
 from ..storage.audit_log import AuditLog
 from ..storage.node_log import LEVELS, read_log
@@ -43,27 +46,21 @@ class LogHandlers:
         self._local_node = local_node
 
     @verb(Role.OPERATOR)
-    async def log_audit(self, *, select: str = "", last: int = 100) -> dict[str, Any]:
-        """Return the `last` (1 to 1,000) audit `entries` that match `select`, oldest first, and hash chain `breaks`.
-
-        An entry is `{at, who, uid, what, outcome, with?}`; a break is `{file, line, reason}`.
-        """
+    async def log_audit(self, *, select: str = "", last: int = 100) -> AuditEntries:
+        """Return the `last` (1 to 1,000) audit `entries` that match `select`, oldest first, and hash chain `breaks`."""
         _check_last(last)
         return await asyncio.to_thread(_read_audit_log, self._local_node.audit_log, select, last)
 
     @verb(Role.OPERATOR)
-    async def log_show(
-        self, *, select: str = "", level: str = "debug", last: int = 100, after: str = ""
-    ) -> dict[str, Any]:
+    async def log_show(self, *, select: str = "", level: str = "debug", last: int = 100, after: str = "") -> LogLines:
         """Return the `last` log `lines` at `level` or above that match `select`.
 
-        A line is `{at, component, level, message, logger, cause?, trace?}`. Pass the cursor `next` as `after` to get
-        the lines that follow.
+        Pass the cursor `next` as `after` to get the lines that follow.
         """
         return await asyncio.to_thread(read_log_lines, self._local_node.layout.node_log, select, level, last, after)
 
     @verb(Role.ADMIN)
-    async def support_report(self, *, output: bool = False) -> dict[str, Any]:
+    async def support_report(self, *, output: bool = False) -> SupportReport:
         """Return this node's `files` for `covey support-bundle` without secrets, and why others are `missing`.
 
         With `output`, exception messages and the text of plugins and programs are kept.
@@ -75,12 +72,10 @@ class LogHandlers:
         redactor.allow(node.name for node in local_node.nodes.values())
         config = local_node.config
         report = await asyncio.to_thread(read_node, local_node.layout.state_dir, config.file, config, redactor)
-        return {"files": report.files, "missing": report.missing}
+        return SupportReport(report.files, report.missing)
 
 
-def read_log_lines(
-    path: Path, select: str = "", level: str = "debug", last: int = 100, after: str = ""
-) -> dict[str, Any]:
+def read_log_lines(path: Path, select: str = "", level: str = "debug", last: int = 100, after: str = "") -> LogLines:
     """Like `log_show`, but read the file directly, so no daemon is needed."""
     _check_last(last)
     if level not in LEVELS:
@@ -88,9 +83,10 @@ def read_log_lines(
     levels = LEVELS[LEVELS.index(level) :]
     matches = compile_predicate(select, LINE_FIELDS) if select else None
     try:
-        return read_log(path, lambda line: line["level"] in levels and (matches is None or matches(line)), last, after)
+        lines = read_log(path, lambda line: line["level"] in levels and (matches is None or matches(line)), last, after)
     except OSError as error:
         raise CoveyError(f"{path} cannot be read: {error.strerror}", "check the node's disk") from None
+    return msgspec.convert(lines, LogLines)
 
 
 def _check_last(last: int) -> None:
@@ -98,18 +94,24 @@ def _check_last(last: int) -> None:
         raise BadArguments(f"last={last} is out of range (1 to {MAX_LINES})", "narrow the result with a filter")
 
 
-def _read_audit_log(log: AuditLog, select: str, last: int) -> dict[str, Any]:
+def _read_audit_log(log: AuditLog, select: str, last: int) -> AuditEntries:
     matches = compile_predicate(select, AUDIT_FIELDS) if select else None
-    entries: deque[dict[str, Any]] = deque(maxlen=last)
     try:
-        for entry in log.entries():
-            if matches is None or matches(entry):
-                # The field `previous` only links the hash chain, whose state is reported as `breaks`.
-                entries.append({name: value for name, value in entry.items() if name != "previous"})
-        breaks = [
-            {"file": chain_break.path.name, "line": chain_break.line, "reason": chain_break.reason}
-            for chain_break in log.verify()
-        ]
+        entries = deque((entry for entry in log.entries() if matches is None or matches(entry)), maxlen=last)
+        breaks = [BrokenLink(each.path.name, each.line, each.reason) for each in log.verify()]
     except OSError as error:
         raise CoveyError(f"the audit log cannot be read: {error.strerror}", "check the node's disk") from None
-    return {"entries": list(entries), "breaks": breaks}
+    return AuditEntries([_to_audit_entry(entry) for entry in entries], breaks)
+
+
+def _to_audit_entry(entry: dict[str, Any]) -> AuditEntry:
+    """Convert a line of the file. Its field `previous` only links the hash chain, which `breaks` reports on."""
+    uid = entry.get("uid")
+    return AuditEntry(
+        at=entry["at"],
+        who=entry["who"],
+        uid=None if uid is None else int(uid),  # An edited line may have a boolean, which no caller could decode.
+        what=entry["what"],
+        outcome=entry["outcome"],
+        details=entry.get("with", msgspec.UNSET),
+    )

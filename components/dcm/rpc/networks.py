@@ -11,14 +11,31 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
-import msgspec
+from msgspec import UNSET, to_builtins
+from msgspec.structs import asdict, replace
 
+from ....bus.counters import TrafficCounters
 from ....bus.messages import Role
+from ....bus.rpc.results import Maybe
 from ....bus.rpc.service import Request, verb
+from ....bus.server.interface import call_broker
+from ....controllers.builtin.dcm_interface import AddressRow, NetworkRow
 from ....errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout, UsageError
 from ...interfaces.cluster_file import Change, Origin
+from ...interfaces.dcm import call_dcm
+from ...interfaces.networks import (
+    AddressOrder,
+    ChangedAddress,
+    ChangedNetwork,
+    ChangedSubnet,
+    Distance,
+    RemovedAddress,
+    RemovedNetwork,
+    RemovedSubnet,
+    SubnetRow,
+)
 from ...sections.plan import SERVICE as SECTION_SERVICE
-from ..definitions import NetworkTable, NodeDefinition, to_builtins
+from ..definitions import NetworkTable, NodeDefinition
 from ..lifecycle.watcher import Watcher
 from ..membership.update_driver import modify_definition
 from ..model.dependencies import DependencyGraphs
@@ -34,10 +51,8 @@ from ..node.state import new_id
 from ..settings import STATUS_TIMEOUT_SECONDS
 from .context import RpcContext
 
-TRAFFIC_COUNTERS = ("messages_out", "messages_in", "bytes_out", "bytes_in")
-
-Warnings = dict[str, list[str]]
-"""The field `warnings` of a result, or nothing if there are none."""
+Warnings = Maybe[list[str]]
+"""The field `warnings` of a result, which is omitted if there are none."""
 
 
 class NetworkHandlers:
@@ -59,26 +74,21 @@ class NetworkHandlers:
     # --- networks ---------------------------------------------------------------------------------------------
 
     @verb()
-    def network_ls(self) -> list[dict[str, Any]]:
+    def network_ls(self) -> list[NetworkRow]:
         """Return the networks, each with the names of its subnetworks and the priorities that are set."""
         topology = self._topology()
         subnets_by_network: dict[str, list[str]] = {}
         for subnet in topology.subnets():
             subnets_by_network.setdefault(subnet.network, []).append(subnet.name)
         return [
-            {
-                "name": network.name,
-                "id": network.id,
-                "subnets": subnets_by_network.get(network.name, []),
-                "priorities": network.priorities,
-            }
+            NetworkRow(network.name, network.id, subnets_by_network.get(network.name, []), network.priorities)
             for network in topology.networks()
         ]
 
     @verb(Role.ADMIN)
     async def network_define(
-        self, request: Request, *, name: str, priorities: dict[str, int] | None = None
-    ) -> dict[str, Any]:
+        self, request: Request, *, name: str, priorities: dict[str, int | None] | None = None
+    ) -> ChangedNetwork:
         """Define an empty network and return it."""
         id = new_id()
         validated = changes.validate_priorities(priorities, await self.services()) if priorities else {}
@@ -90,10 +100,10 @@ class NetworkHandlers:
             network=name,
             priorities=priorities,
         )
-        return dict(to_builtins(table.networks[name])) | warnings
+        return ChangedNetwork(**asdict(table.networks[name]), warnings=warnings)
 
     @verb(Role.ADMIN)
-    async def network_modify(self, request: Request, *, name: str, new_name: str) -> dict[str, Any]:
+    async def network_modify(self, request: Request, *, name: str, new_name: str) -> ChangedNetwork:
         """Rename a network, keeping its subnetworks, and return it."""
         table, warnings = await self._change_networks(
             request,
@@ -102,12 +112,12 @@ class NetworkHandlers:
             network=name,
             new_name=new_name,
         )
-        return dict(to_builtins(table.networks[new_name])) | warnings
+        return ChangedNetwork(**asdict(table.networks[new_name]), warnings=warnings)
 
     @verb(Role.ADMIN)
     async def network_priority(
         self, request: Request, *, name: str, priorities: dict[str, int | None]
-    ) -> dict[str, Any]:
+    ) -> ChangedNetwork:
         """Set a network's priorities by service: the highest is tried first, 0 means never, and null clears one."""
         validated = changes.validate_priorities(priorities, await self.services())
         table, warnings = await self._change_networks(
@@ -117,18 +127,18 @@ class NetworkHandlers:
             network=name,
             priorities=priorities,
         )
-        return dict(to_builtins(table.networks[name])) | warnings
+        return ChangedNetwork(**asdict(table.networks[name]), warnings=warnings)
 
     @verb(Role.ADMIN)
-    async def network_undefine(self, request: Request, *, name: str) -> dict[str, Any]:
-        """Remove a network that has no subnetworks. Returns `{name}`."""
+    async def network_undefine(self, request: Request, *, name: str) -> RemovedNetwork:
+        """Remove a network that has no subnetworks."""
         _, warnings = await self._change_networks(
             request, "network_undefine", lambda topology: changes.undefine_network(topology, name), network=name
         )
-        return {"name": name, **warnings}
+        return RemovedNetwork(name, warnings)
 
     @verb()
-    async def network_explain(self, *, service: str, number: int | None = None) -> dict[str, Any]:
+    async def network_explain(self, *, service: str, number: int | None = None) -> AddressOrder:
         """Return the order in which a node (default: this one) tries a service's addresses, and those it skips."""
         replica = self._local_node.require_replica()
         node = replica.node.number if number is None else number
@@ -143,28 +153,34 @@ class NetworkHandlers:
         chosen, rejected = topology.rank_addresses(
             service, node, [node_address for node_address in topology.all_addresses() if node_address.node in served]
         )
-        addresses = [to_builtins(choice) for choice in chosen]
-        skipped = [to_builtins(rejection) for rejection in rejected]
-        return {"service": service, "from": node, "addresses": addresses, "rejected": skipped}
+        named = [replace(choice, node_name=topology.nodes[choice.node].name) for choice in chosen]
+        return AddressOrder(service, node, named, rejected, from_name=topology.nodes[node].name)
 
     @verb()
-    async def network_traffic(self, *, number: int | None = None) -> list[dict[str, Any]]:
+    async def network_traffic(self, *, number: int | None = None) -> list[TrafficCounters]:
         """Return the messages and bytes a node (default: this one) exchanged since start, by network and service."""
         if self._rpc.is_remote(number):
-            return list(
-                await self._local_node.bus.call("dcm", "network_traffic", node=number, timeout=STATUS_TIMEOUT_SECONDS)
-            )
+            return await call_dcm(self._local_node.bus, node=number, timeout=STATUS_TIMEOUT_SECONDS).network_traffic()
         parts = await asyncio.gather(*(self._traffic_of(service) for service in ("bus", "registry", "liveness")))
-        totals: dict[tuple[str, str], dict[str, Any]] = {}
+        groups: dict[tuple[str, str], list[TrafficCounters]] = {}
         for row in (row for part in parts for row in part):
-            total = totals.setdefault((row["network"], row["service"]), {**row, **dict.fromkeys(TRAFFIC_COUNTERS, 0)})
-            for name in TRAFFIC_COUNTERS:
-                total[name] += row[name]
-        return [totals[key] for key in sorted(totals)]
+            groups.setdefault((row.network, row.service), []).append(row)
+        return [
+            TrafficCounters(
+                network,
+                service,
+                messages_out=sum(row.messages_out for row in rows),
+                bytes_out=sum(row.bytes_out for row in rows),
+                messages_in=sum(row.messages_in for row in rows),
+                bytes_in=sum(row.bytes_in for row in rows),
+            )
+            for (network, service), rows in sorted(groups.items())
+        ]
 
-    async def _traffic_of(self, service: str) -> list[dict[str, Any]]:
+    async def _traffic_of(self, service: str) -> list[TrafficCounters]:
+        """Return the counters of a service, which has the same method `traffic` as the broker."""
         try:
-            return list(await self._local_node.bus.call(service, "traffic", timeout=STATUS_TIMEOUT_SECONDS))
+            return await call_broker(self._local_node.bus, service=service, timeout=STATUS_TIMEOUT_SECONDS).traffic()
         except (Timeout, Overloaded):
             # Without this service's share, the counters would seem to drop.
             raise
@@ -192,17 +208,17 @@ class NetworkHandlers:
             if subnet != topology.subnet_of(own_address).id and (":" in own_address) == (":" in target)
         ]
 
-        async def measure_pair(own_address: str, target: str) -> dict[str, Any]:
+        async def measure_pair(own_address: str, target: str) -> Distance:
             source, host = own_address.partition("/")[0], target.partition("/")[0]
             try:
                 hops = await asyncio.to_thread(measure_hops, source, host)
             except OSError:
                 hops = None
             subnet = topology.subnet_of(target)
-            row = {"from": topology.subnet_of(own_address).name, "to": subnet.name, "address": host, "hops": hops}
-            return {**row, "known": topology.hops(own_number, subnet)}
+            known = topology.hops(own_number, subnet)
+            return Distance(topology.subnet_of(own_address).name, subnet.name, host, hops, known)
 
-        return list(await asyncio.gather(*(measure_pair(*pair) for pair in pairs)))
+        return list(to_builtins(await asyncio.gather(*(measure_pair(*pair) for pair in pairs))))
 
     @verb(Role.COMPONENT)
     async def network_try(self, *, targets: list[str]) -> list[str]:
@@ -212,25 +228,23 @@ class NetworkHandlers:
     # --- subnetworks ------------------------------------------------------------------------------------------
 
     @verb()
-    def subnet_ls(self) -> list[dict[str, Any]]:
+    def subnet_ls(self) -> list[SubnetRow]:
         """Return the subnetworks; `defined` is false for those implied by an address."""
         topology = self._topology()
         address_counts = {subnet.id: 0 for subnet in topology.subnets()}
         for node_address in topology.all_addresses():
             address_counts[topology.subnet_of(node_address.address).id] += 1
         return [
-            {
-                **to_builtins(subnet),
-                "addresses": address_counts[subnet.id],
-                "defined": subnet.id in topology.table.subnets,
-            }
+            SubnetRow(
+                **asdict(subnet), addresses=address_counts[subnet.id], defined=subnet.id in topology.table.subnets
+            )
             for subnet in topology.subnets()
         ]
 
     @verb(Role.ADMIN)
     async def subnet_define(
         self, request: Request, *, name: str, prefix: str, network: str = DEFAULT_NETWORK
-    ) -> dict[str, Any]:
+    ) -> ChangedSubnet:
         """Define a subnetwork PREFIX/BITS of a network; return it."""
         id = new_id()
         table, warnings = await self._change_networks(
@@ -241,7 +255,7 @@ class NetworkHandlers:
             prefix=prefix,
             network=network,
         )
-        return dict(to_builtins(table.subnets[id])) | warnings
+        return ChangedSubnet(**asdict(table.subnets[id]), warnings=warnings)
 
     @verb(Role.ADMIN)
     async def subnet_modify(
@@ -253,7 +267,7 @@ class NetworkHandlers:
         prefix: str | None = None,
         network: str | None = None,
         hops: dict[str, int] | None = None,
-    ) -> dict[str, Any]:
+    ) -> ChangedSubnet:
         """Change a subnetwork, given by name, id or prefix, and return it. An implicit one becomes explicit.
 
         `hops` sets the distance to other subnetworks (0: unknown).
@@ -272,20 +286,20 @@ class NetworkHandlers:
             return changes.modify_subnet(topology, subnet, id, fields)
 
         table, warnings = await self._change_networks(request, "subnet_modify", update, subnet=subnet, **fields)
-        return dict(to_builtins(table.subnets[subnet_id])) | warnings
+        return ChangedSubnet(**asdict(table.subnets[subnet_id]), warnings=warnings)
 
     @verb(Role.ADMIN)
-    async def subnet_undefine(self, request: Request, *, subnet: str) -> dict[str, Any]:
-        """Remove a subnetwork that has no addresses or is in the network `default`. Returns `{subnet}`."""
+    async def subnet_undefine(self, request: Request, *, subnet: str) -> RemovedSubnet:
+        """Remove a subnetwork that has no addresses or is in the network `default`."""
         _, warnings = await self._change_networks(
             request, "subnet_undefine", lambda topology: changes.undefine_subnet(topology, subnet), subnet=subnet
         )
-        return {"subnet": subnet, **warnings}
+        return RemovedSubnet(subnet, warnings)
 
     # --- addresses --------------------------------------------------------------------------------------------
 
     @verb()
-    def address_ls(self, *, number: int | None = None) -> list[dict[str, Any]]:
+    def address_ls(self, *, number: int | None = None) -> list[AddressRow]:
         """Return the addresses of one node or all, each with its subnetwork and network."""
         topology = self._topology()
         numbers = sorted(topology.nodes) if number is None else [number]
@@ -294,26 +308,26 @@ class NetworkHandlers:
     @verb(Role.ADMIN)
     async def address_define(
         self, request: Request, *, address: str, number: int, subnet: str | None = None
-    ) -> dict[str, Any]:
+    ) -> ChangedAddress:
         """Add an ADDRESS/PREFIX to a node's definition. It must be in `subnet` if given.
 
         The node's own YAML sets where it listens.
         """
         normalized = changes.parse_node_address(address)
-        return await self._change_addresses(
+        after, number, warnings = await self._change_addresses(
             request,
             "address_define",
             lambda topology: (
                 node := _require_node(topology, number),
                 changes.add_address(topology, node, normalized, subnet),
             ),
-            normalized,
             address=normalized,
             number=number,
         )
+        return ChangedAddress(**asdict(_address_row(after, number, normalized)), warnings=warnings)
 
     @verb(Role.ADMIN)
-    async def address_modify(self, request: Request, *, address: str, to: str) -> dict[str, Any]:
+    async def address_modify(self, request: Request, *, address: str, to: str) -> ChangedAddress:
         """Replace an address or its prefix length in a node's definition, and return it."""
         host, replacement = address.partition("/")[0], changes.parse_node_address(to)
 
@@ -327,22 +341,22 @@ class NetworkHandlers:
                 replacement if existing.partition("/")[0] == host else existing for existing in node.addresses
             )
 
-        return await self._change_addresses(
-            request, "address_modify", update, replacement, address=host, to=replacement
+        after, number, warnings = await self._change_addresses(
+            request, "address_modify", update, address=host, to=replacement
         )
+        return ChangedAddress(**asdict(_address_row(after, number, replacement)), warnings=warnings)
 
     @verb(Role.ADMIN)
-    async def address_undefine(self, request: Request, *, address: str) -> dict[str, Any]:
-        """Remove an address, other than the last, from a node's definition. Returns `{address}`."""
+    async def address_undefine(self, request: Request, *, address: str) -> RemovedAddress:
+        """Remove an address, other than the last, from a node's definition."""
         host = address.partition("/")[0]
-        warnings = await self._change_addresses(
+        _, _, warnings = await self._change_addresses(
             request,
             "address_undefine",
             lambda topology: (node := _require_owner(topology, host), changes.remove_address(node, host)),
-            "",
             address=host,
         )
-        return {"address": host} | warnings
+        return RemovedAddress(host, warnings)
 
     # --- helpers ----------------------------------------------------------------------------------------------
 
@@ -352,8 +366,8 @@ class NetworkHandlers:
 
     async def services(self) -> frozenset[str]:
         """Return every service that can send traffic: core, component and locally registered services."""
-        status = await self._local_node.bus.call("bus", "status", timeout=STATUS_TIMEOUT_SECONDS)
-        served = {service for client in status["parties"] for service in client["services"]}
+        status = await call_broker(self._local_node.bus, timeout=STATUS_TIMEOUT_SECONDS).status()
+        served = {service for client in status.parties for service in client.services}
         served = {service for service in served if not service.startswith(SECTION_SERVICE)}
         return frozenset({*CORE_SERVICES, *self._graphs().offered_by.values(), *served, *self._topology().services()})
 
@@ -386,27 +400,26 @@ class NetworkHandlers:
             async def confirm(state: tuple[Any, int, GlobalConfig], table: NetworkTable) -> None:
                 await self._confirm_routes(state[2], Networks(table, state[2].node_table().nodes), warnings)
 
-            warnings: Warnings = {}
+            warnings: list[str] = []
             submit = partial(self._commit, changes=planned, origin=origin)
             table = await modify_definition(local_node, read, decide, "the networks", submit, confirm=confirm)
             await self._watcher.catch_up()
-            return table, warnings
+            return table, warnings or UNSET
 
-    async def _confirm_routes(self, config: GlobalConfig, new: Networks, warnings: Warnings) -> None:
+    async def _confirm_routes(self, config: GlobalConfig, new: Networks, warnings: list[str]) -> None:
         """Raise Refused unless the nodes can reach each other in `new`. Put what is unknown in `warnings`."""
         old, servers = Networks(config.networks, config.node_table().nodes), self._local_node.require_replica().servers
         if unknown := await confirm_routes(self._local_node.bus, old, new, servers.servers):
-            warnings["warnings"] = unknown
+            warnings[:] = unknown
 
     async def _change_addresses(
         self,
         request: Request,
         action: str,
         update: Callable[[Networks], tuple[NodeDefinition, tuple[str, ...]]],
-        returned_address: str,
         **details: Any,
-    ) -> dict[str, Any]:
-        """Replace a node's addresses by the result of `update`. Return the row of `returned_address`, if given."""
+    ) -> tuple[Networks, int, Warnings]:
+        """Replace a node's addresses by the result of `update`. Return the new topology and the node's number."""
         async with self._rpc.audited(request, action, **details):
             self._rpc.require_online("change an address")
             local_node, cluster_id = self._local_node, self._local_node.require_replica().cluster.id
@@ -415,7 +428,7 @@ class NetworkHandlers:
                 nodes: Mapping[int, NodeDefinition] = config.node_table().nodes
                 before = Networks(config.networks, nodes)
                 node, addresses = update(before)
-                new = msgspec.structs.replace(node, addresses=addresses)
+                new = replace(node, addresses=addresses)
                 after = Networks(config.networks, {**nodes, node.number: new})
                 changes.check_addresses(before, after)
                 changes.check_topology(after)
@@ -423,7 +436,7 @@ class NetworkHandlers:
                 assert entry is not None
                 return None if new == node else modify(entry, addresses=addresses), (after, node.number)
 
-            warnings: Warnings = {}
+            warnings: list[str] = []
             after, number = await modify_definition(
                 local_node,
                 lambda: read_global(local_node.bus, cluster_id),
@@ -432,7 +445,7 @@ class NetworkHandlers:
                 confirm=lambda config, result: self._confirm_routes(config, result[0], warnings),
             )
             await self._watcher.catch_up()
-            return (_address_row(after, number, returned_address) if returned_address else {}) | warnings
+            return after, number, warnings or UNSET
 
 
 def _require_node(topology: Networks, number: int) -> NodeDefinition:
@@ -449,8 +462,7 @@ def _require_owner(topology: Networks, host: str) -> NodeDefinition:
     return node
 
 
-def _address_row(topology: Networks, number: int, address: str) -> dict[str, Any]:
+def _address_row(topology: Networks, number: int, address: str) -> AddressRow:
     host, _, mask = address.partition("/")
     subnet = topology.subnet_of(address)
-    row = {"id": host, "address": host, "mask": int(mask), "node": number, "name": topology.nodes[number].name}
-    return {**row, "subnet": subnet.name, "network": subnet.network}
+    return AddressRow(host, host, int(mask), number, topology.nodes[number].name, subnet.name, subnet.network)

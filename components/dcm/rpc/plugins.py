@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import Any
+
+from msgspec.structs import asdict, replace
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import NoService, NotFound, NotOnline, Refused, UsageError
 from ....plugins.log_handlers import Level
+from ...interfaces.plugins import LogLevel, PluginRow, RestartedPlugin, UnblockedPlugin
 from ..definitions import BlockRecord
 from ..hosting.controllers import ControllerProcesses
 from ..hosting.host import ComponentHost
 from ..lifecycle.driver import JOINED_STATES
-from ..node.plugin_status import PluginList
+from ..node.plugin_status import COMPONENTS, PluginList
 from ..settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS
 from .context import RpcContext
 
@@ -45,7 +47,7 @@ class PluginHandlers:
         self._controllers = controllers
 
     @verb(Role.ADMIN)
-    async def plugin_block(self, request: Request, *, name: str, reason: str, force: bool = False) -> dict[str, Any]:
+    async def plugin_block(self, request: Request, *, name: str, reason: str, force: bool = False) -> PluginRow:
         """Block a plugin on this node, across restarts and clusters. Returns its entry in `plugins`.
 
         Raises Busy if running actions do not finish in time, unless `force` cancels them.
@@ -59,10 +61,11 @@ class PluginHandlers:
                 )
             self._plugins.require_manageable(name, "blocked")
             uid = request.uid if request.uid >= 0 else None
-            return await self._change_blocked(name, BlockRecord(text, uid), force)
+            await self._change_blocked(name, BlockRecord(text, uid), force)
+            return self._require_row(name)
 
     @verb(Role.ADMIN)
-    async def plugin_unblock(self, request: Request, *, name: str, force: bool = False) -> dict[str, Any]:
+    async def plugin_unblock(self, request: Request, *, name: str, force: bool = False) -> UnblockedPlugin:
         """Unblock a plugin. Returns its entry in `plugins`."""
         async with self._rpc.audited(request, "plugin_unblock", plugin=name):
             if name not in self._local_node.blocked:
@@ -70,10 +73,12 @@ class PluginHandlers:
                 raise NotFound(
                     f"{name!r} is not blocked", f"blocked on this node: {names}" if names else "nothing is blocked here"
                 )
-            return await self._change_blocked(name, None, force)
+            await self._change_blocked(name, None, force)
+            row = self._find_row(name)
+            return UnblockedPlugin(**asdict(row)) if row else UnblockedPlugin(name)
 
-    async def _change_blocked(self, name: str, blocked: BlockRecord | None, force: bool) -> dict[str, Any]:
-        """Store or remove a block, and restart the processes that it affects. Return the plugin's entry."""
+    async def _change_blocked(self, name: str, blocked: BlockRecord | None, force: bool) -> None:
+        """Store or remove a block, and restart the processes that it affects."""
         async with self.lock, self._controllers.drained(self._affected_controllers(name), force=force):
             others = {key: value for key, value in self._local_node.blocked.items() if key != name}
             await self._local_node.save_blocked(others if blocked is None else {**others, name: blocked})
@@ -85,10 +90,9 @@ class PluginHandlers:
         await self._host.wait_for_restart(
             PLUGIN_RESTART_WAIT_SECONDS if blocked else PLUGIN_RESTART_WAIT_SECONDS / 4, [name]
         )
-        return self._row(name)
 
     @verb(Role.ADMIN)
-    async def plugin_restart(self, request: Request, *, name: str, force: bool = False) -> dict[str, Any]:
+    async def plugin_restart(self, request: Request, *, name: str, force: bool = False) -> RestartedPlugin:
         """Restart a plugin with the code that is installed now, and wait for it to start or fail.
 
         Returns its entry in `plugins`, with `new_code` and `warnings`. Raises Busy like `plugin_block`.
@@ -101,18 +105,18 @@ class PluginHandlers:
                     if controller := name in self._plugins.controller_names() and self._plugins.has_work(name):
                         await self._controllers.restart_process(self._plugins.process_of(name))
             await self._host.wait_for_restart(PLUGIN_RESTART_WAIT_SECONDS, [name])
-            row = self._row(name)
+            row = self._require_row(name)
             if controller:
                 state, reason = await self._controllers.wait_until_started(name, PLUGIN_RESTART_WAIT_SECONDS)
                 # If a component has the same name, its entry is returned unless the controller failed.
-                if not row["group"].endswith("components") or state == "failed":
-                    row = await self._wait_for_row(name, state) | {"state": state, "reason": reason}
+                if row.group != COMPONENTS or state == "failed":
+                    row = replace(await self._wait_for_row(name, state), state=state, reason=reason)
             warnings = self._stale_code_warnings(name)
-            return row | {"new_code": not warnings, "warnings": warnings}
+            return RestartedPlugin(**asdict(row), new_code=not warnings, warnings=warnings)
 
     @verb(Role.ADMIN)
-    async def plugin_log_level(self, request: Request, *, name: str, level: Level | None = None) -> dict[str, str]:
-        """Return a controller's log level as `{name, level}`, after changing it to `level` if that is given.
+    async def plugin_log_level(self, request: Request, *, name: str, level: Level | None = None) -> LogLevel:
+        """Return a controller's log level, after changing it to `level` if that is given.
 
         The level outlasts restarts of the controller, but not of the node.
         """
@@ -120,26 +124,25 @@ class PluginHandlers:
         if name not in self._plugins.controller_names():
             raise Refused(f"{name} is a component, and only a controller has a log level")
         if level is None:
-            return {"name": name, "level": await self._call_log_level(name, None)}
+            return LogLevel(name, await self._call_log_level(name, None))
         async with self._rpc.audited(request, "plugin_log_level", plugin=name, level=level):
             self._local_node.log_levels[name] = level
-            return {"name": name, "level": await self._call_log_level(name, level)}
+            return LogLevel(name, await self._call_log_level(name, level))
 
     async def _call_log_level(self, name: str, level: Level | None) -> str:
-        bus, timeout = self._local_node.bus, CONTROLLER_STATUS_TIMEOUT_SECONDS
         try:
-            return str(await bus.call(f"controller.{name}", "log_level", level=level, timeout=timeout))
+            return await self._controllers.methods_of(name).log_level(level=level)
         except NoService:  # It gets the level when it starts.
             return self._local_node.log_levels.get(name, "default")
 
-    async def _wait_for_row(self, name: str, state: str) -> dict[str, Any]:
+    async def _wait_for_row(self, name: str, state: str) -> PluginRow:
         """Return a controller's entry once the Resource Manager has reported its new state, or after a timeout."""
         with suppress(TimeoutError):
             async with asyncio.timeout(CONTROLLER_STATUS_TIMEOUT_SECONDS):
                 # The state "found" means that the controller has not started, so no report is to be expected.
-                while state != "found" and self._row(name).get("state") != state:
+                while state != "found" and self._require_row(name).state != state:
                     await self._daemon.wait_for_change()
-        return self._row(name)
+        return self._require_row(name)
 
     def _require_restartable(self, name: str) -> None:
         self._plugins.require_manageable(name, "restarted")
@@ -163,5 +166,11 @@ class PluginHandlers:
         """Return the controllers that stop with this plugin, because they run in its process."""
         return self._controllers.sharing_process([name]) if name in self._plugins.controller_names() else []
 
-    def _row(self, name: str) -> dict[str, Any]:
-        return self._plugins.row(name, self._daemon.crashed, self._daemon.machine.running) or {"name": name}
+    def _find_row(self, name: str) -> PluginRow | None:
+        return self._plugins.find_row(name, self._daemon.crashed, self._daemon.machine.running)
+
+    def _require_row(self, name: str) -> PluginRow:
+        row = self._find_row(name)
+        if row is None:  # A concurrent reload has removed the plugin.
+            raise NotFound(f"{name} is no longer installed", "see `covey plugin ls`")
+        return row

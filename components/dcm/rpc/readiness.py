@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any
 
 from ....bus.rpc.service import verb
+from ...interfaces.plugins import PluginObstacle, PluginRow
+from ...interfaces.resources import call_resources
 from ..hosting.host import ComponentHost
 from ..node.plugin_status import COMPONENTS, CONTROLLERS, PluginList
 from .context import RpcContext
-
-Row = dict[str, Any]
 
 FAILED_STATES = ("failed", "incompatible")
 
@@ -27,42 +26,38 @@ class ReadinessHandlers:
         self._pending_settings = pending_settings
 
     @verb()
-    async def readiness(self) -> list[Row]:
-        """Return `{reason, failed}` for each controller or plugin component that should run here and is not ready."""
+    async def readiness(self) -> list[PluginObstacle]:
+        """Return an obstacle for each controller or plugin component that should run here and is not ready."""
         self._rpc.require_online("check its readiness")
         if reason := await self._pending_settings():
-            return [_obstacle(f"the cluster's controller settings are not applied yet: {reason}")]
+            return [PluginObstacle(f"the cluster's controller settings are not applied yet: {reason}")]
         await self._host.wake_needed()
-        discoveries = await self._rpc.local_node.bus.call("resources", "discover", wait=0)
-        outcomes = {discovery["name"]: discovery["state"] for discovery in discoveries}
-        rows = self._plugins.rows(self._rpc.daemon.crashed, self._rpc.daemon.machine.running)
-        rows = [row for row in rows if row["state"] not in ("blocked", "shadowed") and not row["idle"]]
+        discoveries = await call_resources(self._rpc.local_node.bus).discover(wait=0)
+        outcomes = {discovery.name: discovery.state for discovery in discoveries}
+        rows = self._plugins.list_rows(self._rpc.daemon.crashed, self._rpc.daemon.machine.running)
+        rows = [row for row in rows if row.state not in ("blocked", "shadowed") and not row.idle]
         return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows)]
 
-    def _component_obstacles(self, rows: list[Row]) -> Iterator[Row]:
+    def _component_obstacles(self, rows: list[PluginRow]) -> Iterator[PluginObstacle]:
         machine = self._host.machine
         for row in rows:
-            if row["group"] != COMPONENTS:
+            if row.group != COMPONENTS:
                 continue
-            name, hosted = row["name"], machine.plugins.get(row["name"])
-            is_due = hosted is not None and hosted.enabled and row["state"] != "running"
-            if row["state"] in FAILED_STATES:
-                yield _obstacle(f"component {name} failed: {row['reason']}", failed=True)
+            name, hosted = row.name, machine.plugins.get(row.name)
+            is_due = hosted is not None and hosted.enabled and row.state != "running"
+            if row.state in FAILED_STATES:
+                yield PluginObstacle(f"component {name} failed: {row.reason}", failed=True)
             elif is_due or machine.is_busy(name):
-                yield _obstacle(f"component {name} has not started ({row['reason'] or 'restarting'})")
+                yield PluginObstacle(f"component {name} has not started ({row.reason or 'restarting'})")
 
 
-def _controller_obstacles(rows: list[Row], outcomes: dict[str, str]) -> Iterator[Row]:
+def _controller_obstacles(rows: list[PluginRow], outcomes: dict[str, str]) -> Iterator[PluginObstacle]:
     """`outcomes` has the state of each first discovery. It is "late" again once a failed controller has restarted."""
     for row in rows:
-        if row["group"] != CONTROLLERS:
+        if row.group != CONTROLLERS:
             continue
-        name, outcome = row["name"], outcomes.get(row["name"])
-        if row["state"] in FAILED_STATES and outcome != "late":
-            yield _obstacle(f"controller {name} failed: {row['reason']}", failed=True)
+        name, outcome = row.name, outcomes.get(row.name)
+        if row.state in FAILED_STATES and outcome != "late":
+            yield PluginObstacle(f"controller {name} failed: {row.reason}", failed=True)
         elif outcome != "done":
-            yield _obstacle(f"controller {name} has not stored its first discovery")
-
-
-def _obstacle(reason: str, *, failed: bool = False) -> Row:
-    return {"reason": reason, "failed": failed}
+            yield PluginObstacle(f"controller {name} has not stored its first discovery")

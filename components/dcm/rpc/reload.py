@@ -19,6 +19,7 @@ from ....errors import CoveyError, InvalidFile, Refused
 from ....plugins import discovery
 from ....plugins.discovery import Candidate
 from ....plugins.manager import PluginManager
+from ...interfaces.plugins import PluginChange, Reload, SettingChange
 from ..hosting.controllers import ControllerProcesses, describe_actions
 from ..hosting.host import ComponentHost
 from ..node import config_file
@@ -80,10 +81,9 @@ class ReloadHandlers:
         self._find_listed_nodes = find_listed_nodes
 
     @verb(Role.ADMIN)
-    async def reload(self, request: Request, *, plan: bool = False, force: bool = False) -> dict[str, Any]:
+    async def reload(self, request: Request, *, plan: bool = False, force: bool = False) -> Reload:
         """Apply the changes in the node file and in the installed plugins, or with `plan` only list them.
 
-        Returns `{file, applied, changed: [{setting, at_once}], plugins: [{name, group, change}], actions, warnings}`.
         A setting with `enrolment_only` does not change the cluster that this node is in, and has a warning.
         Raises InvalidFile, Refused if a change requires a restart, or Busy if running actions do not finish in time
         and `force` is not set; nothing is applied in these cases.
@@ -133,7 +133,7 @@ class ReloadHandlers:
             return self._plugins.controller_names()
         return self._controllers.sharing_process(changes.affected(CONTROLLERS))
 
-    async def _reload(self, force: bool = False) -> dict[str, Any]:
+    async def _reload(self, force: bool = False) -> Reload:
         """Apply the changes and log the result."""
         try:
             result = await self._reread_file(force=force)
@@ -142,11 +142,11 @@ class ReloadHandlers:
             raise
         log.info("configuration reloaded; changed: %s", ", ".join(_changed_names(result)) or "nothing")
         # After a SIGHUP there is no caller to show the warnings to.
-        for warning in result["warnings"]:
+        for warning in result.warnings or ():
             log.warning("%s", warning)
         return result
 
-    async def _reread_file(self, *, plan: bool = False, force: bool = False) -> dict[str, Any]:
+    async def _reread_file(self, *, plan: bool = False, force: bool = False) -> Reload:
         """Apply the changes in the node file and the installed plugins, or with `plan` only report them."""
         file = getattr(self._local_node.config, "file", None)
         if file is None:
@@ -195,20 +195,14 @@ class ReloadHandlers:
             previous.cluster, new.cluster, self._local_node.replica, self._find_listed_nodes
         )
         warnings += [f"{name}: {note}" for name, note in notes.items()]
-        return {
-            "file": str(file),
-            "applied": applied,
-            "changed": [
-                {"setting": name, "at_once": name not in (*needs_restart, *notes)}
-                | ({"enrolment_only": True} if name in notes else {})
-                for name in names
-            ],
-            "plugins": [
-                {"name": name, "group": kind, "change": change} for (kind, name), change in changes.plugins.items()
-            ],
-            "actions": actions,
-            "warnings": warnings,
-        }
+        changed = [
+            SettingChange(name, at_once=False, enrolment_only=True)
+            if name in notes
+            else SettingChange(name, at_once=name not in needs_restart)
+            for name in names
+        ]
+        plugins = [PluginChange(name, group, change) for (group, name), change in changes.plugins.items()]
+        return Reload(str(file), applied, changed, plugins, actions, warnings)
 
     async def _check_options(self, config: Any, changes: _Changes, installed: list[Candidate]) -> None:
         """Raise InvalidFile if the new settings of an enabled component have invalid options."""
@@ -319,6 +313,6 @@ def _plugin_differences(before: Iterable[Candidate], after: Iterable[Candidate])
     }
 
 
-def _changed_names(result: dict[str, Any]) -> list[str]:
-    plugins = [f"plugin {item['name']} ({item['change']})" for item in result["plugins"]]
-    return [*(item["setting"] for item in result["changed"]), *dict.fromkeys(plugins)]
+def _changed_names(result: Reload) -> list[str]:
+    plugins = [f"plugin {each.name} ({each.change})" for each in result.plugins or ()]
+    return [*(each.setting for each in result.changed), *dict.fromkeys(plugins)]

@@ -39,4 +39,4 @@ def parse(data: bytes, directory: Path) -> bool:
         codec.encode_item([lines, audit])
     except Exception as error:
         raise AssertionError("the lines cannot be sent") from error
-    return bool(lines["lines"] or audit["entries"])
+    return bool(lines.lines or audit.entries)

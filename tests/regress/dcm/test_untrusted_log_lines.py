@@ -8,9 +8,11 @@ from subprocess import PIPE
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from covey.components.dcm.rpc.logs import _read_audit_log
 from covey.components.dcm.storage.audit_log import AuditLog
+from covey.components.interfaces.plugins import AuditEntries
 from covey.controllers.builtin import process
 from covey.controllers.builtin.exec.formats import parse_json_object
 from covey.controllers.builtin.process.table import MAX_COMMAND_LENGTH, ProcessEntry
@@ -54,8 +56,16 @@ def test_an_invalid_audit_line_hides_no_entry(line: bytes, tmp_path: Path) -> No
     path.write_bytes(path.read_bytes() + line + b"\n")
     AuditLog(path).append("n1", 0, "node_undefine", "done")
     result = _read_audit_log(AuditLog(path), "", 10)
-    assert [item["what"] for item in result["entries"]] == ["node_define", "audit.damaged", "node_undefine"]
-    assert [item["line"] for item in result["breaks"]] == [2]
+    assert [item.what for item in result.entries] == ["node_define", "audit.damaged", "node_undefine"]
+    assert [item.line for item in result.breaks] == [2]
+
+
+def test_an_audit_line_with_a_boolean_user_hides_no_entry(tmp_path: Path) -> None:
+    path = tmp_path / "audit.log"
+    AuditLog(path).append("n1", 1, "node_define", "done")
+    path.write_bytes(path.read_bytes().replace(b'"uid": 1', b'"uid": true'))
+    sent = msgspec.msgpack.encode(_read_audit_log(AuditLog(path), "", 10))
+    assert [item.what for item in msgspec.msgpack.decode(sent, type=AuditEntries).entries] == ["node_define"]
 
 
 def test_a_number_with_too_many_digits_gets_a_plain_error() -> None:

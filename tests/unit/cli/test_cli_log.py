@@ -10,6 +10,7 @@ from typing import Any
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.node_log import LogFile
 from covey.errors import Refused
+from support.status import node_status
 
 FIRST_ENTRY = {"at": "2026-01-01T00:00:00.000Z", "who": "client-1", "uid": 0, "what": "node_define", "outcome": "done"}
 LATER_ENTRY = {
@@ -18,7 +19,7 @@ LATER_ENTRY = {
     "what": "node_move",
     "with": {"to": "b", "forced": None},
 }
-NODES = [{"number": 1, "state": "online"}, {"number": 2, "state": "offline"}, {"number": 3, "state": "online"}]
+NODES = [node_status(1), node_status(2, "offline", name="db"), node_status(3, name="web")]
 
 
 def test_audit_passes_filters_and_prints_entries(bus: Any, covey: Any) -> None:
@@ -40,11 +41,14 @@ def test_audit_of_all_nodes_merges_by_time_and_names_skipped_nodes(bus: Any, cov
     }
     result = covey("log", "audit", "--node", "all", "-o", "json")
     envelope = json.loads(result.stdout)
-    assert [(entry["node"], entry["what"]) for entry in envelope["data"]] == [(3, "node_define"), (1, "node_move")]
+    assert [(entry["node"], entry["node_name"], entry["what"]) for entry in envelope["data"]] == [
+        (3, "web", "node_define"),
+        (1, "n1", "node_move"),
+    ]
     assert envelope["warnings"] == [
-        "skipped because not online: node 2",
-        "node 1: audit.log, line 2: it was changed",
-        "node 3: audit.log, line 2: it was changed",
+        "skipped because not online: db",
+        "node n1: audit.log, line 2: it was changed",
+        "node web: audit.log, line 2: it was changed",
     ]
 
 
@@ -61,8 +65,15 @@ LOG_LINE = {"at": "2026-01-01T00:00:00.000Z", "component": "dcm", "level": "erro
 def test_show_prints_lines_with_indented_tracebacks(bus: Any, covey: Any) -> None:
     bus.responses["dcm", "log_show"] = {"lines": [{**LOG_LINE, "trace": "first\nsecond\n"}], "next": "7:1"}
     result = covey("log", "show", "--level", "warning", "--last", "7")
-    assert result.stdout.splitlines() == ["2026-01-01T00:00:00.000Z 1 dcm error: no", "    first", "    second"]
+    assert result.stdout.splitlines() == ["2026-01-01T00:00:00.000Z n1 dcm error: no", "    first", "    second"]
     assert bus.calls == [("dcm", "log_show", {"select": "", "level": "warning", "last": 7, "after": ""})]
+
+
+def test_a_node_that_is_given_by_number_is_shown_by_name(bus: Any, covey: Any) -> None:
+    bus.responses["dcm", "node_ls"] = NODES
+    bus.responses["dcm", "log_show"] = {"lines": [LOG_LINE], "next": "7:1"}
+    assert covey("log", "show", "--node", "3").stdout == "2026-01-01T00:00:00.000Z web dcm error: no\n"
+    assert bus.options[-1]["node"] == 3
 
 
 def test_follow_continues_from_the_cursor_until_an_error(bus: Any, covey: Any) -> None:

@@ -103,6 +103,15 @@ def test_explain_shows_order_and_rejected_addresses(covey, bus) -> None:
     )
 
 
+def test_explain_names_the_nodes(covey, bus) -> None:
+    choice = {"address": "10.2.0.1", "node": 1, "subnet": "back", "network": "slow", "priority": 1, "hops": 2}
+    addresses = [choice | {"local": False, "node_name": "db"}]
+    order = {"service": "dcm", "from": 2, "addresses": addresses, "rejected": [], "from_name": "web"}
+    bus.responses["dcm", "network_explain"] = order
+    heading, _, row = covey("network", "explain", "dcm").stdout.splitlines()
+    assert (heading, row.split()[2]) == ("dcm from node web", "db")
+
+
 def test_measure_stores_hop_counts_only_with_apply(covey, bus) -> None:
     rows = [
         {"from": "front", "to": "back", "address": "10.2.0.2", "hops": 3, "known": 2},

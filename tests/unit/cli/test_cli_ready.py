@@ -9,19 +9,17 @@ from typing import Any
 
 import pytest
 from covey.errors import Timeout
+from support.status import cluster_status, node_status, server_status
 
-SERVERS = [{"number": 1, "state": "primary", "voter": True}]
-STATUS = {
-    "quorate": True,
-    "nodes": [{"number": number, "name": f"n{number}", "state": "online"} for number in (1, 2)],
-    "registry": {"writable": True, "phase": "writes", "servers": SERVERS},
-}
-CLASSES = {"items": [{"class": "Host", "nodes": [1, 2]}], "told": [1, 2]}
+SERVERS = [server_status(1, "primary")]
+STATUS = cluster_status([node_status(1), node_status(2)])
+HOST = {"class": "Host", "version": 1, "controller": "host", "nodes": [1, 2]}
+CLASSES = {"items": [HOST], "warnings": [], "told": [1, 2]}
 READY = {
     ("dcm", "cluster_status"): STATUS,
     ("dcm", "readiness"): [],
     ("resources", "classes"): CLASSES,
-    ("registry", "ls"): {"items": [], "more": False},
+    ("registry", "ls"): {"items": [], "revision": 1, "consistency": "linear", "more": False},
 }
 
 
@@ -48,7 +46,7 @@ def test_a_ready_cluster_prints_its_status(covey, bus) -> None:
         (
             2,
             "dcm.cluster_status",
-            with_registry(servers=[*SERVERS, {"number": 2, "state": "learner", "voter": False}]),
+            with_registry(servers=[*SERVERS, server_status(2, "learner", voter=False)]),
             "its registry server does not vote yet",
         ),
         (2, "dcm.readiness", Timeout("no response"), "it cannot be checked: no response"),
@@ -57,7 +55,7 @@ def test_a_ready_cluster_prints_its_status(covey, bus) -> None:
         (
             1,
             "resources.classes",
-            CLASSES | {"items": [{"class": "Host", "nodes": [1]}]},
+            CLASSES | {"items": [HOST | {"nodes": [1]}]},
             "it has not received the classes of n2",
         ),
     ],

@@ -52,13 +52,19 @@ VIEW = {"id": [2, 4], "members": [{"number": 1, "boot_id": "b", "state": "online
 GROUP = {"name": "g", "view": 3, "members": [{"node": 1, "member": "registry"}], "state": None, "phase": "idle"}
 PLUGIN = {
     "name": "host",
+    "group": "covey.controllers",
     "package": "covey",
     "version": "1",
     "state": "failed",
     "classes": [],
     "reason": "import: no such module",
 }
-GRAPHS = {"text": "functions: …", "dot": "digraph covey {\n}", "functions": {}, "data": {}}
+GRAPHS = {
+    "text": "functions: …",
+    "dot": "digraph covey {\n}",
+    **{name: {} for name in ("functions", "data", "offered_by", "waiting", "crashed")},
+    **{name: [] for name in ("order", "ready", "running")},
+}
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import msgspec
 import pytest
 from covey.components.dcm.rpc.networks import NetworkHandlers
 from covey.controllers.api.base import Node, Resource
@@ -21,11 +22,12 @@ def traffic_row(name: str, service: str, out: int) -> dict[str, Any]:
     return {"network": name, "service": service, **counts}
 
 
-ADDRESSES = [
-    {"node": 1, "address": "10.1.0.1", "mask": 16, "network": "A"},
-    {"node": 1, "address": "10.2.0.1", "mask": 16, "network": "default"},
-    {"node": 2, "address": "10.3.0.2", "mask": 16, "network": "B"},
-]
+def address_row(node: int, address: str, name: str) -> dict[str, Any]:
+    owner = {"node": node, "name": f"n{node}"}
+    return {"id": address, "address": address, "mask": 16, **owner, "subnet": "s", "network": name}
+
+
+ADDRESSES = [address_row(1, "10.1.0.1", "A"), address_row(1, "10.2.0.1", "default"), address_row(2, "10.3.0.2", "B")]
 RESPONSES = {
     "address_ls": ADDRESSES,
     "network_traffic": [
@@ -33,7 +35,7 @@ RESPONSES = {
         traffic_row("A", "greeter", 4),
         traffic_row("default", "dcm", 9),
     ],
-    "network_ls": [{"name": name} for name in ("A", "B", "default")],
+    "network_ls": [{"name": name, "id": name, "subnets": [], "priorities": {}} for name in ("A", "B", "default")],
 }
 
 
@@ -86,7 +88,7 @@ async def test_networks_of_the_node_are_listed_with_their_traffic(calls: list[st
 async def test_a_component_that_does_not_respond_is_not_counted_as_zero() -> None:
     async def traffic(*responses: Any) -> Any:
         rpc = Mock(**{"is_remote.return_value": False, "local_node.bus.call": AsyncMock(side_effect=responses)})
-        return await NetworkHandlers(rpc, Mock(), Mock(), Mock()).network_traffic()
+        return msgspec.to_builtins(await NetworkHandlers(rpc, Mock(), Mock(), Mock()).network_traffic())
 
     counted = [traffic_row("A", "dcm", 3)]
     assert await traffic(counted, NoService("not running"), []) == counted

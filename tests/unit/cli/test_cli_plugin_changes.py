@@ -1,0 +1,47 @@
+"""What `covey reload` and `covey plugin purge` add to the daemon's results."""
+
+from __future__ import annotations
+
+import json
+
+from support.status import node_status
+
+SETTING = {"setting": "controllers.gpu.options.limit", "at_once": True}
+CONTROLLER = {"name": "gpu", "group": "covey.controllers", "change": "updated"}
+COMPONENT = CONTROLLER | {"group": "covey.components"}
+RELOAD = {"file": "n1.yaml", "applied": True, "changed": [SETTING]}
+DEPENDENT = {"name": "db", "settings": [SETTING["setting"]], "controllers": ["gpu"], "hint": "restart it"}
+
+
+def test_reload_names_the_services_that_keep_a_setting_or_a_controller(covey, bus) -> None:
+    bus.responses["dcm", "reload"] = RELOAD | {"plugins": [COMPONENT, CONTROLLER], "actions": [], "warnings": ["slow"]}
+    bus.responses["failover", "dependents"] = [DEPENDENT]
+    output = json.loads(covey("reload", "-o", "json").stdout)
+    marked = {"services": ["db"]}
+    assert output["data"] == RELOAD | {
+        "changed": [SETTING | marked],
+        "plugins": [COMPONENT, CONTROLLER | marked],
+        "actions": [],
+    }
+    assert output["warnings"][0] == "slow"
+    assert "the failover service db needs a restart" in output["warnings"][1]
+    assert covey("reload").stdout.count("on restart of the service db") == 2
+
+
+def test_reload_adds_no_fields_to_the_result_of_an_older_node(covey, bus) -> None:
+    bus.responses["dcm", "reload"] = RELOAD | {"warnings": []}
+    bus.responses["failover", "dependents"] = []
+    assert json.loads(covey("reload", "-o", "json").stdout)["data"] == RELOAD
+
+
+def test_purge_names_the_nodes_that_it_skipped(covey, bus) -> None:
+    bus.responses["dcm", "node_ls"] = [node_status(1), node_status(2, "offline", name="web")]
+    counts = {"resources": 2, "alerts": 0}
+    bus.responses["resources", "purge"] = {
+        "name": "gpu",
+        "classes": ["Gpu"],
+        **counts,
+        "skipped": [2],
+        "conditions": [],
+    }
+    assert "unreachable nodes: web" in covey("plugin", "purge", "gpu", "--skip-offline", "--yes").stdout
