@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING
 
 from ..core.command_types import standalone_command
 from ..core.output import Block
 from ..core.session import run_query
+
+if TYPE_CHECKING:
+    from ...components.interfaces.cluster_file import Drift
 
 DRIFT_EXIT_CODE = 3
 
@@ -24,22 +27,22 @@ def command() -> int:
     Exits with code 3 if anything differs or is unknown, as for a node that does not respond.
     """
     return run_query(
-        lambda session: session.call("dcm", "cluster_drift"),
+        lambda session: session.dcm().cluster_drift(),
         _render,
         timeout=30,
-        code=lambda data: 0 if data["clean"] else DRIFT_EXIT_CODE,
+        code=lambda data: 0 if data.clean else DRIFT_EXIT_CODE,
     )
 
 
-def _render(data: dict[str, Any]) -> Iterator[Block]:
-    for row in data["corrected"]:
-        yield f"corrected: {row['node_name']}: resources/{row['name']}: {row['message']} (at {row['at']})"
-    for row in data["differences"]:
-        yield f"{row['state']}: {row['node_name']}: {row['message']}"
-        if row["hint"]:
-            yield f"    = {row['hint']}"
-    counts = Counter(row["state"] for row in data["differences"])
+def _render(data: Drift) -> Iterator[Block]:
+    for each in data.corrected:
+        yield f"corrected: {each.node_name}: resources/{each.name}: {each.message} (at {each.at})"
+    for row in data.differences:
+        yield f"{row.state}: {row.node_name}: {row.message}"
+        if row.hint:
+            yield f"    = {row.hint}"
+    counts = Counter(row.state for row in data.differences)
     if counts:
         yield f"{counts['differs']} different, {counts['unknown']} unknown"
     else:
-        yield f"no drift on {data['nodes']} node{'s' * (data['nodes'] > 1)}"
+        yield f"no drift on {data.nodes} node{'s' * (data.nodes > 1)}"

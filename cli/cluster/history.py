@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,8 +11,25 @@ from ..core.command_types import standalone_command
 from ..core.output import Block, Table
 from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm, yes_option
-from .node_changes import apply_and_undefine, undefine_option
-from .settings_file import ACTION_SIGNS, TIMEOUT_SECONDS, render_changes, render_result
+from .node_changes import undefine_option
+from .settings_file import (
+    ACTION_SIGNS,
+    TIMEOUT_SECONDS,
+    apply_with_undefine,
+    render_changes,
+    render_result,
+    take_warnings,
+)
+
+if TYPE_CHECKING:
+    from ...components.interfaces.cluster_file import (
+        Applied,
+        Change,
+        ChangeSummary,
+        RolledBack,
+        VersionDiff,
+        VersionSummary,
+    )
 
 MAX_NAMED_CHANGES = 5
 
@@ -40,14 +57,13 @@ def history() -> int:
     unknown for settings that an older release stored.
     """
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
+    def render(data: list[VersionSummary]) -> list[Block]:
         rows = [
-            (row["version"], row["at"], row["by"], row["command"] or None, _name_changes(row["changes"], row["count"]))
-            for row in data
+            (row.version, row.at, row.by, row.command or None, _name_changes(row.changes, row.count)) for row in data
         ]
         return [Table(("version", "at", "by", "command", "changes"), rows, "the settings have never been changed")]
 
-    return run_query(lambda session: session.call("dcm", "cluster_history"), render, timeout=TIMEOUT_SECONDS)
+    return run_query(lambda session: session.dcm().cluster_history(), render, timeout=TIMEOUT_SECONDS)
 
 
 @standalone_command("diff", examples=["covey cluster diff 3", "covey cluster diff 3 5"])
@@ -59,13 +75,11 @@ def diff(old: int, new: int | None) -> int:
     With one VERSION, show what has changed since then.
     """
 
-    async def request(session: Session) -> Any:
-        result = await session.call("dcm", "cluster_diff", old=old, new=new)
-        session.warnings += result.pop("warnings")
-        return result
+    async def request(session: Session) -> VersionDiff:
+        return take_warnings(session, await session.dcm().cluster_diff(old=old, new=new))
 
-    def render(data: dict[str, Any]) -> Iterator[Block]:
-        yield from render_changes(data["changes"]) if data["changes"] else ["no differences"]
+    def render(data: VersionDiff) -> Iterator[Block]:
+        yield from render_changes(data.changes) if data.changes else ["no differences"]
 
     return run_query(request, render, timeout=TIMEOUT_SECONDS)
 
@@ -83,32 +97,32 @@ def rollback(version: int, plan: bool, undefine: bool, yes: bool) -> int:
     declaration is deleted stays as it is, unless you pass --undefine.
     """
 
-    async def request(session: Session, plan: bool = plan) -> Any:
-        result = await session.call("dcm", "cluster_rollback", version=version, plan=plan)
-        session.warnings += result.pop("warnings")
-        return result
+    async def request(session: Session, plan: bool = plan) -> RolledBack:
+        return take_warnings(session, await session.dcm().cluster_rollback(version=version, plan=plan))
 
-    def render(data: dict[str, Any]) -> Iterator[Block]:
+    def render(data: Applied) -> Iterator[Block]:
         return render_result(data, f"version {version}")
 
     if undefine:
-        return apply_and_undefine(request, render, plan, yes, f"Roll back to version {version}?")
+        return apply_with_undefine(request, f"version {version}", plan, yes, f"Roll back to version {version}?")
     if plan or yes:
         return run_query(request, render, timeout=TIMEOUT_SECONDS)
-    changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS)["changes"]
+    changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS).changes
     if changes:
-        changes.sort(key=lambda change: change["action"] != "delete")
+        changes.sort(key=lambda change: change.action != "delete")
         confirm(f"Roll back to version {version} ({_name_changes(changes, len(changes))})?", yes)
         return run_query(request, render, timeout=TIMEOUT_SECONDS)
 
-    async def report_unchanged(session: Session) -> Any:
+    async def report_unchanged(session: Session) -> RolledBack:
+        from msgspec.structs import replace
+
         # Nothing was confirmed, so a change that is made meanwhile must stay.
         result = await request(session, plan=True)
-        return result | {"plan": result["changed"]}
+        return replace(result, plan=result.changed)
 
     return run_query(report_unchanged, render, timeout=TIMEOUT_SECONDS)
 
 
-def _name_changes(changes: list[dict[str, Any]], count: int) -> str:
-    named = [f"{ACTION_SIGNS[each['action']]}{each['section']}/{each['name']}" for each in changes[:MAX_NAMED_CHANGES]]
+def _name_changes(changes: Sequence[Change | ChangeSummary], count: int) -> str:
+    named = [f"{ACTION_SIGNS[each.action]}{each.section}/{each.name}" for each in changes[:MAX_NAMED_CHANGES]]
     return ", ".join(named) + (f" and {count - len(named)} more" if count > len(named) else "")

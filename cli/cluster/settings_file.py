@@ -6,14 +6,19 @@ import json
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from ..core.output import Block
+from ..core.output import Block, to_plain
 from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm
 from ..resource.condition import read_text
 from .node_changes import apply_and_undefine, render_node_changes
+
+if TYPE_CHECKING:
+    from ...components.interfaces.cluster_file import Applied, Change, VersionDiff
+
+WithWarnings = TypeVar("WithWarnings", bound="Applied | VersionDiff")
 
 TIMEOUT_SECONDS = 60.0
 ACTION_SIGNS = {"create": "+", "update": "~", "delete": "-"}
@@ -23,16 +28,14 @@ def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool) ->
     """Apply or plan a file, and print the changes."""
     text, name = read_text(file), "standard input" if file == "-" else file
 
-    async def request(session: Session, plan: bool = plan) -> Any:
-        result = await session.call("dcm", "cluster_apply", text=text, file=name, plan=plan, prune=prune)
-        session.warnings += result.pop("warnings")
-        return result
+    async def request(session: Session, plan: bool = plan) -> Applied:
+        return take_warnings(session, await session.dcm().cluster_apply(text=text, file=name, plan=plan, prune=prune))
 
     if undefine:
-        return apply_and_undefine(request, lambda data: render_result(data, "the file"), plan, yes)
+        return apply_with_undefine(request, "the file", plan, yes)
     if prune and not plan and not yes:
-        changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS)["changes"]
-        deleted = [f"{change['section']}/{change['name']}" for change in changes if change["action"] == "delete"]
+        changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS).changes
+        deleted = [f"{change.section}/{change.name}" for change in changes if change.action == "delete"]
         if deleted:
             confirm(f"Delete {', '.join(deleted)}?", yes)
         else:
@@ -40,27 +43,52 @@ def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool) ->
     return run_query(request, lambda data: render_result(data, "the file"), timeout=TIMEOUT_SECONDS)
 
 
-def render_changes(changes: list[dict[str, Any]]) -> Iterator[Block]:
+def apply_with_undefine(
+    request: Callable[[Session, bool], Awaitable[Applied]], source: str, plan: bool, yes: bool, question: str = ""
+) -> int:
+    """Run `apply_and_undefine`, which works on plain data."""
+    import msgspec
+
+    from ...components.interfaces.cluster_file import Applied
+
+    async def request_data(session: Session, plan: bool) -> Any:
+        return to_plain(await request(session, plan))
+
+    def render(data: Any) -> Iterator[Block]:
+        return render_result(msgspec.convert(data, Applied), source)
+
+    return apply_and_undefine(request_data, render, plan, yes, question)
+
+
+def take_warnings(session: Session, result: WithWarnings) -> WithWarnings:
+    """Move the warnings of a result to the session, which prints them."""
+    import msgspec
+
+    session.warnings += result.warnings or ()
+    return msgspec.structs.replace(result, warnings=msgspec.UNSET)
+
+
+def render_changes(changes: list[Change]) -> Iterator[Block]:
     """Render each change with the fields that differ."""
     for change in changes:
-        yield f"{ACTION_SIGNS[change['action']]} {change['section']}/{change['name']}"
-        if change["action"] != "delete":
-            yield from _changed_fields(change["before"] or {}, change["after"])
+        yield f"{ACTION_SIGNS[change.action]} {change.section}/{change.name}"
+        if change.action != "delete":
+            yield from _changed_fields(change.before or {}, change.after)
 
 
-def render_result(data: dict[str, Any], source: str) -> Iterator[Block]:
+def render_result(data: Applied, source: str) -> Iterator[Block]:
     """Render the result of applying or planning `source`."""
-    yield from render_changes(data["changes"])
-    for section, names in data["kept"].items():
+    yield from render_changes(data.changes)
+    for section, names in data.kept.items():
         yield f"{section} not in the file, kept: {', '.join(names)}"
-    yield from render_node_changes(data)
-    counts = Counter(change["action"] for change in data["changes"])
+    yield from render_node_changes(to_plain(data))
+    counts = Counter[str](change.action for change in data.changes)
     if not counts:
         yield f"no changes: the cluster already matches {source}"
-    elif data["plan"]:
+    elif data.plan:
         yield "plan: " + ", ".join(f"{counts[action]} to {action}" for action in ACTION_SIGNS) + "; nothing was written"
     else:
-        yield ", ".join(f"{counts[action]} {action}d" for action in ACTION_SIGNS) + f" at revision {data['revision']}"
+        yield ", ".join(f"{counts[action]} {action}d" for action in ACTION_SIGNS) + f" at revision {data.revision}"
 
 
 def _changed_fields(before: Any, after: Any) -> Iterator[str]:
@@ -90,7 +118,7 @@ def _format_field(fields: dict[str, Any], key: str) -> str:
 def dump_file() -> int:
     """Print the cluster's settings as a file."""
     return run_query(
-        lambda session: session.call("dcm", "cluster_dump"), lambda data: [as_yaml(data)], timeout=TIMEOUT_SECONDS
+        lambda session: session.dcm().cluster_dump(), lambda data: [as_yaml(data)], timeout=TIMEOUT_SECONDS
     )
 
 

@@ -22,6 +22,7 @@ from .cluster_file.drift.local_report import LocalReporter
 from .cluster_file.history.handlers import HistoryHandlers
 from .cluster_file.history.recorder import SettingsHistory
 from .cluster_file.network_sections import NetworkSections
+from .cluster_file.owners import SectionOwners
 from .enrolment.driver import Enroller
 from .enrolment.local_state import LocalState
 from .enrolment.sponsor import SponsorHandlers
@@ -103,20 +104,19 @@ async def main(context: DcmContext) -> None:
     enrolment = LocalState(local_node, daemon)
     status = StatusHandlers(rpc)
     nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover, status)
-    # `files` is created below and needs `history`, so the lambda postpones the lookup.
-    history = SettingsHistory(local_node, lambda wait: files.read_settings(wait))  # noqa: PLW0108
+    # `owners` is created below and needs `networks`, so the lambda postpones the lookup.
+    history = SettingsHistory(local_node, lambda wait: owners.read_settings(wait))  # noqa: PLW0108
     networks = NetworkHandlers(rpc, watcher, host.graphs, history.commit)
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
     features = FeatureHandlers(rpc, host)
     drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins))
     shared = ControllerSettingsHandlers(rpc, plugins, reload)
-    files: ClusterFileHandlers = ClusterFileHandlers(
+    owners: SectionOwners = SectionOwners(
         rpc,
         host,
         ControllerSection(local_node, plugins, shared),
         NetworkSections(local_node, watcher, networks.services),
-        history,
     )
     methods = rpc_methods(
         shared,
@@ -129,8 +129,8 @@ async def main(context: DcmContext) -> None:
         plugin_handlers,
         reload,
         BalanceHandlers(rpc, mover),
-        files,
-        HistoryHandlers(rpc, history, files),
+        ClusterFileHandlers(rpc, owners, history),
+        HistoryHandlers(rpc, history),
         ClusterHandlers(rpc, undefiner),
         ComponentHandlers(rpc, plugins, host),
         DoctorHandlers(rpc, plugins, status.cluster_status, networks.network_measure, host, drift.findings),

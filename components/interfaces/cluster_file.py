@@ -30,7 +30,7 @@ class NodeChange(Result, frozen=True):
     nodes: list[str]
     cls: str = msgspec.field(name="class")
     key: str
-    action: Literal["define", "set", "skip", "release", "undefine", "unknown"]
+    action: Annotated[str, one_of("define", "set", "skip", "release", "undefine", "unknown")]
     note: str
 
 

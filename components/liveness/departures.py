@@ -8,7 +8,8 @@ from typing import Literal
 import msgspec
 
 from ...bus.rpc.client import Client
-from ..registry.client import read_all
+from ..interfaces.registry import Comparison, Operation, call_registry
+from ..registry.client import read_prefix
 
 DEPARTURES_PREFIX = "/departures/"
 """A departure is stored under the node's number until the node is seen again."""
@@ -32,21 +33,21 @@ class Departure(msgspec.Struct, frozen=True):
 async def record_departure(bus: Client, node: int, departure: Departure) -> None:
     """Store a node's departure."""
     value = msgspec.to_builtins(departure)
-    await bus.call("registry", "put", key=f"{DEPARTURES_PREFIX}{node}", value=value, timeout=WRITE_TIMEOUT_SECONDS)
+    await call_registry(bus, timeout=WRITE_TIMEOUT_SECONDS).put(key=f"{DEPARTURES_PREFIX}{node}", value=value)
 
 
 async def read_departures(bus: Client) -> dict[int, tuple[Departure, int]]:
     """Return the departures and their revisions by node. One that cannot be decoded excuses nobody."""
     departures = {}
-    for item in await read_all(bus, DEPARTURES_PREFIX):
+    for entry in await read_prefix(bus, DEPARTURES_PREFIX):
         with suppress(ValueError, msgspec.ValidationError):
-            node = int(item["key"].removeprefix(DEPARTURES_PREFIX))
-            departures[node] = (msgspec.convert(item["value"], Departure), item["mod_revision"])
+            node = int(entry.key.removeprefix(DEPARTURES_PREFIX))
+            departures[node] = (msgspec.convert(entry.value, Departure), entry.mod_revision)
     return departures
 
 
 async def delete_departure(bus: Client, node: int, revision: int) -> None:
     """Delete a departure, unless the node has recorded another since."""
     key = f"{DEPARTURES_PREFIX}{node}"
-    compare, then = [{"key": key, "mod_revision": revision}], [{"op": "delete", "key": key}]
-    await bus.call("registry", "txn", compare=compare, then=then, timeout=WRITE_TIMEOUT_SECONDS)
+    registry = call_registry(bus, timeout=WRITE_TIMEOUT_SECONDS)
+    await registry.txn(compare=(Comparison(key, revision),), then=(Operation("delete", key),))

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, ClassVar
 
+import msgspec
 from pydantic import BaseModel
 
 from ...bus.messages import Role
@@ -17,9 +18,8 @@ from ...config.fields.quantities import AS_WRITTEN
 from ...config.loading.error_locator import Problem
 from ..context import ComponentContext
 from ..interfaces.cluster_file import Change, Origin
-from ..registry.client import read_all
-from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, Stored, changes_in
-from .service import OwnerService, commit_settings, revision_of
+from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, changes_in
+from .service import OwnerService, commit_settings, read_stored, revision_of
 
 
 class SectionDraft:
@@ -134,7 +134,7 @@ class _SectionOwner:
         section, name = self._section, self._section.name
         parsed = await asyncio.to_thread(Sections, file.text, file.name, {name: section.entry})
         guard_revision = await revision_of(self._bus, section.guard)
-        stored, listed = await self._read_stored(), parsed.written.get(name)
+        stored, listed = await read_stored(self._bus, section.prefix), parsed.written.get(name)
         desired = {key: section.encode(entry) for key, entry in parsed.entries[name].items()}
         after = stored.updated(desired, listed, file.prune)
         draft = SectionDraft(name, parsed.entries[name], dict(stored.values), dict(after))
@@ -148,16 +148,15 @@ class _SectionOwner:
             plan.put, plan.delete = {}, []
         plan.guard(section.guard, guard_revision)
         plan.findings = await asyncio.to_thread(parsed.findings, draft._problems)
-        return plan
+        # A plugin's values may be dates or bytes, which the registry stores as text.
+        return msgspec.convert(msgspec.to_builtins(plan), Plan)
 
     async def applied(self, changes: list[Change]) -> None:
         """Do nothing: the component's instances on all nodes learn of changes by watching the registry."""
 
     async def dump(self) -> dict[str, dict[str, Any]]:
-        return {self._section.name: self._decode_all((await self._read_stored()).values)}
-
-    async def _read_stored(self) -> Stored:
-        return Stored(self._section.prefix, await read_all(self._bus, self._section.prefix))
+        stored = await read_stored(self._bus, self._section.prefix)
+        return {self._section.name: self._decode_all(stored.values)}
 
     def _decode_all(self, values: dict[str, Any]) -> dict[str, Any]:
         return {name: self._section.decode(value) for name, value in values.items()}

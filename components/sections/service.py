@@ -3,19 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
+from ...bus.rpc.interface import Interface
 from ...bus.rpc.service import verb
 from ...errors import KeyNotFound
 from ..interfaces.cluster_file import Change, Origin
-from .plan import SERVICE, ClusterFile, Owner, Plan
+from ..interfaces.dcm import call_dcm
+from ..interfaces.registry import call_registry
+from ..registry.client import read_all
+from .plan import SERVICE, ClusterFile, Owner, Plan, Stored
 
 TIMEOUT_SECONDS = 60.0
 """Seconds that an owner may take to respond."""
+
+
+class _OwnerMethods(Protocol):
+    async def plan(self, *, file: ClusterFile) -> Plan: ...
+    async def applied(self, *, changes: list[Change]) -> list[str] | None: ...
+    async def dump(self) -> dict[str, dict[str, Any]]: ...
+
+
+_call_owner = Interface("section", _OwnerMethods)
 
 
 class OwnerService:
@@ -25,9 +38,9 @@ class OwnerService:
         self._owner = owner
 
     @verb(Role.COMPONENT)
-    async def plan(self, *, file: ClusterFile) -> Any:
+    async def plan(self, *, file: ClusterFile) -> Plan:
         """Validate the sections, and return the findings, changes and registry operations."""
-        return msgspec.to_builtins(await self._owner.plan(file))
+        return await self._owner.plan(file)
 
     @verb(Role.COMPONENT)
     async def applied(self, *, changes: list[Change]) -> list[str] | None:
@@ -44,23 +57,17 @@ class RemoteOwner:
     """An `Owner` that another component of this node serves under the name of its first section."""
 
     def __init__(self, bus: Client, node: int, *sections: str) -> None:
-        self._bus = bus
-        self._node = node
+        self._methods = _call_owner(bus, service=SERVICE + sections[0], node=node, timeout=TIMEOUT_SECONDS)
         self.sections = sections
 
     async def plan(self, file: ClusterFile) -> Plan:
-        return msgspec.convert(await self._call("plan", file=msgspec.to_builtins(file)), Plan)
+        return await self._methods.plan(file=file)
 
     async def applied(self, changes: list[Change]) -> list[str] | None:
-        return list(await self._call("applied", changes=msgspec.to_builtins(changes)) or ())
+        return await self._methods.applied(changes=changes)
 
     async def dump(self) -> dict[str, dict[str, Any]]:
-        return dict(await self._call("dump"))
-
-    async def _call(self, method: str, **arguments: Any) -> Any:
-        return await self._bus.call(
-            SERVICE + self.sections[0], method, node=self._node, timeout=TIMEOUT_SECONDS, **arguments
-        )
+        return await self._methods.dump()
 
 
 async def commit_settings(
@@ -71,13 +78,19 @@ async def commit_settings(
     changes: list[Change],
 ) -> bool:
     """Have the DCM submit a transaction and record its `changes` as a version. Return whether the comparisons held."""
-    arguments = {"compare": list(compare), "then": list(then), "changes": changes, "origin": origin}
-    return bool(await bus.call("dcm", "settings_commit", timeout=TIMEOUT_SECONDS, **msgspec.to_builtins(arguments)))
+    return await call_dcm(bus, timeout=TIMEOUT_SECONDS).settings_commit(
+        compare=msgspec.to_builtins(list(compare)), then=msgspec.to_builtins(list(then)), changes=changes, origin=origin
+    )
+
+
+async def read_stored(bus: Client, prefix: str) -> Stored:
+    """Return the registry entries under a prefix."""
+    return Stored(prefix, await read_all(bus, prefix))
 
 
 async def revision_of(bus: Client, key: str) -> int:
     """Return a key's modification revision, or 0. Read a guard key before the keys that it covers."""
     try:
-        return int((await bus.call("registry", "get", key=key))["mod_revision"])
+        return (await call_registry(bus).get(key=key)).mod_revision
     except KeyNotFound:
         return 0

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
-from typing import Any
-
-import msgspec
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import Any, TypeVar
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
@@ -19,16 +17,19 @@ from ....errors import CoveyError, Refused
 from ....plugins.manager import PluginManager
 from ...features import require_feature
 from ...interfaces.cluster_file import Change
-from ...registry.client import read_all
+from ...interfaces.dcm import call_dcm
+from ...registry.client import read_prefix
 from ...resources.rpc.failover_rules import DEFINITIONS_PREFIX
-from ...sections.plan import GUARDS, ClusterFile, Plan, PlannedClass, Stored
-from ...sections.service import revision_of
+from ...sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
+from ...sections.service import read_stored, revision_of
 from ..node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, as_entry
 from ..node.cluster_queries import online_members
 from ..node.plugin_status import PluginList
 from ..node.state import LocalNode
 from ..settings import INSPECT_TIMEOUT_SECONDS
-from .controller_settings import SWITCH_WAIT_SECONDS, ControllerSettingsHandlers, NodeTrial, digest_of
+from .controller_settings import SWITCH_WAIT_SECONDS, ControllerSettingsHandlers, NodeTrial, call_trials, digest_of
+
+T = TypeVar("T")
 
 GUARD_KEY = GUARDS + SECTION
 
@@ -49,7 +50,10 @@ class ControllerSection:
 
     async def plan(self, file: ClusterFile) -> Plan:
         # Read the guard before the entries, so that comparing it covers them.
-        guard_revision, stored = await revision_of(self._bus, GUARD_KEY), await self._read_stored()
+        guard_revision, stored = (
+            await revision_of(self._bus, GUARD_KEY),
+            await read_stored(self._bus, CONTROLLERS_PREFIX),
+        )
         folder = self._local_node.settings["folder"]
         parsed = await asyncio.to_thread(
             lambda: read_section(file.text, file.name, folder, known_options(PluginManager()), stored.values)
@@ -70,28 +74,25 @@ class ControllerSection:
 
     async def applied(self, changes: list[Change]) -> list[str]:
         """Wait until the online nodes run the new settings, and report those that do not."""
-        responses = await self._call_online_nodes(
-            "controllers_wait",
-            timeout=SWITCH_WAIT_SECONDS + 5.0,
-            digest=digest_of((await self._read_stored()).values),
-            names=[change.name for change in changes],
-        )
+        digest = digest_of((await read_stored(self._bus, CONTROLLERS_PREFIX)).values)
+
+        async def wait(node: int) -> list[str]:
+            dcm = call_dcm(self._bus, node=node, timeout=SWITCH_WAIT_SECONDS + 5.0)
+            try:
+                return await dcm.controllers_wait(digest=digest, names=[change.name for change in changes])
+            except CoveyError as error:
+                return [f"it is unknown whether the new controller settings work: {error}"]
+
         nodes_by_warning: dict[str, list[str]] = {}
-        for node, response in responses.items():
-            unknown = isinstance(response, CoveyError)
-            for warning in (
-                [f"it is unknown whether the new controller settings work: {response}"] if unknown else response
-            ):
+        for node, warnings in (await self._call_online_nodes(wait)).items():
+            for warning in warnings:
                 nodes_by_warning.setdefault(warning, []).append(node)
         return [f"on {_format_names(nodes)}: {warning}" for warning, nodes in nodes_by_warning.items()]
 
     async def dump(self) -> dict[str, dict[str, Any]]:
         """Leave an empty section out, so that a node of an older release can apply the dump."""
-        entries = (await self._read_stored()).values
+        entries = (await read_stored(self._bus, CONTROLLERS_PREFIX)).values
         return {SECTION: entries} if entries else {}
-
-    async def _read_stored(self) -> Stored:
-        return Stored(CONTROLLERS_PREFIX, await read_all(self._bus, CONTROLLERS_PREFIX))
 
     def _uninstalled_controllers(self, changes: list[Change]) -> Iterator[Problem]:
         """Only a node that has the controller can tell which of its options are secret."""
@@ -131,31 +132,28 @@ class ControllerSection:
         """Return the trials by controller and node. A third-party one costs a process, so it is tried only here."""
         trials: dict[str, dict[str, NodeTrial]] = {name: {} for name in entries}
         builtin = {name: entry for name, entry in entries.items() if self._plugins.is_shipped(name)}
-        timeout = INSPECT_TIMEOUT_SECONDS + 5.0
-        responses = (
-            await self._call_online_nodes("controllers_try", timeout=timeout, entries=builtin) if builtin else {}
-        )
+
+        async def try_builtin(node: int) -> dict[str, NodeTrial]:
+            peer = call_trials(self._bus, node=node, timeout=INSPECT_TIMEOUT_SECONDS + 5.0)
+            try:
+                return await peer.controllers_try(entries=builtin)
+            except CoveyError:
+                return {}
+
+        responses = await self._call_online_nodes(try_builtin) if builtin else {}
         for node, response in responses.items():
-            if not isinstance(response, CoveyError):
-                for name, result in msgspec.convert(response, dict[str, NodeTrial]).items():
-                    trials[name][node] = result
+            for name, result in response.items():
+                trials[name][node] = result
         names = [node.name for node in self._local_node.nodes.values()]
-        if builtin and (silent := [node for node in names if not isinstance(responses.get(node), dict)]):
+        if builtin and (silent := [node for node in names if not responses.get(node)]):
             plan.warnings.append(f"the controller settings were not tried on {_format_names(silent)}: no response")
         for name in sorted((entries.keys() - builtin.keys()) & set(self._plugins.controller_names())):
             own_name = self._local_node.require_replica().node.name
             trials[name][own_name] = await self._handlers.try_entry(name, entries[name], file)
         return trials
 
-    async def _call_online_nodes(self, method: str, **arguments: Any) -> dict[str, Any]:
-        """Return the response or the error of each online node, by name."""
-
-        async def call(number: int) -> Any:
-            try:
-                return await self._bus.call("dcm", method, node=number, **arguments)
-            except CoveyError as error:
-                return error
-
+    async def _call_online_nodes(self, call: Callable[[int], Awaitable[T]]) -> dict[str, T]:
+        """Call a function with the number of each online node. Return the results by name."""
         online = {self._local_node.require_replica().node.number, *await online_members(self._bus)}
         nodes = {node.name: number for number, node in sorted(self._local_node.nodes.items()) if number in online}
         return dict(zip(nodes, await asyncio.gather(*map(call, nodes.values())), strict=True))
@@ -173,7 +171,7 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
     guard_key = GUARDS + "failover"
     # The file must not commit if a failover service changes after this check.
     plan.compare.setdefault(guard_key, await revision_of(bus, guard_key))
-    values = {item["key"]: item["value"] for item in await read_all(bus, DEFINITIONS_PREFIX)} | plan.put
+    values = {entry.key: entry.value for entry in await read_prefix(bus, DEFINITIONS_PREFIX)} | plan.put
     problems = []
     for key, service in values.items():
         if not key.startswith(DEFINITIONS_PREFIX) or key in plan.delete:

@@ -7,19 +7,22 @@ import hashlib
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
 from ....bus.messages import Role
+from ....bus.rpc.interface import Interface
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.service import verb
 from ....config.overrides import merge_settings
 from ....controllers.api.base import Node
 from ....controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
 from ....errors import CoveyError, NoService
-from ...registry.client import read_all
-from ...sections.plan import ClusterFile, Stored
+from ...failover.interface import call_failover
+from ...interfaces.cluster_file import SettingsStatus
+from ...sections.plan import ClusterFile
+from ...sections.service import read_stored
 from ..hosting.inspector import call_in_new_process, call_on_thread
 from ..node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, overrides, own_entries
 from ..node.cluster_queries import read_value
@@ -46,6 +49,13 @@ class NodeTrial(msgspec.Struct, frozen=True):
     running: bool = False
     disabled: bool = False
     current_classes: tuple[str, ...] = ()
+
+
+class _TrialMethods(Protocol):
+    async def controllers_try(self, *, entries: ControllerEntries) -> dict[str, NodeTrial]: ...
+
+
+call_trials = Interface("dcm", _TrialMethods)
 
 
 def digest_of(entries: Mapping[str, Any]) -> str:
@@ -92,25 +102,21 @@ class ControllerSettingsHandlers:
                 await retry.wait()
 
     @verb()
-    def settings_status(self) -> dict[str, Any]:
-        """Return `{controllers, pending, overrides, not_installed}`.
-
-        `controllers` is the cluster's section as this node runs it, and `pending` says why that is not the newest.
-        `overrides` names the settings in which the node file departs from it.
-        """
+    def settings_status(self) -> SettingsStatus:
+        """Return the cluster's section `controllers` as this node runs it, and how the node departs from it."""
         entries = self._local_node.cluster_controllers
-        return {
-            "controllers": entries,
-            "pending": "" if self._is_current() else self._obstacle or "the node is switching to them",
-            "overrides": [".".join(keys) for keys in overrides(self._local_node.config, entries)],
-            "not_installed": sorted(entries.keys() - set(self._plugins.controller_names())),
-        }
+        return SettingsStatus(
+            controllers=entries,
+            pending="" if self._is_current() else self._obstacle or "the node is switching to them",
+            overrides=[".".join(keys) for keys in overrides(self._local_node.config, entries)],
+            not_installed=sorted(entries.keys() - set(self._plugins.controller_names())),
+        )
 
     @verb(Role.COMPONENT)
-    async def controllers_try(self, *, entries: ControllerEntries) -> dict[str, Any]:
+    async def controllers_try(self, *, entries: ControllerEntries) -> dict[str, NodeTrial]:
         """Try these settings of the cluster, with this node's overrides. Nothing is changed."""
         trials = await asyncio.gather(*(self.try_entry(name, entry) for name, entry in entries.items()))
-        return dict(zip(entries, msgspec.to_builtins(trials), strict=True))
+        return dict(zip(entries, trials, strict=True))
 
     @verb(Role.COMPONENT)
     async def controllers_wait(self, *, digest: str, names: list[str]) -> list[str]:
@@ -129,8 +135,7 @@ class ControllerSettingsHandlers:
     @verb(Role.COMPONENT)
     async def controllers_catch_up(self) -> None:
         """Wait a limited time for the settings that the registry has now, and the controllers that they restart."""
-        items = await read_all(self._local_node.bus, CONTROLLERS_PREFIX)
-        entries = Stored(CONTROLLERS_PREFIX, items).values
+        entries = (await read_stored(self._local_node.bus, CONTROLLERS_PREFIX)).values
         await self.controllers_wait(digest=digest_of(entries), names=[])
         await self._reload.controller_warnings(self._last_switched)
 
@@ -142,7 +147,7 @@ class ControllerSettingsHandlers:
 
     async def pending_reason(self) -> str:
         """Return why this node does not run the settings that the registry has now, or ""."""
-        stored = Stored(CONTROLLERS_PREFIX, await read_all(self._local_node.bus, CONTROLLERS_PREFIX)).values
+        stored = (await read_stored(self._local_node.bus, CONTROLLERS_PREFIX)).values
         if not self._switching and stored == self._local_node.cluster_controllers:
             return ""
         return self._obstacle or "the node is switching to them"
@@ -182,14 +187,14 @@ class ControllerSettingsHandlers:
         local_node = self._local_node
         changed = await self._reload.changed_controller_settings(local_node.config, local_node.newest_controllers)
         try:
-            services = await local_node.bus.call("failover", "dependents", settings=changed, controllers=[])
+            services = await call_failover(local_node.bus).dependents(settings=changed, controllers=[])
         except NoService:
             return []  # The component has no process while no service is defined.
         except CoveyError as error:
             return [f"it is unknown whether a failover service needs a restart: {error.message}"]
         return [
-            f"the failover service {service['name']} needs a restart, since it keeps the settings that it was started "
-            f"with; {service['hint']}"
+            f"the failover service {service.name} needs a restart, since it keeps the settings that it was started "
+            f"with; {service.hint}"
             for service in services
         ]
 

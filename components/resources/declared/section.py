@@ -16,10 +16,12 @@ from ....controllers.schema.classes import ClassDescription, from_wire, resource
 from ....errors import BadAttribute, CoveyError, Refused
 from ...features import require_feature
 from ...interfaces.cluster_file import Change, NodeChange
-from ...registry.client import NODES_PREFIX, read_all
-from ...sections.plan import ClusterFile, Plan, Stored
-from ...sections.service import revision_of
+from ...interfaces.resources import DeclaredChange
+from ...registry.client import NODES_PREFIX, read_prefix
+from ...sections.plan import ClusterFile, Plan
+from ...sections.service import read_stored, revision_of
 from ..messages import SERVICE
+from ..peers import call_peer
 from ..rpc.class_variants import ClassVariants
 from .declaration import (
     GUARD_KEY,
@@ -64,7 +66,7 @@ class DeclarationSection:
         from ....config.declared_resources import DeclarationEntry
 
         parsed = await asyncio.to_thread(Sections, file.text, file.name, {SECTION: DeclarationEntry})
-        guard_revision, stored = await revision_of(self._bus, GUARD_KEY), await self._read_stored()
+        guard_revision, stored = await revision_of(self._bus, GUARD_KEY), await read_stored(self._bus, PREFIX)
         wanted = {
             name: entry.model_dump(by_alias=True, exclude_defaults=True)
             for name, entry in parsed.entries[SECTION].items()
@@ -79,7 +81,7 @@ class DeclarationSection:
             plan.role = Role.ADMIN
 
         # Unchanged entries are not checked again, so a dump still applies while a class is unavailable.
-        nodes = {item["value"]["name"]: item["value"]["number"] for item in await read_all(self._bus, NODES_PREFIX)}
+        nodes = {entry.value["name"]: entry.value["number"] for entry in await read_prefix(self._bus, NODES_PREFIX)}
         changed = [change.name for change in changes if change.after]
         problems = await self._check(file, changed, after, nodes) if changed else []
         plan.findings = await asyncio.to_thread(parsed.findings, problems)
@@ -97,11 +99,8 @@ class DeclarationSection:
 
     async def dump(self) -> dict[str, dict[str, Any]]:
         """Leave an empty section out, so that a node of an older release can apply the dump."""
-        entries = (await self._read_stored()).values
+        entries = (await read_stored(self._bus, PREFIX)).values
         return {SECTION: entries} if entries else {}
-
-    async def _read_stored(self) -> Stored:
-        return Stored(PREFIX, await read_all(self._bus, PREFIX))
 
     async def _check(
         self, file: ClusterFile, changed: Sequence[str], after: Mapping[str, Any], nodes: Mapping[str, int]
@@ -114,7 +113,7 @@ class DeclarationSection:
             await require_feature(self._bus, SECTION, f"the section `{SECTION}`")
         except Refused as error:
             return [_problem((), error.message, error.hint)]
-        declarations = msgspec.convert(after, dict[str, Declaration])
+        declarations = _declarations(after)
         with suppress(TimeoutError):
             async with asyncio.timeout(CLASS_REPORT_TIMEOUT_SECONDS):
                 while self._variants.table.unreported_nodes:  # noqa: ASYNC110  (the table has no event)
@@ -139,17 +138,15 @@ class DeclarationSection:
         before = {change.name: change.before for change in changes if change.before}
         changed = before | {change.name: change.after for change in changes if change.after}
 
-        async def ask(node: str, number: int) -> list[dict[str, Any]]:
+        async def ask(node: str, number: int) -> list[DeclaredChange]:
             old, new = _concerning(node, before), _concerning(node, after)
             if not old and not new:
                 return []
             reason = "the node is not online, and applies the declarations when it joins"
             try:
                 if number in self._variants.table.nodes:
-                    arguments = {"before": old, "after": new}
-                    rows = await self._bus.call(
-                        SERVICE, "declared_preview", arguments, node=number, timeout=PREVIEW_TIMEOUT_SECONDS
-                    )
+                    peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+                    rows = await peer.declared_preview(before=_declarations(old), after=_declarations(new))
                     return _with_changed_controllers(file, node, new, rows)
             except CoveyError as error:
                 reason = f"the node did not respond: {error.message}"
@@ -158,32 +155,40 @@ class DeclarationSection:
         grouped: dict[tuple[str, ...], NodeChange] = {}
         for node, rows in zip(nodes, await asyncio.gather(*map(ask, nodes, nodes.values())), strict=True):
             for row in rows:
-                identity = tuple(row[field] for field in ("name", "action", "class", "key", "note"))
+                identity = (row.name, row.action, row.cls, row.key, row.note)
                 if identity not in grouped:
-                    grouped[identity] = msgspec.convert({**row, "section": SECTION, "nodes": []}, NodeChange)
+                    grouped[identity] = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, row.note)
                 grouped[identity].nodes.append(node)
         return [grouped[identity] for identity in sorted(grouped)]
+
+
+def _declarations(entries: Mapping[str, Any]) -> dict[str, Declaration]:
+    return msgspec.convert(entries, dict[str, Declaration])
 
 
 def _concerning(node: str, entries: Mapping[str, Any]) -> dict[str, Any]:
     return {name: entry for name, entry in entries.items() if node in entry.get("nodes", [node])}
 
 
-def _unknown_row(name: str, entry: Mapping[str, Any], note: str) -> dict[str, Any]:
-    return {"name": name, "class": entry["class"], "key": "", "action": "unknown", "note": note}
+def _unknown_row(name: str, entry: Mapping[str, Any], note: str) -> DeclaredChange:
+    return DeclaredChange(name, entry["class"], "", "unknown", note)
 
 
 def _with_changed_controllers(
-    file: ClusterFile, node: str, entries: Mapping[str, Any], rows: list[dict[str, Any]]
-) -> list[dict[str, Any]]:
+    file: ClusterFile, node: str, entries: Mapping[str, Any], rows: list[DeclaredChange]
+) -> list[DeclaredChange]:
     """Correct a node's rows for the classes whose controllers this file changes. They describe the old settings."""
-    for row in rows:
-        # With the new settings, the same key may name another resource, such as one on another database server.
-        if row["action"] == "release" and row["class"] in (*file.classes, *file.removed_classes):
-            row["note"] = "the settings of its controller change too"
+    changed_classes = (*file.classes, *file.removed_classes)
+    # With the new settings, the same key may name another resource, such as one on another database server.
+    rows = [
+        msgspec.structs.replace(row, note="the settings of its controller change too")
+        if row.action == "release" and row.cls in changed_classes
+        else row
+        for row in rows
+    ]
     introduced = {name: entry for name, entry in entries.items() if entry["class"] in file.classes}
     note = "this file changes its controller, and the node applies it after the next discovery"
-    kept = [row for row in rows if row["name"] not in introduced or row["action"] == "release"]
+    kept = [row for row in rows if row.name not in introduced or row.action == "release"]
     return kept + [_unknown_row(name, entry, note) for name, entry in introduced.items()]
 
 

@@ -8,10 +8,11 @@ import click
 import pytest
 from covey.cli.cluster.history import VERSION
 from covey.cli.cluster.settings_file import render_changes
+from covey.components.interfaces.cluster_file import Change
 
 
 def rendered(before: Any, after: Any) -> list[Any]:
-    change = {"action": "update", "section": "controllers", "name": "exec", "before": before, "after": after}
+    change = Change("controllers", "exec", "update", before, after)
     return list(render_changes([change]))[1:]
 
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Protocol
 
-import msgspec
+from msgspec.structs import asdict
 
 from .....bus.messages import Role
+from .....bus.rpc.interface import Interface
 from .....bus.rpc.service import verb
 from .....errors import CoveyError, NoVerb
+from ....interfaces.cluster_file import Drift, NodeCorrection, NodeDifference
 from ....interfaces.health import Finding
 from ...model.join_token import NONCE_BYTES
 from ...node.state import LocalNode
@@ -19,6 +21,13 @@ from .comparison import Difference, Report, compare_reports
 from .local_report import CHECK_TIMEOUT_SECONDS, LocalReporter, ResourceCheck
 
 REPORT_TIMEOUT_SECONDS = CHECK_TIMEOUT_SECONDS + 3.0
+
+
+class _PeerMethods(Protocol):
+    async def drift_report(self, *, nonce: bytes, resources: ResourceCheck) -> Report: ...
+
+
+_call_peer = Interface("dcm", _PeerMethods)
 
 
 class DriftHandlers:
@@ -29,29 +38,26 @@ class DriftHandlers:
         self._reporter = reporter
 
     @verb(Role.COMPONENT)
-    async def drift_report(self, *, nonce: bytes, resources: ResourceCheck) -> Any:
+    async def drift_report(self, *, nonce: bytes, resources: ResourceCheck) -> Report:
         """Return what this node runs, and how that differs from its file and from the cluster's settings."""
-        return msgspec.to_builtins(await self._reporter.report(nonce, resources), builtin_types=(bytes,))
+        return await self._reporter.report(nonce, resources)
 
     @verb()
-    async def cluster_drift(self) -> dict[str, Any]:
-        """Compare all nodes. Returns `{clean, nodes, differences, corrected}`; a silent node counts as a difference."""
+    async def cluster_drift(self) -> Drift:
+        """Compare all nodes. A silent node counts as a difference."""
         self._local_node.require_replica()
         names = self._node_names()
         differences, reports = await self._compare(names, dict.fromkeys(names, "rediscover"))
-        return {
-            "clean": not differences,
-            "nodes": len(names),
-            "differences": [
-                {"node": number, "node_name": names[number], **msgspec.structs.asdict(difference)}
-                for number, difference in differences
-            ],
-            "corrected": [
-                {"node": number, "node_name": names[number], **msgspec.structs.asdict(correction)}
+        return Drift(
+            clean=not differences,
+            nodes=len(names),
+            differences=[NodeDifference(number, names[number], **asdict(each)) for number, each in differences],
+            corrected=[
+                NodeCorrection(number, names[number], **asdict(correction))
                 for number, report in reports.items()
                 for correction in report.corrected
             ],
-        }
+        )
 
     async def findings(self, numbers: Collection[int], with_resources: Collection[int]) -> list[Finding]:
         """Return the drift among some nodes as warnings, except for what `covey doctor` reports by itself.
@@ -91,12 +97,10 @@ class DriftHandlers:
         if replica is None or number == replica.node.number:
             return await self._reporter.report(nonce, resources)
         try:
-            response = await self._local_node.bus.call(
-                "dcm", "drift_report", node=number, nonce=nonce, resources=resources, timeout=REPORT_TIMEOUT_SECONDS
-            )
-            return msgspec.convert(response, Report)
+            peer = _call_peer(self._local_node.bus, node=number, timeout=REPORT_TIMEOUT_SECONDS)
+            return await peer.drift_report(nonce=nonce, resources=resources)
         except NoVerb:
             reason, hint = "it runs an older release", "upgrade it"
-        except (CoveyError, msgspec.ValidationError) as error:
-            reason, hint = getattr(error, "message", str(error)), "see `covey doctor`"
+        except CoveyError as error:
+            reason, hint = error.message, "see `covey doctor`"
         return Difference("node", f"the node could not be compared: {reason}", hint, state="unknown")

@@ -11,14 +11,14 @@ import sys
 from collections.abc import Awaitable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal
-
-import msgspec
+from typing import Literal
 
 from ..... import __version__
 from .....bus.transport.keys import load_keys
 from .....config.install_hints import CURRENT_RUNTIME, is_packaged
 from .....errors import CoveyError, InvalidFile, Refused, SecretFileError
+from ....interfaces.dcm import call_dcm
+from ....interfaces.resources import call_resources
 from ...enrolment.local_state import LocalState
 from ...node.plugin_status import CONTROLLERS, PluginList
 from ...node.state import LocalNode
@@ -41,6 +41,8 @@ class LocalReporter:
         self._local_node = local_node
         self._enrolment = enrolment
         self._plugins = plugins
+        self._dcm = call_dcm(local_node.bus, timeout=CHECK_TIMEOUT_SECONDS)
+        self._resources = call_resources(local_node.bus, timeout=CHECK_TIMEOUT_SECONDS)
 
     async def report(self, nonce: bytes, resources: ResourceCheck) -> Report:
         """Return the report, with proofs of the secrets for `nonce`."""
@@ -76,20 +78,20 @@ class LocalReporter:
             return []
         differences = await asyncio.to_thread(lambda: list(self._check_key()))
         try:
-            plan = await self._call("dcm", "reload", plan=True)
+            plan = await self._dcm.reload(plan=True)
         except (InvalidFile, Refused) as error:
             errors = [each for each in error.details.get("findings", ()) if each["severity"] == "error"]
             places = enumerate_some(f"{each['file']}:{each['line']} ({each['code']})" for each in errors)
             message = f"the node could not start again, because its file is invalid: {places or file}"
             return [*differences, Difference("invalid_file", message, f"run `covey config check {file}` there")]
-        if plan["changed"]:
-            message = f"{file} differs from what runs: {enumerate_some(each['setting'] for each in plan['changed'])}"
+        if plan.changed:
+            message = f"{file} differs from what runs: {enumerate_some(each.setting for each in plan.changed)}"
             # A reload accepts an `enrolment_only` setting too, although it takes effect only at the next enrolment.
-            is_reloadable = all(each["at_once"] or "enrolment_only" in each for each in plan["changed"])
+            is_reloadable = all(each.at_once or each.enrolment_only for each in plan.changed)
             hint = "run `covey reload` there" if is_reloadable else "see `covey reload --plan` there"
             differences.append(Difference("file", message, hint))
         # The plan lists a plugin once per group that it is in. The dict leaves one difference per name.
-        for name, change in {each["name"]: each["change"] for each in plan["plugins"]}.items():
+        for name, change in {each.name: each.change for each in plan.plugins or ()}.items():
             message = f"the plugin {name} has been {change} since it was last loaded"
             differences.append(Difference("plugin", message, "run `covey reload` there", name))
         return differences
@@ -119,22 +121,22 @@ class LocalReporter:
     async def _check_controllers(self) -> list[Difference]:
         if self._local_node.replica is None:
             return []
-        status = await self._call("dcm", "settings_status")
+        status = await self._dcm.settings_status()
         hint = "remove it from the node file, and run `covey reload`"
         differences = [
             Difference("override", f"the node file overrides the cluster's {name}", hint, name)
-            for name in status["overrides"]
+            for name in status.overrides
         ]
-        for name in status["not_installed"]:
+        for name in status.not_installed:
             message = f"the cluster has settings for the controller {name}, which is not installed"
             differences.append(Difference("controllers", message, "install it, and run `covey reload`", name))
-        for plugin in await self._call("dcm", "plugins") if status["controllers"] else ():
-            name = plugin["name"]
-            if plugin["group"] == CONTROLLERS and name in status["controllers"] and plugin["state"] == "failed":
+        for plugin in await self._dcm.plugins() if status.controllers else ():
+            name = plugin.name
+            if plugin.group == CONTROLLERS and name in status.controllers and plugin.state == "failed":
                 message = f"the cluster has settings for the controller {name}, which has failed"
                 differences.append(Difference("controllers", message, f"see `covey plugin why {name}` there", name))
-        if status["pending"]:
-            message = f"the cluster's newest controller settings are not in effect: {status['pending']}"
+        if status.pending:
+            message = f"the cluster's newest controller settings are not in effect: {status.pending}"
             differences.append(Difference("controllers", message, "see `covey log show` there"))
         return differences
 
@@ -142,18 +144,18 @@ class LocalReporter:
         """Return the declared resources that differ, and append to `corrected` those that were restored."""
         if self._local_node.replica is None or check == "skip":
             return []
-        response = await self._call("resources", "declared", fresh=check == "rediscover")
-        corrected += msgspec.convert(response["corrected"], list[Correction])
+        response = await self._resources.declared(fresh=check == "rediscover")
+        corrected += [Correction(each.name, each.at, each.message) for each in response.corrected]
         # Known differences come first, so the limit drops unknown ones first. The line that stands for the omitted ones
         # is then `unknown` only if all of them are.
-        items = sorted(response["items"], key=lambda item: item["state"] == "unknown")
+        items = sorted(response.items, key=lambda item: item.state == "unknown")
         differences = [
             Difference(
                 "resource",
-                f"resources/{item['name']}: {item['message']}",
-                item["hint"],
-                item["name"],
-                "unknown" if item["state"] == "unknown" else "differs",
+                f"resources/{item.name}: {item.message}",
+                item.hint,
+                item.name,
+                "unknown" if item.state == "unknown" else "differs",
             )
             for item in items
         ]
@@ -161,9 +163,6 @@ class LocalReporter:
             message = f"{len(omitted)} more declared resources differ or are unknown"
             differences[MAX_RESOURCES:] = [Difference("resource", message, state=omitted[0].state)]
         return differences
-
-    async def _call(self, service: str, method: str, **arguments: Any) -> Any:
-        return await self._local_node.bus.call(service, method, timeout=CHECK_TIMEOUT_SECONDS, **arguments)
 
 
 def _check_package() -> list[Difference]:

@@ -18,8 +18,8 @@ import msgspec
 
 from .....bus.rpc.retry_delay import RetryDelay
 from .....errors import Busy, CoveyError, NotFound
-from ....interfaces.cluster_file import Change, Origin
-from ....registry.client import read_all
+from ....interfaces.cluster_file import Change, Origin, VersionSummary
+from ....registry.client import read_prefix
 from ....registry.watch import RegistryBatch, RegistryWatch
 from ....resources.model.condition_definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
 from ....resources.timestamps import current_timestamp
@@ -32,7 +32,7 @@ from ...node.cluster_queries import read_value
 from ...node.state import LocalNode
 from ...settings import LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
 from . import versions
-from .versions import CONTENTS_PREFIX, HEAD_KEY, SUMMARIES_PREFIX, UNKNOWN_AUTHOR, Head, Operation, Settings, Summary
+from .versions import CONTENTS_PREFIX, HEAD_KEY, SUMMARIES_PREFIX, UNKNOWN_AUTHOR, Head, Operation, Settings
 
 log = logging.getLogger(__name__)
 
@@ -168,12 +168,12 @@ class SettingsHistory:
 
     # --- reading ----------------------------------------------------------------------------------------------
 
-    async def summaries(self) -> list[Summary]:
+    async def summaries(self) -> list[VersionSummary]:
         """Return the retained versions, oldest first."""
         head, _ = await self._read_head(self._cluster_id())
         # The registry may also hold summaries of versions that are half written, or dropped but not yet deleted.
         retained = {each.version for each in head.versions}
-        stored = [msgspec.convert(item["value"], Summary) for item in await read_all(self._bus, SUMMARIES_PREFIX)]
+        stored = [entry.value_as(VersionSummary) for entry in await read_prefix(self._bus, SUMMARIES_PREFIX)]
         return sorted((each for each in stored if each.version in retained), key=lambda each: each.version)
 
     async def content(self, version: int) -> Settings:
@@ -203,7 +203,7 @@ class SettingsHistory:
         retained = next((each for each in head.versions if each.version == version), None)
         if retained is None:
             return None
-        stored = {item["key"]: item["value"] for item in await read_all(self._bus, f"{CONTENTS_PREFIX}{version}/")}
+        stored = {entry.key: entry.value for entry in await read_prefix(self._bus, f"{CONTENTS_PREFIX}{version}/")}
         keys = retained.registry_keys()[1:]  # The first key is that of the summary.
         return versions.decode_content(stored[key] for key in keys) if stored.keys() >= set(keys) else None
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from ....interfaces.cluster_file import Change
+from ....interfaces.cluster_file import Change, ChangeSummary, VersionSummary
 from ....registry.settings import KIB, MAX_OPERATIONS, MAX_TRANSACTION_BYTES, MIB
 from ....sections.plan import Plan
 
@@ -61,17 +61,6 @@ class Head(msgspec.Struct, frozen=True):
         return {"op": "put", "key": HEAD_KEY, "value": msgspec.to_builtins(self)}
 
 
-class Summary(msgspec.Struct, frozen=True):
-    """Who changed what. `changes` has the section, name and action of the first ones, and `count` covers all."""
-
-    version: int
-    at: str
-    by: str
-    command: str
-    count: int
-    changes: list[dict[str, str]]
-
-
 def differences(before: Settings, after: Settings) -> list[Change]:
     """Return the changes from one state to another. A missing section is empty, and an unreadable one unchanged."""
     plan = Plan()
@@ -111,16 +100,17 @@ def as_stored(value: Any) -> Any:
     return msgspec.json.decode(msgspec.json.encode(value))
 
 
-def summarize(head: Head, at: str, by: str, command: str, changes: Sequence[Change]) -> Summary:
+def summarize(head: Head, at: str, by: str, command: str, changes: Sequence[Change]) -> VersionSummary:
     """Return the summary of the version that follows those of `head`."""
-    listed = [{"section": change.section, "name": change.name, "action": change.action} for change in changes]
+    listed = [ChangeSummary(change.section, change.name, change.action) for change in changes]
     while _size(listed) > MAX_SUMMARY_BYTES:
         del listed[len(listed) * 3 // 4 :]
-    return Summary(head.versions[-1].version + 1 if head.versions else 1, at, by, command, len(changes), listed)
+    version = head.versions[-1].version + 1 if head.versions else 1
+    return VersionSummary(version, at, by, command, len(changes), listed)
 
 
 def append_version(
-    head: Head, summary: Summary, content: Settings, operations: Sequence[Operation]
+    head: Head, summary: VersionSummary, content: Settings, operations: Sequence[Operation]
 ) -> list[list[Operation]]:
     """Return the transactions that add a version. The last one has `operations`, and makes the version visible.
 
