@@ -24,9 +24,11 @@ if TYPE_CHECKING:
     from .components.connection import Connection as Connection
     from .components.connection import connect as connect
     from .components.context import ComponentContext as ComponentContext
+    from .components.features import require_feature as require_feature
     from .components.groups.client import Group as Group
     from .components.groups.client import GroupEvent as GroupEvent
     from .components.groups.client import GroupProposal as GroupProposal
+    from .components.interfaces.health import Finding as Finding
     from .components.interfaces.registry import RegistryEntry as RegistryEntry
     from .components.registry.api import Registry as Registry
     from .components.registry.api import RegistryListing as RegistryListing
@@ -91,6 +93,8 @@ _HOMES: dict[str, str] = {
     "Event": "bus.rpc.subscription",
     **dict.fromkeys(("Connection", "connect"), "components.connection"),
     "ComponentContext": "components.context",
+    "Finding": "components.interfaces.health",
+    "require_feature": "components.features",
     **dict.fromkeys(("SyncConnection", "connect_sync"), "components.blocking"),
     **dict.fromkeys(("Group", "GroupEvent", "GroupProposal"), "components.groups.client"),
     **dict.fromkeys(("Lease", "Lock"), "components.registry.locks.client"),

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
@@ -13,6 +13,17 @@ from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..core.waiting import confirm, yes_option
 from ..resource.condition import read_text
+
+if TYPE_CHECKING:
+    from ...components.failover.interface import (
+        DefinedService,
+        FailoverMethods,
+        Service,
+        ServiceEvent,
+        UndefinedService,
+    )
+
+T = TypeVar("T")
 
 WAIT_TIMEOUT_SECONDS = 600.0
 """Default timeout in seconds of the commands that wait for resources to stop or start."""
@@ -24,32 +35,44 @@ command = CommandGroup(
 )
 
 
-async def _call(session: Session, method: str, **arguments: Any) -> Any:
+async def _call(session: Session, request: Callable[[FailoverMethods], Awaitable[T]]) -> T:
     """Call the component, which has no process until it is first needed."""
+    from ...components.failover.interface import call_failover
+
     try:
-        return await session.call("failover", method, **arguments)
+        return await request(call_failover(session))
     except NoService:
-        await session.call("registry", "status")  # explains a node that is offline
+        await session.registry().status()  # explains a node that is offline
     try:
-        await session.call("dcm", "component_wake", name="failover", wait=session.remaining_seconds * 0.9)
+        await session.dcm().component_wake(name="failover", wait=session.remaining_seconds * 0.9)
     except NoVerb:
         hint = "upgrade it, or run the command on an upgraded node"
         raise LeasesUnavailable("this node runs an older release without leases and failover", hint) from None
     try:
-        return await session.call("failover", method, **arguments)
+        return await request(call_failover(session))
     except NoService:
         raise NotOnline(
             "the failover component is not running on this node", "see `covey plugin why failover`"
         ) from None
 
 
-def _table(rows: list[dict[str, Any]]) -> list[Block]:
-    def reason(row: dict[str, Any]) -> str:
-        outdated = ", ".join(row.get("pending_restart", ()))
-        return row["reason"] or (outdated and f"restart pending for {outdated}")
+def _run(
+    request: Callable[[FailoverMethods], Awaitable[T]], render: Callable[[T], Iterable[Block]], timeout: float = 10.0
+) -> int:
+    return run_query(lambda session: _call(session, request), render, timeout=timeout)
 
-    cells = [[row["name"], row["state"], row["node"], row["failures"], reason(row)] for row in rows]
+
+def _table(services: list[Service]) -> list[Block]:
+    def reason(service: Service) -> str:
+        outdated = ", ".join(service.pending_restart or ())
+        return service.reason or (outdated and f"restart pending for {outdated}")
+
+    cells = [[each.name, each.state, each.node, each.failures, reason(each)] for each in services]
     return [Table(("name", "state", "node", "failures", "reason"), cells, "no services are defined")]
+
+
+def _row(service: Service) -> list[Block]:
+    return _table([service])
 
 
 def _wait_option(until: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
@@ -66,18 +89,29 @@ def define(file: str) -> int:
     """
     text, name = read_text(file), "standard input" if file == "-" else file
 
-    async def apply(session: Session) -> Any:
-        await _call(session, "ping")
-        done = await session.call("dcm", "cluster_apply", text=text, file=name, sections=["failover"])
-        session.warnings += done["warnings"]
-        changes = {row["name"]: f"{row['action']}d" for row in done["changes"]}
-        rows = [row for row in await _call(session, "ls") if row["resources"]]  # an undefined service has none
-        rows = [row for row in rows if row["name"] not in done["kept"].get("failover", ())]
-        return [row | {"change": changes.get(row["name"], "unchanged")} for row in rows]
+    async def apply(session: Session) -> list[DefinedService]:
+        from msgspec.structs import asdict
 
-    def lines(rows: list[dict[str, Any]]) -> list[Block]:
-        terms = "service {name}: {change}; it must stop within {stop_timeout_s:g} s, and its lease is {lease_s:g} s"
-        return [terms.format(**row) for row in rows] or ["the file defines no services"]
+        from ...bus.rpc.interface import ping
+        from ...components.failover.interface import DefinedService
+
+        await _call(session, lambda _: ping(session, "failover"))
+        done = await session.dcm().cluster_apply(text=text, file=name, sections=["failover"])
+        session.warnings += done.warnings or ()
+        changes = {change.name: f"{change.action}d" for change in done.changes}
+        return [
+            DefinedService(**asdict(service), change=changes.get(service.name, "unchanged"))
+            for service in await _call(session, lambda failover: failover.ls())
+            # An undefined service has no resources.
+            if service.resources and service.name not in done.kept.get("failover", ())
+        ]
+
+    def lines(services: list[DefinedService]) -> list[Block]:
+        return [
+            f"service {each.name}: {each.change}; it must stop within {each.stop_timeout_s:g} s, "
+            f"and its lease is {each.lease_s:g} s"
+            for each in services
+        ] or ["the file defines no services"]
 
     return run_query(apply, lines, timeout=60.0)
 
@@ -89,25 +123,25 @@ def undefine(name: str, yes: bool) -> int:
     """Stop a service and remove its definition."""
     confirm(f"Stop and remove the service {name}?", yes)
 
-    def lines(data: dict[str, Any]) -> list[Block]:
-        if data["stopped"]:
+    def lines(service: UndefinedService) -> list[Block]:
+        if service.stopped:
             return [f"service {name}: stopped and removed"]
         return [f"service {name}: removed, but its node is unreachable; see `covey failover why {name}`"]
 
-    return run_query(lambda session: _call(session, "undefine", name=name), lines, timeout=WAIT_TIMEOUT_SECONDS)
+    return _run(lambda failover: failover.undefine(name=name), lines, WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("ls", examples=["covey failover ls"])
 def ls() -> int:
     """List services with their states and nodes."""
-    return run_query(lambda session: _call(session, "ls"), _table)
+    return _run(lambda failover: failover.ls(), _table)
 
 
 @command.subcommand("why", examples=["covey failover why web"])
 @click.argument("name")
 def why(name: str) -> int:
     """Explain where a service runs, or why it does not."""
-    return run_query(lambda session: _call(session, "why", name=name), lambda data: data["explanation"])
+    return _run(lambda failover: failover.why(name=name), lambda service: service.explanation)
 
 
 @command.subcommand("move", examples=["covey failover move web --to n2"])
@@ -116,11 +150,7 @@ def why(name: str) -> int:
 @_wait_option("the service runs there")
 def move(name: str, to: str, wait: bool) -> int:
     """Stop a service and start it on another node."""
-    return run_query(
-        lambda session: _call(session, "move", name=name, to=to, wait=wait),
-        lambda row: _table([row]),
-        timeout=WAIT_TIMEOUT_SECONDS,
-    )
+    return _run(lambda failover: failover.move(name=name, to=to, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("stop", examples=["covey failover stop web"])
@@ -128,11 +158,7 @@ def move(name: str, to: str, wait: bool) -> int:
 @_wait_option("the stop is verified")
 def stop(name: str, wait: bool) -> int:
     """Stop a service, and keep it stopped on all nodes until `start`."""
-    return run_query(
-        lambda session: _call(session, "stop", name=name, wait=wait),
-        lambda row: _table([row]),
-        timeout=WAIT_TIMEOUT_SECONDS,
-    )
+    return _run(lambda failover: failover.stop(name=name, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("start", examples=["covey failover start web"])
@@ -140,11 +166,7 @@ def stop(name: str, wait: bool) -> int:
 @_wait_option("the service runs")
 def start(name: str, wait: bool) -> int:
     """Let a service run again after `stop`."""
-    return run_query(
-        lambda session: _call(session, "start", name=name, wait=wait),
-        lambda row: _table([row]),
-        timeout=WAIT_TIMEOUT_SECONDS,
-    )
+    return _run(lambda failover: failover.start(name=name, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("standby", examples=["covey failover standby n2"])
@@ -155,16 +177,14 @@ def standby(node: str, wait: bool) -> int:
 
     The node stays online and keeps its vote in the registry. A service that no other node can run is stopped.
     """
-    return run_query(
-        lambda session: _call(session, "standby", name=node, wait=wait), _table, timeout=WAIT_TIMEOUT_SECONDS
-    )
+    return _run(lambda failover: failover.standby(name=node, wait=wait), _table, WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("unstandby", examples=["covey failover unstandby n2"])
 @click.argument("node")
 def unstandby(node: str) -> int:
     """Let a node run services again. Only those with `failback` move back to it."""
-    return run_query(lambda session: _call(session, "unstandby", name=node), _table)
+    return _run(lambda failover: failover.unstandby(name=node), _table)
 
 
 @command.subcommand("history", examples=["covey failover history", "covey failover history web"])
@@ -172,11 +192,11 @@ def unstandby(node: str) -> int:
 def history(name: str | None) -> int:
     """List the recent starts, stops, failures, kills and commands of a service, or of all."""
 
-    def table(rows: list[dict[str, Any]]) -> list[Block]:
-        columns = ("at", "service", "node", "event", "detail")
-        return [Table(columns, [[row[column] for column in columns] for row in rows], "nothing has happened yet")]
+    def table(events: list[ServiceEvent]) -> list[Block]:
+        rows = [(each.at, each.service, each.node, each.event, each.detail) for each in events]
+        return [Table(("at", "service", "node", "event", "detail"), rows, "nothing has happened yet")]
 
-    return run_query(lambda session: _call(session, "history", name=name), table)
+    return _run(lambda failover: failover.history(name=name), table)
 
 
 @command.subcommand("pause", examples=["covey failover pause", "covey failover pause web"])
@@ -186,7 +206,7 @@ def pause(name: str | None) -> int:
 
     A paused service keeps running when covey stops, for example for an upgrade. It is not monitored or moved.
     """
-    return run_query(lambda session: _call(session, "pause", name=name), _table, timeout=WAIT_TIMEOUT_SECONDS)
+    return _run(lambda failover: failover.pause(name=name), _table, WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("resume", examples=["covey failover resume", "covey failover resume web"])
@@ -200,10 +220,10 @@ def resume(name: str | None, force: bool) -> int:
     If it has a fence command, its node must report first. The command waits up to a minute for that, and otherwise
     leaves the service paused.
     """
-    options = {"force": True} if force else {}  # An older node lacks the argument.
-    return run_query(
-        lambda session: _call(session, "resume", name=name, **options), _table, timeout=WAIT_TIMEOUT_SECONDS
-    )
+    if force:
+        return _run(lambda failover: failover.resume(name=name, force=True), _table, WAIT_TIMEOUT_SECONDS)
+    # An older node lacks the argument `force`.
+    return _run(lambda failover: failover.resume(name=name), _table, WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("clear", examples=["covey failover clear web", "covey failover clear web --force"])
@@ -214,4 +234,4 @@ def clear(name: str | None, force: bool) -> int:
 
     The service is probed again on all nodes. A requested move is forgotten too.
     """
-    return run_query(lambda session: _call(session, "clear", name=name, force=force), _table)
+    return _run(lambda failover: failover.clear(name=name, force=force), _table)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,6 +12,9 @@ from ...errors import Ambiguous, BackupDamaged, NoService, NotOnline
 from ..core.command_types import standalone_command
 from ..core.output import Block, Table, print_note, print_warning
 from ..core.session import Session, print_local_result, run_query
+
+if TYPE_CHECKING:
+    from ...components.backups.interface import BackupDirectory, NodeReport, ScheduleReport
 
 
 @standalone_command("backups", examples=["covey registry backups", "covey registry backups /var/backups/covey"])
@@ -25,60 +28,52 @@ def backups(directory: Path | None) -> int:
     """
     if directory is None:
         return run_query(_list_schedules, _render_schedules)
-    import msgspec
-
     from ...components.backups.files import list_directory
+    from ...components.backups.interface import BackupDirectory
 
-    files, unreadable = list_directory(directory)
-    data = {"files": msgspec.to_builtins(files), "unreadable": unreadable}
-    return print_local_result(data, _render_directory)
+    return print_local_result(BackupDirectory(*list_directory(directory)), _render_directory)
 
 
-async def _list_schedules(session: Session) -> Any:
+async def _list_schedules(session: Session) -> list[ScheduleReport]:
     from ...components.backups import SCHEDULES_PREFIX
+    from ...components.backups.interface import call_backups
 
-    if not (await session.call("registry", "ls", prefix=SCHEDULES_PREFIX, limit=1))["items"]:
+    if not (await session.registry().ls(prefix=SCHEDULES_PREFIX, limit=1)).items:
         return []
     try:
-        await session.call("dcm", "component_wake", name="backups", wait=session.remaining_seconds / 2)
-        return await session.call("backups", "ls")
+        await session.dcm().component_wake(name="backups", wait=session.remaining_seconds / 2)
+        return await call_backups(session).ls()
     except NoService:
         raise NotOnline("the backup component is not running on this node", "see `covey plugin why backups`") from None
 
 
-def _render_schedules(schedules: list[dict[str, Any]]) -> list[Block]:
+def _render_schedules(schedules: list[ScheduleReport]) -> list[Block]:
     blocks: list[Block] = []
     for schedule in schedules:
-        every, overdue = format_duration(schedule["every_seconds"]), "; OVERDUE" if schedule["overdue"] else ""
+        every, overdue = format_duration(schedule.every_seconds), "; OVERDUE" if schedule.overdue else ""
         blocks += [
             *([""] if blocks else []),
-            f"{schedule['name']}: every {every}, keep {schedule['keep']}, in {schedule['directory']}{overdue}",
-            Table(("node", "age", "files", "newest", "problem"), [_node_row(node) for node in schedule["nodes"]]),
+            f"{schedule.name}: every {every}, keep {schedule.keep}, in {schedule.directory}{overdue}",
+            Table(("node", "age", "files", "newest", "problem"), [_node_row(node) for node in schedule.nodes]),
         ]
     return blocks or ["no backups are scheduled; add a `backups` section to the cluster file"]
 
 
-def _node_row(node: dict[str, Any]) -> list[Any]:
-    if not node["responded"]:
-        return [node["name"], "unknown", None, None, node["error"]]
-    age = None if node["age_seconds"] is None else format_duration(round(node["age_seconds"]))
-    newest = Path(node["files"][0]["file"]).name if node["files"] else None
-    return [node["name"], age, node["count"], newest, node["error"]]
+def _node_row(node: NodeReport) -> list[Any]:
+    if not node.responded:
+        return [node.name, "unknown", None, None, node.error]
+    age = None if node.age_seconds is None else format_duration(round(node.age_seconds))
+    newest = Path(node.files[0].file).name if node.files else None
+    return [node.name, age, node.count, newest, node.error]
 
 
-def _render_directory(data: dict[str, Any]) -> list[Block]:
+def _render_directory(data: BackupDirectory) -> list[Block]:
     rows = [
-        [
-            Path(file["file"]).name,
-            file["cluster_name"],
-            file["revision"],
-            file["keys"],
-            format_quantity(file["bytes"], "By"),
-        ]
-        for file in data["files"]
+        [Path(file.file).name, file.cluster_name, file.revision, file.keys, format_quantity(file.bytes, "By")]
+        for file in data.files
     ]
     table = Table(("file", "cluster", "revision", "keys", "size"), rows, "there are no scheduled backups")
-    return [table, *(f"damaged or unreadable: {path}" for path in data["unreadable"])]
+    return [table, *(f"damaged or unreadable: {path}" for path in data.unreadable)]
 
 
 def read_newest(directory: Path) -> tuple[str, Any]:

@@ -13,13 +13,17 @@ import click
 import msgspec
 
 from ...bus.capture.record import Record
+from ...bus.server.interface import call_broker
 from ...components.dcm.health.probes import stopped_node_findings
 from ...components.dcm.hosting.declaration import contributions_of
 from ...components.dcm.hosting.inspector import run_on_daemon_thread
 from ...components.dcm.hosting.loading import shipped_components
 from ...components.dcm.support.node_report import NodeReport, describe_failure, read_node
 from ...components.dcm.support.settings import NODE_FILE, cluster_file_paths, redact_settings
+from ...components.failover.interface import call_failover
 from ...components.interfaces.dcm import call_dcm
+from ...components.interfaces.plugins import SupportReport
+from ...components.interfaces.registry import call_registry
 from ...errors import Denied, NoService, NotFound, NoVerb, WrongCluster
 from ..config.daemon_view import as_daemon
 from ..core.options import Settings
@@ -73,6 +77,17 @@ SUBSTITUTES = {
 """The commands that replace parts of a node's report for an older release, or for a user who is not an admin."""
 
 
+class _Caller:
+    """Makes each call in a session of its own, which limits its duration."""
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+
+    async def call(self, service: str, verb: str, /, *arguments: Any, **keywords: Any) -> Any:
+        session = await self._connections.session(True, CALL_TIMEOUT_SECONDS)
+        return await session.call(service, verb, *arguments, **keywords)
+
+
 class Collector:
     """Collects through the local daemon, and from the local files whatever that daemon does not provide."""
 
@@ -82,6 +97,7 @@ class Collector:
         self._root = root
         self._node_file = node_file
         self._connections = Connections(settings)
+        self._bus = _Caller(self._connections)
         self._timeout = settings.timeout_or(DEFAULT_TIMEOUT_SECONDS)
         self._probe_timeout = min(PROBE_TIMEOUT_SECONDS, self._timeout / 3)
         self._deadline = 0.0
@@ -118,15 +134,15 @@ class Collector:
     async def _collect_from_daemon(self, session: Session) -> None:
         own = session.bus.node
         self._own_number, self._names = own.number, {own.number: own.name}
-        local = await self._attempt("nodes/*/", partial(self._call, None, "dcm", "local"), self._probe_timeout)
-        self._names |= {int(number): node["name"] for number, node in (local["nodes"] if local else {}).items()}
+        local = await self._attempt("nodes/*/", call_dcm(self._bus).local, self._probe_timeout)
+        self._names |= {number: node["name"] for number, node in (local.nodes if local else {}).items()}
         self._bundle.redactor.allow([own.cluster_name, *self._names.values()])
         await asyncio.gather(
             *map(self._collect_node, self._names),
             *(self._add(f"cluster/{_file_name(path)}", partial(self._query, path)) for path in CLUSTER_COMMANDS),
             self._add("cluster/cluster-file.json", self._cluster_file),
-            self._add("cluster/failover-ls.json", partial(self._failover, "ls")),
-            self._add("cluster/failover-history.json", partial(self._failover, "history")),
+            self._add("cluster/failover-ls.json", partial(_from_failover, call_failover(self._bus).ls)),
+            self._add("cluster/failover-history.json", partial(_from_failover, call_failover(self._bus).history)),
             self._collect_app_values(),
         )
         if unknown := sorted(self._names.keys() - self._known_options - {own.number}):
@@ -138,12 +154,13 @@ class Collector:
 
     async def _collect_node(self, number: int) -> None:
         directory, target = self._directory(number), None if number == self._own_number else number
-        if await self._attempt(directory, partial(self._call, target, "bus", "status"), self._probe_timeout) is None:
+        broker = call_broker(self._bus, node=target)
+        if await self._attempt(directory, broker.status, self._probe_timeout) is None:
             return
         async with self._slots:
             # The traffic comes first, before the other requests displace some of it.
             limit = traffic.MAX_RECORDS // len(self._names)
-            read = partial(traffic.read_headers, partial(self._call, target, "bus"), number, limit)
+            read = partial(traffic.read_headers, broker, number, limit)
             self._traffic[number] = await self._attempt(f"traffic.pcapng, node {number}", read) or []
             await asyncio.gather(
                 self._collect_report(directory, target),
@@ -154,12 +171,11 @@ class Collector:
             )
 
     async def _collect_report(self, directory: str, target: int | None) -> None:
-        async def fetch() -> NodeReport:
+        async def fetch() -> SupportReport:
             try:
-                report = await self._call(target, "dcm", "support_report", output=self._bundle.includes_output)
+                return await call_dcm(self._bus, node=target).support_report(output=self._bundle.includes_output)
             except NoVerb:
                 raise NoVerb("the node runs an older release, which does not provide it") from None
-            return msgspec.convert(report, NodeReport)
 
         # These are read from every node, because the cluster's status and the logs of other nodes may quote them.
         partial_name = f"{directory}config-partial.json"
@@ -209,7 +225,7 @@ class Collector:
         if "config.json" not in report.files:
             self._bundle.not_searched_for.append("values in this node's file")
 
-    def _add_report(self, directory: str, report: NodeReport) -> None:
+    def _add_report(self, directory: str, report: NodeReport | SupportReport) -> None:
         for name, content in report.files.items():
             self._bundle.add(directory + Path(name).name, content)
         for name, reason in report.missing.items():
@@ -224,16 +240,14 @@ class Collector:
         async def read() -> bool:
             after, size = "", 0
             while len(values) < MAX_APP_KEYS and size < MAX_APP_BYTES:
-                page = await self._call(
-                    None, "registry", "ls", prefix="/app/", consistency="stale", after=after, limit=500
-                )
-                if not page["items"]:
+                page = await call_registry(self._bus).ls(prefix="/app/", consistency="stale", after=after, limit=500)
+                if not page.items:
                     return True
-                for item in page["items"]:
-                    size += len(msgspec.msgpack.encode(item["value"]))
+                for item in page.items:
+                    size += len(msgspec.msgpack.encode(item.value))
                     if size < MAX_APP_BYTES:
-                        values[item["key"]] = item["value"]
-                after = page["items"][-1]["key"]
+                        values[item.key] = item.value
+                after = page.items[-1].key
             raise NotFound(
                 f"only the first {len(values)} keys were read, because of the limit on their number and size"
             )
@@ -249,7 +263,7 @@ class Collector:
             bundle.not_searched_for.append(f"values under /app/ ({bundle.redactor.clean(bundle.missing.pop(name))})")
 
     async def _cluster_file(self) -> Any:
-        dcm = call_dcm((await self._connections.session(True, CALL_TIMEOUT_SECONDS)).bus, timeout=CALL_TIMEOUT_SECONDS)
+        dcm = call_dcm(self._bus)
         try:
             components = await dcm.contributions()
         except NoVerb:  # The daemon has not been restarted since the upgrade.
@@ -258,28 +272,17 @@ class Collector:
 
     async def _component_settings(self, target: int | None) -> Any:
         """Return the part of a node's settings that its components get."""
-        local = await self._call(target, "dcm", "local")
-        if local.get("options_withheld"):
+        local = await call_dcm(self._bus, node=target).local()
+        if local.options_withheld:
             raise Denied("the options of plugins need the admin role")
-        settings = local["settings"]
+        settings = local.settings
         sections = {name: settings[name] for name in ("liveness", "controllers", "components") if name in settings}
         return redact_settings(sections, NODE_FILE, self._bundle.redactor)
-
-    async def _failover(self, method: str) -> Any:
-        """Call the component directly, because `covey failover` would start it."""
-        try:
-            return await self._call(None, "failover", method)
-        except NoService:
-            raise NoService("failover is not running on this node, which is normal if no service is defined") from None
 
     async def _query(self, path: str, node: int | None = None, **parameters: str) -> Any:
         """Return what a command prints with `-o json`."""
         parameters |= {} if node is None else {"node": str(node)}
         return await run_command(self._connections, True, self._root, path, parameters)
-
-    async def _call(self, node: int | None, service: str, method: str, **arguments: Any) -> Any:
-        session = await self._connections.session(True, CALL_TIMEOUT_SECONDS)
-        return await session.call(service, method, node=node, **arguments)
 
     async def _add(self, name: str, fetch: Callable[[], Awaitable[Any]]) -> None:
         if (content := await self._attempt(name, fetch)) is not None:
@@ -296,6 +299,14 @@ class Collector:
 
     def _directory(self, number: int | None) -> str:
         return f"nodes/{number or 'local'}/"
+
+
+async def _from_failover(method: Callable[[], Awaitable[object]]) -> Any:
+    """Call the component directly, because `covey failover` would start it."""
+    try:
+        return to_plain(await method())
+    except NoService:
+        raise NoService("failover is not running on this node, which is normal if no service is defined") from None
 
 
 def _file_name(command: str) -> str:

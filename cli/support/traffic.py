@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import tempfile
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+
+from msgspec.structs import replace
 
 from ...bus.capture.capture_file import Segments
 from ...bus.capture.record import Record
+from ...bus.server.interface import BrokerMethods
 
 RECENT_SECONDS = 3600.0
 
@@ -17,16 +19,16 @@ MAX_RECORDS = 200_000
 """Messages in a bundle. Each node has an equal share, for its newest messages."""
 
 
-async def read_headers(call: Callable[..., Awaitable[Any]], node: int, limit: int) -> list[Record]:
-    """Return up to `limit` of a node's newest messages. `call` calls a method of its broker."""
-    tap = (await call("tap_attach", last=RECENT_SECONDS))["tap"]
+async def read_headers(broker: BrokerMethods, node: int, limit: int) -> list[Record]:
+    """Return up to `limit` of a node's newest messages."""
+    tap = (await broker.tap_attach(last=RECENT_SECONDS)).tap
     records: deque[Record] = deque(maxlen=limit)
     while True:
-        batch = await call("tap_next", tap=tap)
-        records.extend(Record(**{**fields, "node": node}) for fields in batch["records"])
-        if not batch["counters"]["past"]:
+        batch = await broker.tap_next(tap=tap)
+        records.extend(replace(record, node=node) for record in batch.records)
+        if not batch.counters.past:
             break
-    await call("tap_detach", tap=tap)
+    await broker.tap_detach(tap=tap)
     return list(records)
 
 

@@ -32,6 +32,13 @@ class BackupFile(Result, frozen=True):
     bytes: int
 
 
+class BackupDirectory(Result, frozen=True):
+    """The backups in a directory, and the paths of those whose headers cannot be read."""
+
+    files: list[BackupFile]
+    unreadable: list[str]
+
+
 class NodeReport(Result, frozen=True):
     """What one writer has for a schedule.
 

@@ -13,7 +13,6 @@ from pydantic import AfterValidator, BaseModel, Field
 from ...config.fields.quantities import format_seconds
 from ...config.loading.error_messages import validation_error
 from ...config.loading.findings import quoted
-from ..features import require_feature
 from . import SCHEDULES_PREFIX
 from .files import call_detached, check_directory
 from .interface import Schedule
@@ -72,7 +71,7 @@ class BackupSection(covey.Section):
             draft.error((), f"there would be {len(draft.after)} schedules; the limit is {MAX_SCHEDULES}")
             return
         try:
-            await require_feature(self._context.bus, "backups", "the section `backups`")
+            await covey.require_feature(self._context.bus, "backups", "the section `backups`")
         except covey.Refused as error:
             draft.error((), error.message, error.hint)
         local = await self._context.refresh()

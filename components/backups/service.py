@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import covey
-import msgspec
 
-from ..registry.client import read_all
 from . import SCHEDULES_PREFIX
-from .interface import NodeReport, Schedule, ScheduleReport
+from .interface import NodeReport, Schedule, ScheduleReport, call_backups
 from .policy import check_schedule, choose_writers, summarize
 from .section import BackupSection
 from .writer import Writer
@@ -41,41 +38,40 @@ class BackupService:
                     running[name] = tasks.create_task(self._writers[name].run())
 
     @covey.verb()
-    async def ls(self) -> Any:
+    async def ls(self) -> list[ScheduleReport]:
         """Return each schedule with the age of its newest verified backup, and what each of its writers has."""
-        return msgspec.to_builtins(await self._collect_reports())
+        return await self._collect_reports()
 
     @covey.verb()
-    async def findings(self) -> Any:
+    async def findings(self) -> list[covey.Finding]:
         """Return the findings for `covey doctor`."""
         reports = await self._collect_reports()
-        return msgspec.to_builtins([finding for report in reports for finding in check_schedule(report)])
+        return [finding for report in reports for finding in check_schedule(report)]
 
     @covey.verb(covey.Role.COMPONENT)
-    async def report(self, *, name: str, directory: str) -> Any:
+    async def report(self, *, name: str, directory: str) -> NodeReport:
         """Return what this node has for a schedule."""
         writer, local = self._writers.get(name), self._context.local
         if writer is None or writer.schedule.directory != directory:  # The watch has yet to deliver the change.
-            return msgspec.to_builtins(NodeReport(local.node, local.node_name))
-        return msgspec.to_builtins(await writer.report())
+            return NodeReport(local.node, local.node_name)
+        return await writer.report()
 
     async def _collect_reports(self) -> list[ScheduleReport]:
         bus, local = self._context.bus, await self._context.refresh()
 
         async def query(number: int, name: str, schedule: Schedule) -> NodeReport:
+            peer = call_backups(bus, node=number, timeout=REPORT_TIMEOUT_SECONDS)
             try:
-                arguments: dict[str, Any] = {"name": name, "directory": schedule.directory}
-                response = await bus.call(SERVICE, "report", node=number, timeout=REPORT_TIMEOUT_SECONDS, **arguments)
+                return await peer.report(name=name, directory=schedule.directory)
             except covey.CoveyError as error:
                 return NodeReport(number, local.nodes[number]["name"], responded=False, error=error.message)
-            return msgspec.convert(response, NodeReport)
 
-        async def collect(item: dict[str, Any]) -> ScheduleReport:
-            name, schedule = item["key"].removeprefix(SCHEDULES_PREFIX), msgspec.convert(item["value"], Schedule)
+        async def collect(entry: covey.RegistryEntry) -> ScheduleReport:
+            name, schedule = entry.key.removeprefix(SCHEDULES_PREFIX), entry.value_as(Schedule)
             writers = choose_writers(local.nodes, local.servers)
             return summarize(name, schedule, await asyncio.gather(*(query(each, name, schedule) for each in writers)))
 
-        return await asyncio.gather(*map(collect, await read_all(bus, SCHEDULES_PREFIX)))
+        return await asyncio.gather(*map(collect, await bus.registry.ls(SCHEDULES_PREFIX)))
 
 
 async def main(context: covey.ComponentContext) -> None:

@@ -18,6 +18,7 @@ import covey
 from ...bus import wall_clock
 from ...bus.rpc.wakeups import Signal
 from ...errors import BackupDamaged, Busy, CoveyError
+from ..interfaces.registry import call_registry
 from ..registry import administration
 from ..resources.timestamps import current_timestamp
 from .files import Series, call_detached, check_directory
@@ -156,7 +157,7 @@ class Writer:
             return False
         # A restore changes the node keys in the registry, so the backups from before it are not enough.
         if self._generation is None:
-            incarnation = (await self._context.bus.call("registry", "status"))["incarnation"]
+            incarnation = (await call_registry(self._context.bus).status()).incarnation
             self._generation = incarnation[0] if incarnation else None
         return self._generation not in (None, self._verified.file.incarnation[0])
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import covey
 from msgspec.structs import replace
 
+from ..interfaces.registry import call_registry
 from .fence import fence
 from .guard_link import GuardLink
 from .history import History
@@ -156,7 +157,7 @@ class Agent:
         definition = shared.mirror.situation(self.name).definition
         ttl, margin = definition.ttl, definition.margin
         if lease is not None:  # it keeps its length, even if the definition has changed since
-            ttl = (await shared.bus.call("registry", "lease_ttl", lease=lease))["ttl"]
+            ttl = (await call_registry(shared.bus).lease_ttl(lease=lease)).ttl
             margin = margin if margin < ttl * 2 / 3 else ttl * 0.65
         lock = shared.bus.lock(
             LOCKS + self.name,

@@ -5,8 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator, Sequence
 from datetime import UTC, datetime
-from typing import Any
 
+import covey
+
+from ..interfaces.health import Severity
+from .interface import Service, ServiceResource
 from .messages import VERSION, Hazard, SlowStart, Status, Wait
 from .placement import ACTIVITY, Situation
 from .settings import compare_settings
@@ -19,9 +22,6 @@ WITNESS_HINT = (
 RETRY_NOTE = "a class or resource that was only just defined takes a few seconds to be found"
 
 OLD_RELEASE = Hazard("unprotected", "its older release neither verifies a stop nor kills", "upgrade that node")
-
-Finding = tuple[str, str, str, str]
-"""The code, severity, message and hint of a problem."""
 
 
 def _owner_phase(situation: Situation) -> str:
@@ -143,26 +143,26 @@ def _summarize_stopped(situation: Situation) -> tuple[str, str, str]:
     return "stopped", "", "an operator stopped it"
 
 
-def row(situation: Situation) -> dict[str, Any]:
+def row(situation: Situation) -> Service:
     """Return a service's entry in the listing."""
     definition, (state, node, reason) = situation.definition, summary(situation)
     status = situation.status(node)
-    return {
-        "name": situation.name,
-        "state": state,
-        "node": node or None,
-        "reason": reason,
-        "paused": situation.state.paused,
-        "paused_for": situation.state.paused_for or None,
-        "failures": status.failures if status else 0,
-        "token": situation.state.token if situation.state.active else None,
-        "nodes": list(definition.nodes),
-        "resources": [{"class": ref.cls, "key": ref.key} for ref in definition.resources],
-        "lease_s": definition.ttl,
-        "stop_timeout_s": definition.stop_timeout,
-        "enabled": not situation.state.stopped,
-        "pending_restart": list(status.outdated) if status else [],
-    }
+    return Service(
+        name=situation.name,
+        state=state,
+        node=node or None,
+        reason=reason,
+        paused=situation.state.paused,
+        paused_for=situation.state.paused_for or None,
+        failures=status.failures if status else 0,
+        token=situation.state.token if situation.state.active else None,
+        nodes=list(definition.nodes),
+        resources=[ServiceResource(ref.cls, ref.key) for ref in definition.resources],
+        lease_s=definition.ttl,
+        stop_timeout_s=definition.stop_timeout,
+        enabled=not situation.state.stopped,
+        pending_restart=list(status.outdated) if status else [],
+    )
 
 
 def sentences(
@@ -199,8 +199,8 @@ def sentences(
         if state != "unknown" and _lost(situation):
             yield f"If you are sure that it is not running on {situation.state.owner}, run `{_force(name)}`."
     if situation.defined:
-        for _, _, message, hint in _warnings(situation, node):
-            yield f"Warning: {message}; {hint}."
+        for finding in _warnings(situation, node):
+            yield f"Warning: {finding.message}; {finding.hint}."
         yield from _prospects(situation, node, nodes, essential, absent_servers)
 
 
@@ -308,7 +308,7 @@ def _force(name: str) -> str:
     return f"covey failover clear {name} --force"
 
 
-def _warnings(situation: Situation, owner: str) -> Iterator[Finding]:
+def _warnings(situation: Situation, owner: str) -> Iterator[covey.Finding]:
     """Yield what is unsafe about a service that may be working well, once for all nodes that agree."""
     name, definition = situation.name, situation.definition
     nodes_by_hazard: dict[Hazard, list[str]] = {}
@@ -323,69 +323,77 @@ def _warnings(situation: Situation, owner: str) -> Iterator[Finding]:
                 nodes_by_hazard.setdefault(hazard, []).append(node)
     for hazard, nodes in nodes_by_hazard.items():
         code = "doctor.failover_unprotected" if hazard.kind == "unprotected" else "doctor.failover_unsafe"
-        severity = "error" if hazard.kind == "invalid" else "warning"
-        yield code, severity, f"the service {name} on {', '.join(nodes)}: {hazard.message}", hazard.hint
+        severity: Severity = "error" if hazard.kind == "invalid" else "warning"
+        yield covey.Finding(
+            code, severity, None, f"the service {name} on {', '.join(nodes)}: {hazard.message}", hazard.hint
+        )
     if (status := situation.status(owner)) and status.outdated:
         message = f"the service {name} runs on {owner} with earlier settings of {', '.join(status.outdated)}"
-        yield "doctor.failover_pending_restart", "warning", message, restart_hint(name)
+        yield covey.Finding("doctor.failover_pending_restart", "warning", None, message, restart_hint(name))
 
 
 def findings(
     situation: Situation, essential: Collection[str] | None, absent_servers: Sequence[str] = ()
-) -> Iterator[Finding]:
+) -> Iterator[covey.Finding]:
     """Yield the problems of a service."""
     name, definition, (state, node, reason) = situation.name, situation.definition, summary(situation)
     see_why = f"see `covey failover why {name}`"
     if state == "blocked":
         hint = f"stop its resources on {node}, then run `covey failover clear {name}`"
-        yield "doctor.failover_blocked", "error", f"the service {name} is blocked: {reason}", hint
+        yield covey.Finding("doctor.failover_blocked", "error", None, f"the service {name} is blocked: {reason}", hint)
     elif state == "paused":
         message = f"the service {name} is paused, so nothing monitors or moves it"
-        yield "doctor.failover_paused", "warning", message, f"run `covey failover resume {name}`"
+        yield covey.Finding("doctor.failover_paused", "warning", None, message, f"run `covey failover resume {name}`")
     elif not situation.defined or (situation.state.stopped and state == "unknown"):
-        yield "doctor.failover_degraded", "warning", f"the service {name} may still be active: {reason}", see_why
+        yield covey.Finding(
+            "doctor.failover_degraded", "warning", None, f"the service {name} may still be active: {reason}", see_why
+        )
     elif situation.state.stopped:
         message = f"the service {name} was stopped by an operator"
-        yield "doctor.failover_stopped", "warning", message, f"run `covey failover start {name}`"
+        yield covey.Finding("doctor.failover_stopped", "warning", None, message, f"run `covey failover start {name}`")
     elif state in ("stopped", "waiting", "unknown", "failing"):
-        severity = "error" if state == "stopped" or _lost(situation) else "warning"
+        severity: Severity = "error" if state == "stopped" or _lost(situation) else "warning"
         is_missing = any(status.missing for status in map(situation.status, situation.members) if status)
         hint = f"{see_why}; {RETRY_NOTE}" if is_missing else see_why
-        yield "doctor.failover_down", severity, f"the service {name} may not be running: {reason}", hint
+        yield covey.Finding(
+            "doctor.failover_down", severity, None, f"the service {name} may not be running: {reason}", hint
+        )
     else:
         yield from _takeover_findings(situation, node, essential or (), absent_servers)
     if note := old_terms(situation):
-        yield "doctor.failover_degraded", "warning", f"the service {note}", new_terms_hint(name)
+        yield covey.Finding("doctor.failover_degraded", "warning", None, f"the service {note}", new_terms_hint(name))
     if situation.defined:
         yield from _warnings(situation, node)
     for other in sorted(situation.members):
         status = situation.status(other)
         if status is not None and (status.failed or status.failures) and state != "stopped":
             message = f"the service {name} failed on {other}: {status.failed or status.problem}"
-            yield "doctor.failover_degraded", "warning", message, f"fix it, then run `covey failover clear {name}`"
+            yield covey.Finding(
+                "doctor.failover_degraded", "warning", None, message, f"fix it, then run `covey failover clear {name}`"
+            )
         if status is not None and status.stop_seconds > definition.stop_timeout:
             took = f"took {status.stop_seconds:g} s to stop on {other}"
             message = f"the service {name} {took}, but its stop_timeout is {definition.stop_timeout:g} s"
             outcome = "is killed in a partition" if definition.kill else "may outlive its lease"
-            yield "doctor.failover_slow_stop", "warning", message, f"raise stop_timeout, or it {outcome}"
+            yield covey.Finding(
+                "doctor.failover_slow_stop", "warning", None, message, f"raise stop_timeout, or it {outcome}"
+            )
 
 
 def _takeover_findings(
     situation: Situation, owner: str, essential: Collection[str], absent_servers: Sequence[str]
-) -> Iterator[Finding]:
+) -> Iterator[covey.Finding]:
     name, code = situation.name, "doctor.failover_degraded"
     if len(situation.definition.nodes or situation.members) < 2:
         return
     if owner in essential:
         message = f"no node can take over the service {name} if {owner} is lost, since the registry needs {owner}"
-        yield code, "warning", message, majority_hint(absent_servers)
+        yield covey.Finding(code, "warning", None, message, majority_hint(absent_servers))
     if not set(situation.ranking) - {owner}:
-        yield code, "warning", f"no other node can take over the service {name}", f"see `covey failover why {name}`"
+        yield covey.Finding(
+            code, "warning", None, f"no other node can take over the service {name}", f"see `covey failover why {name}`"
+        )
     for node in situation.ranking:
         for hazard in _takeover_hazards(situation, node, owner):
-            yield (
-                code,
-                "warning",
-                f"{node} may be unable to take over the service {name}: {hazard.message}",
-                hazard.hint,
-            )
+            message = f"{node} may be unable to take over the service {name}: {hazard.message}"
+            yield covey.Finding(code, "warning", None, message, hazard.hint)

@@ -10,7 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import covey
+import msgspec
 
+from ..interfaces.resources import call_resources
 from .messages import Definition, Digests, Hazard, ResourceRef, Status
 from .processes import cgroup_root, delegated_cgroup
 from .resources import is_address, is_delegated, is_unit, narrow_source, observe_unit, observed_hazards
@@ -57,11 +59,9 @@ async def inspect_settings(context: covey.ComponentContext, definition: Definiti
 
     async def inspect(ref: ResourceRef) -> None:
         with suppress(covey.CoveyError):  # The guard's probe reports a resource that is missing.
-            description = await bus.call("resources", "class", cls=ref.cls, here=True)
-            row = await bus.call(
-                "resources", "show", cls=ref.cls, key=ref.key, of_node=node, timeout=SHOW_TIMEOUT_SECONDS
-            )
-            digests[str(ref)] = digest_settings(ref, description, row["attributes"])
+            description = await call_resources(bus).class_(cls=ref.cls, here=True)
+            row = await call_resources(bus, timeout=SHOW_TIMEOUT_SECONDS).show(cls=ref.cls, key=ref.key, of_node=node)
+            digests[str(ref)] = digest_settings(ref, msgspec.to_builtins(description), row.attributes)
 
     await asyncio.gather(*(inspect(ref) for ref in definition.resources if not is_unit(ref)))
     return digests

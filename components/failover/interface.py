@@ -44,6 +44,12 @@ class ExplainedService(Service, frozen=True, kw_only=True):
     explanation: list[str]
 
 
+class DefinedService(Service, frozen=True, kw_only=True):
+    """A service, and what `covey failover define` has done to it."""
+
+    change: Annotated[str, one_of("created", "updated", "unchanged")]
+
+
 class UndefinedService(Result, frozen=True):
     """A removed service. Unless it is `stopped`, a node that does not report may still run it."""
 

@@ -16,10 +16,9 @@ from .agent import Agent, Shared
 from .guard_link import GuardLink
 from .hazards import HostFacts, collect_hazards
 from .history import History, describe_change
-from .messages import MEMBERS, Member, Status
+from .messages import MEMBERS, VERSION, VERSIONS, Member, Status
 from .mirror import RETRY, Mirror
 from .planner import Planner
-from .versions import advertise_version
 
 log = logging.getLogger(__name__)
 
@@ -204,6 +203,13 @@ class Manager:
         if first:
             self.changed()
 
+    async def _advertise_version(self) -> None:
+        key, registry = VERSIONS + self._shared.me, self._context.bus.registry
+        with suppress(covey.NotFound):
+            if (await registry.get(key)).value == VERSION:
+                return
+        await registry.put(key, VERSION)
+
     async def _report(self) -> None:
         """Publish this node's statuses under a lease."""
         published, advertised, retry = None, False, covey.RetryDelay(*RETRY)
@@ -218,7 +224,7 @@ class Manager:
                     await self._lease.put(MEMBERS + self._shared.me, msgspec.to_builtins(member))
                     published = member
                 if not advertised:
-                    await advertise_version(self._context.bus, self._shared.me)
+                    await self._advertise_version()
                     advertised = True
             except covey.CoveyError as error:
                 log.debug("cannot publish this node's report: %s", error)

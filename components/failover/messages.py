@@ -22,7 +22,7 @@ STANDBY = PREFIX + "standby/"
 HISTORY = "/failover-history/"
 """A list of `Event` for each service. This prefix and the next are outside `PREFIX`, which every node watches."""
 VERSIONS = "/failover-versions/"
-"""The `VERSION` with which each node last took part in failover."""
+"""The `VERSION` with which each node last took part in failover. Only release 0.3.0 reads it."""
 LOCKS = "failover."
 """Prefix of the services' lock names."""
 

@@ -9,7 +9,11 @@ from typing import Any, TypeVar
 import covey
 import msgspec
 
-from .messages import LOCKS, MEMBERS, PREFIX, SERVICES, STANDBY, STATES, Definition, Member, ResourceRef, State
+from ..interfaces.dcm import call_dcm
+from ..interfaces.health import ClusterStatus, NodeStatus
+from ..interfaces.registry import Comparison, Operation, call_registry
+from . import FEATURE
+from .messages import LOCKS, MEMBERS, PREFIX, SERVICES, STANDBY, STATES, VERSION, Definition, Member, ResourceRef, State
 from .placement import Situation
 
 log = logging.getLogger(__name__)
@@ -42,7 +46,7 @@ class Mirror:
         self.members: dict[str, Member] = {}
         self.holders: dict[str, covey.LockHolder] = {}
         self.standby: dict[str, dict[str, Any]] = {}
-        self.nodes: dict[str, dict[str, Any]] = {}
+        self.nodes: dict[str, NodeStatus] = {}
         self.essential: frozenset[str] | None = None
         self.absent_servers: tuple[str, ...] = ()
         self._revisions: dict[str, int] = {}
@@ -59,23 +63,23 @@ class Mirror:
         self.holders = holders
         return self
 
-    async def load_cluster(self) -> dict[str, Any]:
+    async def load_cluster(self) -> ClusterStatus:
         """Read the nodes and the registry servers, and return the cluster's status."""
-        status: dict[str, Any] = await self._bus.call("dcm", "cluster_status")
-        self.nodes = {node["name"]: node for node in status["nodes"]}
-        online = {node["number"] for node in status["nodes"] if node["state"] != "offline"}
-        voters = [server for server in status["registry"]["servers"] if server["voter"]]
-        working = {server["number"] for server in voters if server["state"] in ("primary", "follower")} & online
-        essential = [name for name, node in self.nodes.items() if 2 * len(working - {node["number"]}) <= len(voters)]
+        status = await call_dcm(self._bus).cluster_status()
+        self.nodes = {node.name: node for node in status.nodes}
+        online = {node.number for node in status.nodes if node.state != "offline"}
+        voters = [server for server in status.registry.servers if server.voter]
+        working = {server.number for server in voters if server.state in ("primary", "follower")} & online
+        essential = [name for name, node in self.nodes.items() if 2 * len(working - {node.number}) <= len(voters)]
         self.essential = frozenset(essential) if 2 * len(working) > len(voters) else None
-        absent = {server["number"] for server in voters} - working
-        self.absent_servers = tuple(name for name, node in self.nodes.items() if node["number"] in absent)
+        absent = {server.number for server in voters} - working
+        self.absent_servers = tuple(name for name, node in self.nodes.items() if node.number in absent)
         return status
 
     @property
     def online(self) -> tuple[str, ...]:
         """The nodes that were online at the last `load_cluster`."""
-        return tuple(name for name, node in self.nodes.items() if node["state"] == "online")
+        return tuple(name for name, node in self.nodes.items() if node.state == "online")
 
     async def follow(self, changed: Callable[[], None]) -> None:
         """Apply changes until cancelled."""
@@ -144,11 +148,17 @@ class Mirror:
 
     async def write(self, name: str, state: State, compare: Sequence[dict[str, Any]]) -> bool:
         """Replace a service's state if the comparisons hold. That of an undefined one is deleted once it can be."""
-        operation: dict[str, Any] = {"op": "put", "key": STATES + name, "value": msgspec.to_builtins(state)}
+        operation = Operation("put", STATES + name, msgspec.to_builtins(state))
         if name not in self.definitions and not (state.active or state.blocked):
-            operation = {"op": "delete", "key": STATES + name}
-        done = await self._bus.call("registry", "txn", compare=list(compare), then=[operation], timeout=3.0)
-        return bool(done["succeeded"])
+            operation = Operation("delete", STATES + name)
+        comparisons = tuple(Comparison(**comparison) for comparison in compare)
+        return (await call_registry(self._bus, timeout=3.0).txn(compare=comparisons, then=(operation,))).succeeded
+
+    async def require_current_version(self, subject: str) -> None:
+        """Raise Refused unless every node that may take part in failover understands the current registry values."""
+        # A member reports the version of its guard, which may have outlived an upgrade of the daemon.
+        known = {node: member.version >= VERSION for node, member in self.members.items()}
+        await covey.require_feature(self._bus, FEATURE, subject, component="failover", known=known)
 
     def _clear(self) -> None:
         self.definitions, self.states, self.members, self.standby, self._revisions = {}, {}, {}, {}, {}

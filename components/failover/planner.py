@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
-from typing import Any
 
 import covey
 
+from ...controllers.schema.queries import ControllerSummary
+from ..interfaces.dcm import call_dcm
+from ..interfaces.resources import call_resources
 from .hazards import HostFacts, inspect_host
 from .messages import Definition, Plan, ResourceRef, Source, Wait
 from .mirror import Mirror
@@ -21,10 +23,10 @@ REFRESH_TIMEOUT_SECONDS = 2.0
 """How long a takeover waits for the current settings, before it uses those of a few seconds ago."""
 
 
-def _awaited(definition: Definition, controllers: list[dict[str, Any]]) -> str:
+def _awaited(definition: Definition, controllers: list[ControllerSummary]) -> str:
     """Return what a service waits for, or "". A controller that is starting may yet provide a class that it lacks."""
-    starting = [each["name"] for each in controllers if each["state"] == "starting"]
-    provided = {cls for each in controllers if each["state"] != "starting" for cls in each["classes"]}
+    starting = [each.name for each in controllers if each.state == "starting"]
+    provided = {cls for each in controllers if each.state != "starting" for cls in each.classes}
     if not starting or provided.issuperset(ref.cls for ref in definition.resources + definition.watched):
         return ""
     return f"the controller{'s' * (len(starting) > 1)} {', '.join(starting)} to start"
@@ -74,8 +76,8 @@ class Planner:
         await self._await_new_settings()
         if (await self._context.refresh()).node_name != self._node:
             raise NodeRenamed(self._node)
-        online = (await self._mirror.load_cluster())["node_state"] == "online"
-        controllers = await self._context.bus.call("resources", "controllers")
+        online = (await self._mirror.load_cluster()).node_state == "online"
+        controllers = await call_resources(self._context.bus).controllers()
         waits = {}
         for name, definition in due.items():
             subject = _awaited(definition, controllers) if online else "the node to come online"
@@ -106,7 +108,7 @@ class Planner:
             self._wait_for_controllers_until = covey.lease_clock() + CONTROLLERS_TIMEOUT_SECONDS
             self._wait_ends_at = time.time() + CONTROLLERS_TIMEOUT_SECONDS
             with suppress(covey.CoveyError):  # The periodic update corrects a plan that was made too early.
-                await self._context.bus.call("dcm", "controllers_catch_up", timeout=CONTROLLERS_TIMEOUT_SECONDS)
+                await call_dcm(self._context.bus, timeout=CONTROLLERS_TIMEOUT_SECONDS).controllers_catch_up()
 
     async def _plan(self, name: str) -> None:
         async with self._lock:

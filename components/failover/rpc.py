@@ -10,11 +10,15 @@ from typing import Any
 
 import covey
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
+from ..interfaces.dcm import call_dcm
+from ..interfaces.registry import call_registry
+from ..interfaces.resources import call_resources
 from . import explain
 from .hazards import collect_hazards, inspect_host, inspect_settings, inspect_units
 from .history import append_event, new_event, read_history
+from .interface import Dependent, ExplainedService, Inspection, Service, ServiceEvent, UndefinedService, call_failover
 from .messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, State, Status
 from .mirror import Mirror
 from .placement import Situation
@@ -22,7 +26,6 @@ from .requirements import suggest_requirement
 from .restart_pauses import RestartPauses, check_restartable, is_owner_ready
 from .section import FailoverSection
 from .settings import depends_on
-from .versions import Inspection, inspect_nodes, require_current_version
 
 POLL = 0.05
 """Seconds between reads while a call waits for its effect."""
@@ -32,8 +35,6 @@ RESUME_WAIT_SECONDS = 60.0
 
 OWNER_TIMEOUT_SECONDS = 2.0
 """How long that node may take to respond."""
-
-Row = dict[str, Any]
 
 
 class FailoverService:
@@ -45,70 +46,68 @@ class FailoverService:
         self._bus = context.bus
 
     @covey.verb()
-    async def ls(self) -> list[Row]:
+    async def ls(self) -> list[Service]:
         """List the services with their states and nodes."""
         mirror = await self._load()
         return [explain.row(situation) for situation in await self._situations(mirror, _names(mirror))]
 
     @covey.verb()
-    async def why(self, *, name: str) -> Row:
+    async def why(self, *, name: str) -> ExplainedService:
         """Return a service's entry, with an `explanation` of its placement as a list of sentences."""
         mirror = await self._load(name)
         (situation,) = await self._situations(mirror, [name])
         explanation = list(explain.sentences(situation, list(mirror.nodes), mirror.essential, mirror.absent_servers))
         if name in mirror.holders and situation.holder not in situation.members:
             with suppress(covey.CoveyError):  # The lease may have just expired.
-                lease = await self._bus.call("registry", "lease_ttl", lease=mirror.holders[name].lease)
-                explanation.insert(1, explain.lease_left(situation, lease["remaining"]))
+                lease = await call_registry(self._bus).lease_ttl(lease=mirror.holders[name].lease)
+                explanation.insert(1, explain.lease_left(situation, lease.remaining))
         if suggestion := await suggest_requirement(self._bus, name, situation.definition):
             explanation.append(f"Warning: {suggestion}.")
-        return explain.row(situation) | {"explanation": explanation}
+        return ExplainedService(**asdict(explain.row(situation)), explanation=explanation)
 
     @covey.verb()
-    async def history(self, *, name: str | None = None) -> list[Row]:
+    async def history(self, *, name: str | None = None) -> list[ServiceEvent]:
         """Return the recent events of a service (default: all), oldest first."""
         mirror = await self._load(name)
         names = [name] if name is not None else sorted(mirror.definitions)
         events = [(event, each) for each in names for event in (await read_history(self._bus, each))[0]]
         return [
-            {"service": service, **msgspec.structs.asdict(event), "at": _format_time(event.at)}
+            ServiceEvent(service, _format_time(event.at), event.node, event.event, event.detail)
             for event, service in sorted(events, key=lambda pair: pair[0].at)
         ]
 
     @covey.verb(covey.Role.COMPONENT)
-    async def inspect(self, *, services: dict[str, Any]) -> Row:
+    async def inspect(self, *, services: dict[str, Definition]) -> Inspection:
         """Return this node's `version`, and its `hazards` and `digests` for each definition. Nothing is changed."""
-        hazards, definitions = {}, msgspec.convert(services, dict[str, Definition])
-        digests = await asyncio.gather(*(inspect_settings(self._context, each) for each in definitions.values()))
-        for name, definition in definitions.items():
+        hazards = {}
+        digests = await asyncio.gather(*(inspect_settings(self._context, each) for each in services.values()))
+        for name, definition in services.items():
             status = Status(hazards=tuple(await inspect_units(self._context, definition)))
             host = inspect_host(definition, self._context.options.watchdog)
             hazards[name] = collect_hazards(host, status)
-        return dict(msgspec.to_builtins(Inspection(VERSION, hazards, dict(zip(definitions, digests, strict=True)))))
+        return Inspection(VERSION, hazards, dict(zip(services, digests, strict=True)))
 
     @covey.verb()
-    async def dependents(self, *, settings: list[str], controllers: list[str]) -> list[Row]:
+    async def dependents(self, *, settings: list[str], controllers: list[str]) -> list[Dependent]:
         """Return the services on this node that need a restart to follow changes of these settings or controllers.
 
-        `settings` are dotted names in the node file. Each result is `{name, settings, controllers, hint}`.
+        `settings` are dotted names in the node file.
         """
         mirror, node = await self._load(), self._context.local.node_name
-        listed = await self._bus.call("resources", "controllers")
-        controller_of = {cls: controller["name"] for controller in listed for cls in controller["classes"]}
+        listed = await call_resources(self._bus).controllers()
+        controller_of = {cls: controller.name for controller in listed for cls in controller.classes}
         rows = []
         for name, state in sorted(mirror.states.items()):
             refs = state.resources if state.active and state.owner == node else ()
             used = [(ref, controller_of[ref.cls]) for ref in refs if ref.cls in controller_of]
-            changed = {
-                "settings": [each for each in settings if any(depends_on(*pair, each) for pair in used)],
-                "controllers": sorted({controller for _, controller in used}.intersection(controllers)),
-            }
-            if any(changed.values()):
-                rows.append({"name": name, **changed, "hint": explain.restart_hint(name)})
+            used_settings = [each for each in settings if any(depends_on(*pair, each) for pair in used)]
+            used_controllers = sorted({controller for _, controller in used}.intersection(controllers))
+            if used_settings or used_controllers:
+                rows.append(Dependent(name, used_settings, used_controllers, explain.restart_hint(name)))
         return rows
 
     @covey.verb()
-    async def findings(self) -> list[Row]:
+    async def findings(self) -> list[covey.Finding]:
         """Return the problems of all services, for `covey doctor`."""
         mirror = await self._load()
         situations = await self._situations(mirror, _names(mirror))
@@ -119,11 +118,12 @@ class FailoverService:
         ]
         for node in sorted(mirror.standby.keys() & mirror.nodes.keys()):
             message = f"{node} is in standby, so it runs no services"
-            findings.append(("doctor.failover_standby", "warning", message, f"run `covey failover unstandby {node}`"))
-        return [dict(zip(("code", "severity", "message", "hint"), each, strict=True), node=None) for each in findings]
+            hint = f"run `covey failover unstandby {node}`"
+            findings.append(covey.Finding("doctor.failover_standby", "warning", None, message, hint))
+        return findings
 
     @covey.verb(covey.Role.OPERATOR)
-    async def move(self, request: covey.Request, *, name: str, to: str | int, wait: bool = True) -> Row:
+    async def move(self, request: covey.Request, *, name: str, to: str | int, wait: bool = True) -> Service:
         """Move a service to a node, given by name or number, and wait until it runs there."""
         node = await self._node_name(to)
 
@@ -150,10 +150,9 @@ class FailoverService:
         return await self._until(name, arrived if wait else lambda _: True)
 
     @covey.verb(covey.Role.OPERATOR)
-    async def stop(self, request: covey.Request, *, name: str, wait: bool = True) -> Row:
+    async def stop(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Stop a service and keep it stopped, and wait until its node has confirmed that or is unreachable."""
-        await self._load(name)
-        await self._require_current_version("`failover stop`")
+        await (await self._load(name)).require_current_version("`failover stop`")
 
         def change(situation: Situation) -> State:
             _check_managed(situation)
@@ -171,7 +170,7 @@ class FailoverService:
         return await self._until(name, stopped if wait else lambda _: True)
 
     @covey.verb(covey.Role.OPERATOR)
-    async def start(self, request: covey.Request, *, name: str, wait: bool = True) -> Row:
+    async def start(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Let a stopped service run again, and wait until it does."""
 
         def change(situation: Situation) -> State:
@@ -188,10 +187,10 @@ class FailoverService:
         return await self._until(name, started if wait else lambda _: True)
 
     @covey.verb(covey.Role.OPERATOR)
-    async def standby(self, request: covey.Request, *, name: str | int, wait: bool = True) -> list[Row]:
+    async def standby(self, request: covey.Request, *, name: str | int, wait: bool = True) -> list[Service]:
         """Keep all services off a node, given by name or number, and wait until they have left. It keeps its vote."""
         node = await self._node_name(name)
-        await self._require_current_version("`failover standby`")
+        await (await self._load()).require_current_version("`failover standby`")
         mirror = await self._load()
         moving = [each for each in _names(mirror) if _is_active_on(mirror.situation(each), node)]
         if paused := [each for each in moving if mirror.states[each].paused]:
@@ -217,7 +216,7 @@ class FailoverService:
         return await self.ls()
 
     @covey.verb(covey.Role.OPERATOR)
-    async def unstandby(self, request: covey.Request, *, name: str | int) -> list[Row]:
+    async def unstandby(self, request: covey.Request, *, name: str | int) -> list[Service]:
         """Let a node run services again."""
         node = str(name) if name in (await self._load()).standby else await self._node_name(name)
         await self._bus.registry.delete(STANDBY + node)
@@ -225,7 +224,7 @@ class FailoverService:
         return await self.ls()
 
     @covey.verb(covey.Role.OPERATOR)
-    async def pause(self, request: covey.Request, *, name: str | None = None) -> list[Row]:
+    async def pause(self, request: covey.Request, *, name: str | None = None) -> list[Service]:
         """Stop managing a service (default: all), and wait until its node would leave it running."""
 
         def change(situation: Situation) -> State:
@@ -260,10 +259,10 @@ class FailoverService:
             for situation in [each for each in situations if change(each) != each.state]:
                 await self._change(request, "pause", situation.name, change, restart=True)
             rows = [await self._until(each.name, _has_pause_settled) for each in situations if is_affected(each)]
-        return [row["name"] for row in rows if row["paused_for"] == node]
+        return [row.name for row in rows if row.paused_for == node]
 
     @covey.verb(covey.Role.OPERATOR)
-    async def resume(self, request: covey.Request, *, name: str | None = None, force: bool = False) -> list[Row]:
+    async def resume(self, request: covey.Request, *, name: str | None = None, force: bool = False) -> list[Service]:
         """Manage a paused service (default: all) again. It is probed everywhere and adopted where it runs.
 
         Without `force`, a service stays paused while that would get its node fenced. The call waits for such a node,
@@ -275,7 +274,7 @@ class FailoverService:
 
         names = [name] if name is not None else sorted((await self._load()).definitions)
         deadline = covey.lease_clock() + min(RESUME_WAIT_SECONDS, request.budget / 2 or RESUME_WAIT_SECONDS)
-        rows: dict[str, Row] = {}
+        rows: dict[str, Service] = {}
         while True:
             mirror = await self._load(name)
             pending = [mirror.situation(each) for each in names if each not in rows]
@@ -296,7 +295,7 @@ class FailoverService:
             await asyncio.sleep(10 * POLL)
 
     @covey.verb(covey.Role.OPERATOR)
-    async def clear(self, request: covey.Request, *, name: str | None = None, force: bool = False) -> list[Row]:
+    async def clear(self, request: covey.Request, *, name: str | None = None, force: bool = False) -> list[Service]:
         """Forget the failures, blocks and requested move of a service (default: all), and probe it again.
 
         `force`, for admins, asserts that it is stopped on the nodes that do not report.
@@ -318,7 +317,7 @@ class FailoverService:
         return [await self._change(request, "clear", each, change, force=force) for each in names]
 
     @covey.verb(covey.Role.ADMIN)
-    async def undefine(self, request: covey.Request, *, name: str) -> Row:
+    async def undefine(self, request: covey.Request, *, name: str) -> UndefinedService:
         """Remove a service, and wait until the nodes that report have stopped it."""
         while True:
             mirror = await self._load(name)
@@ -340,7 +339,7 @@ class FailoverService:
         state = mirror.situation(name).state
         if state.blocked:
             raise covey.Failed(f"{name} is undefined, but {explain.summary(mirror.situation(name))[2]}")
-        return {"name": name, "stopped": not state.active}
+        return UndefinedService(name, stopped=not state.active)
 
     async def _load(self, name: str | None = None) -> Mirror:
         mirror = await Mirror(self._bus).load()
@@ -361,24 +360,15 @@ class FailoverService:
             await mirror.load_cluster()
         for owner in reporting & mirror.nodes.keys():  # A report outlasts a daemon that could not withdraw it.
             with suppress(covey.CoveyError):
-                await self._bus.call(
-                    "failover", "ls", node=mirror.nodes[owner]["number"], timeout=OWNER_TIMEOUT_SECONDS
-                )
+                await call_failover(self._bus, node=mirror.nodes[owner].number, timeout=OWNER_TIMEOUT_SECONDS).ls()
                 responding.add(owner)
         return {each.name: each.state.owner for each in exposed if each.state.owner not in responding}
 
     async def _node_name(self, name_or_number: str | int) -> str:
-        for node in (await self._bus.call("dcm", "cluster_status"))["nodes"]:
-            if str(name_or_number) in (node["name"], str(node["number"])):
-                return str(node["name"])
+        for node in (await call_dcm(self._bus).cluster_status()).nodes:
+            if str(name_or_number) in (node.name, str(node.number)):
+                return node.name
         raise covey.NotFound(f"there is no node '{name_or_number}'", "see `covey node ls`")
-
-    async def _require_current_version(self, feature: str) -> None:
-        mirror = await self._load()
-        await mirror.load_cluster()
-        for node in mirror.members:
-            mirror.nodes.pop(node, None)  # Its report has its version.
-        await require_current_version(self._bus, mirror, await inspect_nodes(self._bus, mirror, {}), feature)
 
     async def _situations(self, mirror: Mirror, names: Sequence[str]) -> list[Situation]:
         if names or mirror.standby:
@@ -387,7 +377,7 @@ class FailoverService:
 
     async def _change(
         self, request: covey.Request, what: str, name: str, change: Callable[[Situation], State], **about: Any
-    ) -> Row:
+    ) -> Service:
         while True:
             mirror = await self._load(name)
             situation = mirror.situation(name)
@@ -399,7 +389,7 @@ class FailoverService:
                     await self._record(request, name, what, detail)
                 return explain.row((await mirror.load()).situation(name))
 
-    async def _until(self, name: str, holds: Callable[[Situation], bool]) -> Row:
+    async def _until(self, name: str, holds: Callable[[Situation], bool]) -> Service:
         while not holds(situation := (await self._load(name)).situation(name)):  # noqa: ASYNC110
             await asyncio.sleep(POLL)
         return explain.row(situation)
@@ -411,14 +401,8 @@ class FailoverService:
 
     async def _audit(self, request: covey.Request, what: str, **about: Any) -> None:
         with suppress(covey.CoveyError):  # the change is made
-            await self._bus.call(
-                "dcm",
-                "audit",
-                who=request.source,
-                uid=request.uid,
-                what=f"failover_{what}",
-                outcome="done",
-                about=about,
+            await call_dcm(self._bus).audit(
+                who=request.source, uid=request.uid, what=f"failover_{what}", outcome="done", about=about
             )
 
 

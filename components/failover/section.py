@@ -9,15 +9,18 @@ from typing import Any
 import covey
 import msgspec
 
+from ..interfaces.registry import call_registry
+from ..interfaces.resources import call_resources
 from .definition import MAX_SERVICES, ServiceEntry, fits, shortest_lease, stored, written
 from .explain import OLD_RELEASE, majority_hint, new_terms_hint, old_terms
 from .expressions import find_misspelling
+from .inspection import inspect_nodes
+from .interface import Inspection
 from .messages import HISTORY, SERVICES, STATES, Definition, Hazard, ResourceRef
 from .mirror import Mirror
 from .requirements import suggest_requirement
 from .resources import is_unit, state_attribute
 from .settings import compare_settings
-from .versions import Inspection, inspect_nodes, require_current_version
 
 Path = Sequence[str | int]
 
@@ -31,6 +34,7 @@ class FailoverSection(covey.Section):
 
     def __init__(self, bus: covey.Connection) -> None:
         self._bus = bus
+        self._resources = call_resources(bus)
 
     def encode(self, entry: ServiceEntry) -> Any:
         return stored(entry.definition())
@@ -48,18 +52,18 @@ class FailoverSection(covey.Section):
         changed = [name for name in draft.changed if name in draft.entries]
         if not changed:
             return
-        await self._bus.call("registry", "lease_check")
+        await call_registry(self._bus).lease_check()
         definitions = {name: msgspec.convert(value, Definition) for name, value in draft.after.items()}
-        classes = [entry["class"] for entry in (await self._bus.call("resources", "classes"))["items"]]
+        classes = [entry.cls for entry in (await self._resources.classes()).items]
         classes += draft.classes
         owners = {ref.identity: name for name in definitions.keys() - changed for ref in definitions[name].resources}
         mirror = await Mirror(self._bus).load()
         await mirror.load_cluster()
         inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
+        await _check_versions(draft, mirror, [name for name in changed if definitions[name].version > 1])
         for name in changed:
             definition = definitions[name]
             _check_settings(draft, name, definition, list(mirror.nodes))
-            await self._check_versions(draft, name, definition, mirror, inspections)
             _check_nodes(draft, name, definition, mirror, inspections)
             if note := old_terms(replace(mirror.situation(name), definition=definition)):
                 draft.warn(f"{note}; {new_terms_hint(name)}")
@@ -81,22 +85,6 @@ class FailoverSection(covey.Section):
             for index, ref in enumerate(definition.requires):
                 await self._check_resource(draft, (name, "requires", index), ref, classes, managed=False)
 
-    async def _check_versions(
-        self,
-        draft: covey.SectionDraft,
-        name: str,
-        definition: Definition,
-        mirror: Mirror,
-        inspections: Mapping[str, Inspection | None],
-    ) -> None:
-        if definition.version > 1:
-            try:
-                await require_current_version(
-                    self._bus, mirror, inspections, "`requires`, `failures`, `kill` or `check_only`"
-                )
-            except covey.Refused as error:
-                draft.error((name,), error.message, error.hint)
-
     async def _check_resource(
         self, draft: covey.SectionDraft, path: Path, ref: ResourceRef, classes: Sequence[str], *, managed: bool
     ) -> None:
@@ -104,7 +92,7 @@ class FailoverSection(covey.Section):
             draft.error((*path, "class"), f"no node has a class '{ref.cls}'", _suggestion(ref.cls, classes))
             return
         planned = draft.classes.get(ref.cls)
-        described = planned.description if planned else await self._bus.call("resources", "class", cls=ref.cls)
+        described = planned.description if planned else msgspec.to_builtins(await self._resources.class_(cls=ref.cls))
         if managed:
             _check_actions(draft, path, ref, described)
         if ref.running:
@@ -125,7 +113,7 @@ class FailoverSection(covey.Section):
         if is_unit(ref):  # disabled units are not listed
             return
         try:
-            await self._bus.call("resources", "deadline", cls=ref.cls, key=ref.key, action=action)
+            await self._resources.deadline(cls=ref.cls, key=ref.key, action=action)
         except covey.ResourceNotFound as error:
             draft.error((*path, "key"), error.message, error.hint)
         except covey.Ambiguous:
@@ -142,6 +130,17 @@ class FailoverSection(covey.Section):
             else:
                 draft.delete(STATES + name)
             draft.delete(HISTORY + name)
+
+
+async def _check_versions(draft: covey.SectionDraft, mirror: Mirror, names: Sequence[str]) -> None:
+    """Refuse these services, which have settings of version 2, while an older node may take part in failover."""
+    if not names:
+        return
+    try:
+        await mirror.require_current_version("`requires`, `failures`, `kill` or `check_only`")
+    except covey.Refused as error:
+        for name in names:
+            draft.error((name,), error.message, error.hint)
 
 
 def _unsettled(mirror: Mirror, name: str, ref: ResourceRef) -> str:

@@ -8,6 +8,7 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from covey.bus.messages import Role
@@ -90,7 +91,7 @@ def test_the_section_is_planned_dumped_and_rolled_back(node: HostedNode, tmp_pat
         with pytest.raises(InvalidFile, match=problem):
             apply(node, directory)
     with monkeypatch.context() as patch, pytest.raises(InvalidFile, match="needs all nodes upgraded"):
-        patch.setattr("covey.components.dcm.rpc.features.FEATURES", set(features.FEATURES) - {"backups"})
+        patch.setattr(features, "_query_node", AsyncMock(return_value=False))
         apply(node, tmp_path)
 
     assert "has one node" in apply(node, tmp_path, every="12h")["warnings"][0]

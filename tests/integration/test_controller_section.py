@@ -6,15 +6,16 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from covey.bus.messages import Role
 from covey.cli.cluster import node_changes
 from covey.cli.cluster.settings_file import as_yaml
+from covey.components import features
 from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
 from covey.components.dcm.node.cluster_controllers import cached_controllers
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
-from covey.components.dcm.rpc import features
 from covey.components.sections.plan import ClusterFile
 from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import CoveyError, InvalidFile, Refused
@@ -310,7 +311,7 @@ def test_the_section_is_refused_while_a_node_lacks_the_feature(
 ) -> None:
     first, second = cluster(2, controllers=ENABLED)
     with monkeypatch.context() as patched:
-        patched.setattr(features, "FEATURES", ())
+        patched.setattr(features, "_query_node", AsyncMock(return_value=False))
         assert refusal(first, ocf(root, "text: x")).endswith("n1 runs an older release")
     second.call("dcm", "node_offline", wait=True, timeout=60)
     second_id = first.call("registry", "get", key="/features/2")["value"]["definition_id"]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import AsyncMock
 
 import pytest
+from covey.components import features
 from covey.components.dcm.process.test_harness import HostedCluster
-from covey.components.dcm.rpc import features
 from covey.components.registry.settings import GIB, MIB
 from covey.errors import BadArguments, QuotaExceeded, Refused
 from covey.testing import clock, cluster
@@ -31,7 +32,7 @@ def test_a_full_registry_is_reported_and_recovers_when_its_quota_is_raised(
         with pytest.raises(BadArguments):
             node.call("dcm", "registry_quota", quota_bytes=quota_bytes)
     with monkeypatch.context() as patched:
-        patched.setattr(features, "FEATURES", ())
+        patched.setattr(features, "_query_node", AsyncMock(return_value=False))
         with pytest.raises(Refused, match="older release"):
             node.call("dcm", "registry_quota", quota_bytes=MIB)
         node.call("dcm", "registry_quota", quota_bytes=2 * GIB)

@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -129,7 +130,7 @@ def test_a_webhook_needs_the_admin_role_on_every_route(cluster: Start, monkeypat
 def test_the_new_fields_are_refused_while_a_node_lacks_them(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     node = cluster()[1]
     with monkeypatch.context() as patched:
-        patched.setattr("covey.components.dcm.rpc.features.FEATURES", set(features.FEATURES) - {"webhooks"})
+        patched.setattr(features, "_query_node", AsyncMock(return_value=False))
         for response in (
             {"webhook": "http://127.0.0.1/"},
             {"log": "info", "repeat": "1h"},

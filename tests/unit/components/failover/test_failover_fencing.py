@@ -10,6 +10,7 @@ from covey.components.failover.machine import ServiceMachine
 from covey.components.failover.messages import Definition, Member, ResourceRef, State, Status
 from covey.components.failover.mirror import Mirror
 from msgspec.structs import replace
+from support.status import cluster_status, node_status, registry_summary, server_status
 
 DB = Definition((ResourceRef("A", "db"),), fence=("off",))
 BLOCKED = State("n1", 7, DB.fingerprint, active=True).blocking("n1", "it is stuck", DB.resources, escalate=True)
@@ -17,9 +18,9 @@ STOPPED = Status("stopped", DB.fingerprint)
 
 
 async def mirror_with(state, other=None, offline=()):
-    nodes = [{"name": f"n{i}", "number": i, "state": "offline" if i in offline else "online"} for i in (1, 2, 3)]
-    servers = [{"number": i, "voter": True, "state": "follower"} for i in (1, 2, 3)]
-    mirror = Mirror(AsyncMock(call=AsyncMock(return_value={"nodes": nodes, "registry": {"servers": servers}})))
+    nodes = [node_status(i, "offline" if i in offline else "online") for i in (1, 2, 3)]
+    status = cluster_status(nodes, registry=registry_summary(servers=[server_status(i) for i in (1, 2, 3)]))
+    mirror = Mirror(AsyncMock(call=AsyncMock(return_value=status)))
     await mirror.load_cluster()
     mirror.definitions["db"], mirror.states = DB, {"db": state, "other": other or State()}
     mirror.members = {"n1": Member({"db": replace(STOPPED, phase="blocked")}), "n2": Member({"db": STOPPED})}

@@ -21,6 +21,8 @@ from covey.components.failover.mirror import Mirror
 from covey.components.failover.resources import interpret
 from covey.components.failover.watchdog import Watchdog, inspect_watchdog
 
+INTERFACE_MODULES = ("interfaces.", "bus.rpc.results", "controllers.schema.queries")
+
 
 def test_only_public_names_of_covey_are_used() -> None:
     """The interfaces only give types to RPC methods that any plugin may call."""
@@ -30,7 +32,7 @@ def test_only_public_names_of_covey_are_used() -> None:
             where = f"{path.name}:{getattr(node, 'lineno', 0)}"
             if isinstance(node, ast.ImportFrom):
                 module = node.module or ""
-                assert node.level < 2 or module.startswith(("interfaces.", "bus.rpc.results")), where
+                assert node.level < 2 or module.startswith(INTERFACE_MODULES), where
                 assert not module.startswith("covey"), where
             elif isinstance(node, ast.Import):
                 assert not [one for one in node.names if one.name.startswith("covey.")], where

@@ -15,6 +15,7 @@ from covey.components.failover.guard_link import GuardLink
 from covey.components.failover.manager import Manager
 from covey.components.failover.messages import Definition, Member, ResourceRef, Status
 from covey.components.failover.mirror import Mirror
+from support.status import cluster_status
 
 WEB, DB = Definition((ResourceRef("Address", "a"),)), Definition((ResourceRef("Database", "a"),))
 
@@ -22,14 +23,14 @@ WEB, DB = Definition((ResourceRef("Address", "a"),)), Definition((ResourceRef("D
 @pytest.fixture
 def controllers() -> list[dict[str, Any]]:
     return [
-        {"name": "net", "state": "running", "classes": ["Address"]},
-        {"name": "slow", "state": "starting", "classes": []},
+        {"name": "net", "state": "running", "reason": "", "classes": ["Address"], "resources": 1},
+        {"name": "slow", "state": "starting", "reason": "", "classes": [], "resources": 0},
     ]
 
 
 @pytest.fixture
 def context(controllers: list[dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
-    status = {"node_state": "online", "nodes": [], "registry": {"servers": []}}
+    status = cluster_status()
     context = Mock(refresh=AsyncMock(return_value=Mock(node_name="n2")))
     context.local.state_dir, context.local.node_name, context.options.watchdog = str(tmp_path), "n2", None
     context.bus.call = AsyncMock(side_effect=lambda service, *_, **__: status if service == "dcm" else controllers)

@@ -32,7 +32,7 @@ def reports(owner, standby):
     members = {node: Member({"web": status}, version=VERSION) for node, status in (("n1", owner), ("n2", standby))}
     situation = Situation("web", WEB, State("n1", 1, WEB.fingerprint, active=True), members, "n1")
     return " ".join(explain.sentences(situation, ["n1", "n2"], ())), [
-        each[2] for each in explain.findings(situation, ())
+        each.message for each in explain.findings(situation, ())
     ]
 
 
@@ -93,7 +93,7 @@ def test_an_absent_registry_server_is_named_instead_of_advice_to_add_one():
         "n2": Member({"web": status_with("stopped", VALUES)}),
     }
     situation = Situation("web", WEB, State("n1", 1, WEB.fingerprint, active=True), members, "n1")
-    hints = [hint for code, *_, hint in explain.findings(situation, ["n1", "n2"], ["n3"]) if "degraded" in code]
+    hints = [each.hint for each in explain.findings(situation, ["n1", "n2"], ["n3"]) if "degraded" in each.code]
     assert hints == ["bring back the registry server on n3"]
 
 
@@ -112,5 +112,5 @@ def test_a_new_service_is_no_error_until_its_online_nodes_have_reported(nodes, s
     definition = replace(WEB, nodes=nodes)
     members = {"n1": Member({"web": Status("stopped", definition.fingerprint, missing="no class")}, version=VERSION)}
     (finding,) = explain.findings(Situation("web", definition, state, members, awaited=("n1", "n2")), ())
-    assert finding[1] == severity and "no class" in finding[2]
-    assert ("no node can run it" if severity == "error" else "it has not been probed on n2 yet") in finding[2]
+    assert finding.severity == severity and "no class" in finding.message
+    assert ("no node can run it" if severity == "error" else "it has not been probed on n2 yet") in finding.message

@@ -1,0 +1,50 @@
+"""Asks the nodes what they would lack to run some services."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import covey
+
+from ..interfaces.dcm import call_dcm
+from ..interfaces.health import NodeStatus
+from .interface import Inspection, call_failover
+from .messages import Definition
+from .mirror import Mirror
+
+INSPECT_TIMEOUT_SECONDS = 10.0
+"""How long a node may take to start its component, and again to respond."""
+
+
+async def inspect_nodes(
+    bus: covey.Connection, mirror: Mirror, definitions: dict[str, Definition]
+) -> dict[str, Inspection | None]:
+    """Ask all nodes about services that may not be defined yet. The result is None for a node that does not respond."""
+
+    async def inspect(node: NodeStatus) -> Inspection | None:
+        if node.state == "offline":
+            return None
+        with suppress(covey.CoveyError):
+            return await _inspect_node(bus, node.number, definitions)
+        return None
+
+    return dict(zip(mirror.nodes, await asyncio.gather(*map(inspect, mirror.nodes.values())), strict=True))
+
+
+async def _inspect_node(bus: covey.Connection, number: int, definitions: dict[str, Definition]) -> Inspection:
+    """The version is 0 for a node that takes no part in failover."""
+    timeout = INSPECT_TIMEOUT_SECONDS
+    try:
+        await call_dcm(bus, node=number, timeout=timeout + 1).component_wake(name="failover", wait=timeout)
+    except (covey.NoVerb, covey.NotFound):
+        return Inspection(0)  # Its release has no failover.
+    try:
+        return await call_failover(bus, node=number, timeout=timeout).inspect(services=definitions)
+    except covey.NoVerb:
+        return Inspection(1)
+    except covey.NoService:
+        plugins = await call_dcm(bus, node=number).plugins()
+        if any(plugin.name == "failover" and plugin.state != "blocked" for plugin in plugins):
+            raise
+        return Inspection(0)
