@@ -146,7 +146,8 @@ class Collector:
             self._collect_app_values(),
         )
         if unknown := sorted(self._names.keys() - self._known_options - {own.number}):
-            self._bundle.not_searched_for.append(f"values in the file of node {', '.join(map(str, unknown))}")
+            names = ", ".join(self._names[number] for number in unknown)
+            self._bundle.not_searched_for.append(f"values in the file of node {names}")
         try:
             self._bundle.add("traffic.pcapng", traffic.encode_recording(self._traffic, self._names))
         except OSError as error:
@@ -200,7 +201,7 @@ class Collector:
             ),
         )
         if target is not None and f"{directory}node-log.json" in self._bundle:
-            self._bundle.not_searched_for.append(f"the secret files of node {target}")
+            self._bundle.not_searched_for.append(f"the secret files of node {self._names[target]}")
 
     async def _collect_from_files(self) -> None:
         state_dir, directory = self._settings.state_directory, self._directory(self._own_number)

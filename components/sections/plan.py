@@ -91,6 +91,8 @@ class Plan(msgspec.Struct):
     """The sections whose owners are told of the apply even if they have no changes."""
     classes: dict[str, PlannedClass] = {}
     removed_classes: list[str] = []
+    privileged: list[str] = []
+    """The changed sections of the merged plans that require more than the role of an operator."""
 
     def describe(
         self, section: str, before: Mapping[str, Any], after: Mapping[str, Any], listed: Collection[str] | None
@@ -136,6 +138,8 @@ class Plan(msgspec.Struct):
         self.node_changes += other.node_changes
         self.follow_up += other.follow_up
         self.kept |= other.kept
+        if other.role > Role.OPERATOR:
+            self.privileged += dict.fromkeys(change.section for change in other.changes)
         self.role = max(self.role, other.role)
         self.compare |= {key: min(revision, self.compare.get(key, revision)) for key, revision in other.compare.items()}
         self.put |= other.put

@@ -177,7 +177,7 @@ class ClusterFileHandlers:
     def _confirm(self, request: Request, plan: Plan) -> None:
         """Raise Denied unless the caller may make the planned changes."""
         if request.role < plan.role:
-            hint = "backups, controllers, networks, subnets and command or webhook responses need an admin"
+            hint = f"an admin must apply the changes of {', '.join(plan.privileged)}"
             raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
 
     async def _commit(

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
+from ....bus.rpc.interface import Interface
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, from_wire, resource_id
 from ....errors import BadAttribute, CoveyError, Refused
@@ -21,7 +22,6 @@ from ...registry.client import NODES_PREFIX, read_prefix
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored, revision_of
 from ..messages import SERVICE
-from ..peers import call_peer
 from ..rpc.class_variants import ClassVariants
 from .declaration import (
     GUARD_KEY,
@@ -50,6 +50,15 @@ CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`contro
 
 Variants = list[tuple[ClassDescription, set[str]]]
 """The descriptions of a class, each with the names of the nodes that use it."""
+
+
+class _PeerMethods(Protocol):
+    async def declared_preview(
+        self, *, before: dict[str, Declaration], after: dict[str, Declaration]
+    ) -> list[DeclaredChange]: ...
+
+
+_call_peer = Interface(SERVICE, _PeerMethods)
 
 
 class DeclarationSection:
@@ -145,7 +154,7 @@ class DeclarationSection:
             reason = "the node is not online, and applies the declarations when it joins"
             try:
                 if number in self._variants.table.nodes:
-                    peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+                    peer = _call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
                     rows = await peer.declared_preview(before=_declarations(old), after=_declarations(new))
                     return _with_changed_controllers(file, node, new, rows)
             except CoveyError as error:
