@@ -11,15 +11,8 @@ from ..core.command_types import standalone_command
 from ..core.output import Block, Table
 from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm, yes_option
-from .node_changes import undefine_option
-from .settings_file import (
-    ACTION_SIGNS,
-    TIMEOUT_SECONDS,
-    apply_with_undefine,
-    render_changes,
-    render_result,
-    take_warnings,
-)
+from .node_changes import apply_and_undefine, undefine_option
+from .settings_file import ACTION_SIGNS, TIMEOUT_SECONDS, render_changes, render_result, take_warnings
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import (
@@ -104,7 +97,7 @@ def rollback(version: int, plan: bool, undefine: bool, yes: bool) -> int:
         return render_result(data, f"version {version}")
 
     if undefine:
-        return apply_with_undefine(request, f"version {version}", plan, yes, f"Roll back to version {version}?")
+        return apply_and_undefine(request, render, plan, yes, f"Roll back to version {version}?")
     if plan or yes:
         return run_query(request, render, timeout=TIMEOUT_SECONDS)
     changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS).changes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -12,6 +12,9 @@ from ..core.node_names import number_by_name
 from ..core.output import Block, Table
 from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm
+
+if TYPE_CHECKING:
+    from ...components.interfaces.cluster_file import Applied, NodeChange
 
 TIMEOUT_SECONDS = 600.0
 MAX_CONCURRENT_REMOVALS = 8
@@ -25,23 +28,22 @@ Removal = tuple[str, str, str]
 """A resource's class, key and node name."""
 
 
-def render_node_changes(data: dict[str, Any]) -> Iterator[Block]:
+def render_node_changes(data: Applied) -> Iterator[Block]:
     """Render what the nodes will do. An older node's result has no such field."""
-    if changes := data.get("node_changes"):
+    if changes := data.node_changes:
         rows = [
-            (", ".join(row["nodes"]), row["name"], f"{row['class']} {row['key']}".strip(), row["action"], _note(row))
-            for row in changes
+            (", ".join(row.nodes), row.name, f"{row.cls} {row.key}".strip(), row.action, _note(row)) for row in changes
         ]
         yield Table(("nodes", "declaration", "resource", "action", "note"), rows)
 
 
-def _note(row: dict[str, Any]) -> str:
-    return "it is no longer declared, and stays as it is" if row["action"] == "release" else str(row["note"])
+def _note(row: NodeChange) -> str:
+    return "it is no longer declared, and stays as it is" if row.action == "release" else row.note
 
 
 def apply_and_undefine(
-    request: Callable[[Session, bool], Awaitable[Any]],
-    render: Callable[[Any], Iterator[Block]],
+    request: Callable[[Session, bool], Awaitable[Applied]],
+    render: Callable[[Applied], Iterator[Block]],
     plan: bool,
     yes: bool,
     question: str = "",
@@ -51,7 +53,7 @@ def apply_and_undefine(
     `question` is asked in any case, before those about deletions.
     """
 
-    async def preview(session: Session) -> Any:
+    async def preview(session: Session) -> Applied:
         result = await request(session, True)
         _require_known_resources(result)
         return _mark_undefined(result, _released(result))
@@ -60,14 +62,14 @@ def apply_and_undefine(
         return run_query(preview, render, timeout=TIMEOUT_SECONDS)
     planned = run_in_session(preview, timeout=TIMEOUT_SECONDS)
     confirmed = _released(planned)
-    deleted = [f"{change['section']}/{change['name']}" for change in planned["changes"] if change["action"] == "delete"]
+    deleted = [f"{change.section}/{change.name}" for change in planned.changes if change.action == "delete"]
     questions = [question] if question else []
     questions += [f"Delete {', '.join(deleted)}?"] if deleted else []
     questions += [f"Undefine {_name_resources(confirmed)}? This destroys their data."] if confirmed else []
     if questions:
         confirm(" ".join(questions), yes)
 
-    async def apply(session: Session) -> Any:
+    async def apply(session: Session) -> Applied:
         result = await request(session, False)
         removals = _released(result) & confirmed
         failures = await _undefine(session, removals)
@@ -81,32 +83,33 @@ def apply_and_undefine(
     return run_query(apply, render, timeout=TIMEOUT_SECONDS)
 
 
-def _require_known_resources(result: dict[str, Any]) -> None:
+def _require_known_resources(result: Applied) -> None:
     """Raise Refused unless each resource to undefine can be found. Nothing remembers it without its declaration."""
-    replaced = {change["name"] for change in result["changes"] if change["section"] == "resources" and change["before"]}
-    for row in result.get("node_changes", ()):
-        if row["action"] == "unknown" and row["name"] in replaced:
+    replaced = {change.name for change in result.changes if change.section == "resources" and change.before}
+    for row in result.node_changes or ():
+        if row.action == "unknown" and row.name in replaced:
             hint = "try again when the node works"
-        elif row["action"] == "release" and row["note"]:
+        elif row.action == "release" and row.note:
             hint = "remove the declaration in an apply of its own first"
         else:
             continue
-        message = f"cannot undefine resources/{row['name']} on {', '.join(row['nodes'])}: {row['note']}"
+        message = f"cannot undefine resources/{row.name} on {', '.join(row.nodes)}: {row.note}"
         raise Refused(message, f"nothing was changed; {hint}, or leave out --undefine")
 
 
-def _released(result: dict[str, Any]) -> set[Removal]:
-    rows = [
-        row for row in result.get("node_changes", ()) if row["action"] in ("release", "undefine") and not row["note"]
-    ]
-    return {(row["class"], row["key"], node) for row in rows for node in row["nodes"]}
+def _released(result: Applied) -> set[Removal]:
+    rows = [row for row in result.node_changes or () if row.action in ("release", "undefine") and not row.note]
+    return {(row.cls, row.key, node) for row in rows for node in row.nodes}
 
 
-def _mark_undefined(result: dict[str, Any], removals: set[Removal]) -> dict[str, Any]:
-    for row in result.get("node_changes", ()):
-        if row["action"] == "release" and all((row["class"], row["key"], node) in removals for node in row["nodes"]):
-            row["action"] = "undefine"
-    return result
+def _mark_undefined(result: Applied, removals: set[Removal]) -> Applied:
+    from msgspec.structs import replace
+
+    def mark(row: NodeChange) -> NodeChange:
+        is_removed = row.action == "release" and all((row.cls, row.key, node) in removals for node in row.nodes)
+        return replace(row, action="undefine") if is_removed else row
+
+    return replace(result, node_changes=[mark(row) for row in result.node_changes]) if result.node_changes else result
 
 
 async def _undefine(session: Session, removals: set[Removal]) -> dict[Removal, str]:

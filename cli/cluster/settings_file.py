@@ -6,10 +6,10 @@ import json
 import re
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ..core.output import Block, to_plain
+from ..core.output import Block
 from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm
 from ..resource.condition import read_text
@@ -32,7 +32,7 @@ def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool) ->
         return take_warnings(session, await session.dcm().cluster_apply(text=text, file=name, plan=plan, prune=prune))
 
     if undefine:
-        return apply_with_undefine(request, "the file", plan, yes)
+        return apply_and_undefine(request, lambda data: render_result(data, "the file"), plan, yes)
     if prune and not plan and not yes:
         changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS).changes
         deleted = [f"{change.section}/{change.name}" for change in changes if change.action == "delete"]
@@ -41,23 +41,6 @@ def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool) ->
         else:
             prune = False  # Nothing was confirmed, so an object that appears meanwhile must stay.
     return run_query(request, lambda data: render_result(data, "the file"), timeout=TIMEOUT_SECONDS)
-
-
-def apply_with_undefine(
-    request: Callable[[Session, bool], Awaitable[Applied]], source: str, plan: bool, yes: bool, question: str = ""
-) -> int:
-    """Run `apply_and_undefine`, which works on plain data."""
-    import msgspec
-
-    from ...components.interfaces.cluster_file import Applied
-
-    async def request_data(session: Session, plan: bool) -> Any:
-        return to_plain(await request(session, plan))
-
-    def render(data: Any) -> Iterator[Block]:
-        return render_result(msgspec.convert(data, Applied), source)
-
-    return apply_and_undefine(request_data, render, plan, yes, question)
 
 
 def take_warnings(session: Session, result: WithWarnings) -> WithWarnings:
@@ -81,7 +64,7 @@ def render_result(data: Applied, source: str) -> Iterator[Block]:
     yield from render_changes(data.changes)
     for section, names in data.kept.items():
         yield f"{section} not in the file, kept: {', '.join(names)}"
-    yield from render_node_changes(to_plain(data))
+    yield from render_node_changes(data)
     counts = Counter[str](change.action for change in data.changes)
     if not counts:
         yield f"no changes: the cluster already matches {source}"
