@@ -307,7 +307,7 @@ answers:
   lab.kill: {node: int, name: text, pid: int, processes: int, ms: number}
   lab.pause: &frozen {node: int, name: text, pid: int, processes: int}
   lab.resume: *frozen
-  lab.cut: {from: int, to: int, one_way: bool, networks: [text], addresses: [text]}
+  lab.cut: {from: int, to: int, one_way: bool, networks: [text], addresses: [text], from_name: text, to_name: text}
   lab.heal: {nodes: [int]}
   lab.clone: &machines [{machine: text, state: text, reason: text}]
   lab.swap-disk: *machines

@@ -228,7 +228,7 @@ def next_steps(lab: Any) -> str:
     states = [shlex.quote(str(node.state)) for node in (first, last)]
     hints = [f"covey --state {states[0]} cluster status", f"covey --state {states[1]} resource ls Host"]
     if last != first:
-        hints.append(f"covey lab kill {last.number}{option}")
+        hints.append(f"covey lab kill {last.name}{option}")
     return "try: " + "\n     ".join([*hints, f"covey lab down{option}"])
 
 
@@ -305,8 +305,7 @@ def _require_daemon(directory: Path, name_or_number: str, etcd: bool = True) -> 
     node = lab.process(name_or_number) if etcd else lab.node(name_or_number)
     daemon = find_daemon(node)
     if daemon is None:
-        name = node.name if node in lab.members else node.number
-        hint = f"`covey lab start {name}{dir_argument(node.directory)}` starts it"
+        hint = f"`covey lab start {node.name}{dir_argument(node.directory)}` starts it"
         raise Refused(f"{node.name} is not running", hint)
     return daemon
 
@@ -406,9 +405,8 @@ def cut(first: str, second: str, one_way: bool, network: str | None, directory: 
     daemons = [_require_daemon(directory, name_or_number, etcd=False) for name_or_number in (first, second)]
     data = asyncio.run(partitions.cut(daemons[0].node, daemons[1].node, one_way, network))
     relation = "to" if one_way else "and"
-    return print_local_result(
-        data, lambda result: [f"cut: n{result['from']} {relation} n{result['to']} on {', '.join(result['networks'])}"]
-    )
+    text = f"cut: {data['from_name']} {relation} {data['to_name']} on {', '.join(data['networks'])}"
+    return print_local_result(data, lambda _: [text])
 
 
 @command.subcommand("heal", examples=["covey lab heal"])

@@ -44,6 +44,8 @@ async def cut(first: Node, second: Node, one_way: bool, network: str | None) -> 
             "one_way": one_way,
             "networks": networks,
             "addresses": hosts[second_number],
+            "from_name": first.name,
+            "to_name": second.name,
         }
 
 

@@ -80,7 +80,8 @@ def test_lab_commands_work_from_up_to_down(lab: Lab) -> None:
     assert lab.lab("resume", "2")["pid"] == first["n2"]
     assert processes.read_process(first["n2"]).state in "SRD"
 
-    assert lab.lab("cut", "1", "2", "--one-way")["networks"] == ["default"]
+    cut = lab.lab("cut", "1", "2", "--one-way")
+    assert (cut["from_name"], cut["to_name"], cut["networks"]) == ("n1", "n2", ["default"])
     assert lab.lab("heal")["nodes"] == [1, 2]
 
     killed = lab.lab("kill", "2")

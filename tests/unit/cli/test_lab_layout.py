@@ -69,7 +69,7 @@ def test_suggested_commands_are_shell_quoted(covey, tmp_path: Path) -> None:
     down = covey("lab", "down", "--dir", str(lab.directory)).stdout
     assert shlex.split(down.partition("run: ")[2]) == ["rm", "-r", str(lab.directory)]
     hint = covey("lab", "kill", "1", "--dir", str(lab.directory)).stderr.partition("`")[2].partition("`")[0]
-    assert shlex.split(hint) == ["covey", "lab", "start", "1", "--dir", str(lab.directory)]
+    assert shlex.split(hint) == ["covey", "lab", "start", "n1", "--dir", str(lab.directory)]
     assert str(tmp_path) in covey("lab", "status", "--dir", str(tmp_path)).stderr
 
 
@@ -99,7 +99,7 @@ def test_next_steps_name_existing_nodes(tmp_path: Path, nodes: int) -> None:
     lab = layout.create(tmp_path, nodes, 20400, "process")
     text = commands.next_steps(lab)
     assert f"{tmp_path}/n{nodes} resource ls Host" in text
-    assert (f"lab kill {nodes} --dir" in text) == (nodes > 1)
+    assert (f"lab kill n{nodes} --dir" in text) == (nodes > 1)
     assert text.count("kill") == (nodes > 1)
 
 
