@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -14,6 +14,11 @@ from ..core.command_types import standalone_command
 from ..core.node_names import NODE, node_number, require_node
 from ..core.output import Block, Fields, Table, format_cell, print_note, truncate
 from ..core.session import Session, run_query
+from .named_nodes import add_names
+
+if TYPE_CHECKING:
+    from ...components.interfaces.resources import ActionOutcome, ActionRun, ProgressReport
+    from ...controllers.schema.queries import Progress
 
 MAX_ACTION_SECONDS = 86400.0 + 60.0
 """Seconds: the longest deadline that a class can declare is a day."""
@@ -40,33 +45,32 @@ class ProgressFollower:
     """Prints the progress of one run to standard error. `last` is its latest known item."""
 
     def __init__(self, session: Session, run: str) -> None:
-        self.last: dict[str, Any] = {}
+        self.last: ActionRun | None = None
         self._session = session
         self._run = run
         self._last_report = 0
 
-    async def update(self, wait: float) -> None:
-        """Wait up to `wait` seconds for news and print it."""
-        result = await self._session.call_with_timeout(
-            "resources",
-            "action_wait",
-            wait + RESPONSE_MARGIN_SECONDS,
-            run=self._run,
-            after=self._last_report,
-            wait=wait,
-        )
-        if result["state"] == "queued" and not self.last:
-            print_note(f"{self._run} is queued behind an earlier operation on this resource")
-        for report in result.pop("reports"):
-            self._last_report = report["number"]
-            print_note(_format_progress(report))
-        self.last = result
+    async def update(self, wait: float) -> ActionRun:
+        """Wait up to `wait` seconds for news, print it, and return the run without its reports."""
+        from msgspec import UNSET
 
-    async def follow_to_end(self) -> dict[str, Any]:
+        resources = self._session.resources(timeout=wait + RESPONSE_MARGIN_SECONDS)
+        result = await resources.action_wait(run=self._run, after=self._last_report, wait=wait)
+        if result.state == "queued" and not self.last:
+            print_note(f"{self._run} is queued behind an earlier operation on this resource")
+        for report in result.reports or ():
+            self._last_report = report.number
+            print_note(_format_progress(report))
+        result.reports = UNSET
+        self.last = result
+        return result
+
+    async def follow_to_end(self) -> ActionRun:
         """Follow the run until it ends and return its item."""
-        while not self.last.get("ended"):
-            await self.update(LONG_POLL_SECONDS if self.last else 0.0)
-        return self.last
+        run = self.last or await self.update(0.0)
+        while not run.ended:
+            run = await self.update(LONG_POLL_SECONDS)
+        return run
 
     async def follow_submission(self) -> None:
         """Follow a run that is being submitted. Errors are ignored, since older nodes have no progress to give."""
@@ -80,33 +84,33 @@ class ProgressFollower:
             await self.follow_to_end()
 
 
-async def timeout_for(session: Session, target: Mapping[str, Any]) -> float:
+async def timeout_for(session: Session, cls: str, key: str, action: str, of_node: int | None) -> float:
     """Return --timeout or, by default, the deadline of an action on this resource plus a margin."""
     if session.settings.timeout is not None:
         return session.settings.timeout
+    resources = session.resources(timeout=RESPONSE_MARGIN_SECONDS)
     try:
-        deadline: float = await session.call_with_timeout("resources", "deadline", RESPONSE_MARGIN_SECONDS, **target)
+        deadline = await resources.deadline(cls=cls, key=key, action=action, of_node=of_node)
     except NoVerb:  # The daemon runs release 0.1.0.
-        description = await session.call_with_timeout("resources", "class", RESPONSE_MARGIN_SECONDS, cls=target["cls"])
-        declared = {action["name"]: action for action in description.get("actions", ())}
-        deadline = declared.get(target["action"], {}).get("deadline", DEFAULT_DEADLINE_SECONDS)
+        declared = (await resources.class_(cls=cls)).action(action)
+        deadline = declared.deadline if declared else DEFAULT_DEADLINE_SECONDS
     return deadline + RESPONSE_MARGIN_SECONDS
 
 
-async def run_attached(session: Session, timeout: float, arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Run an action, printing its progress, and return the node's response."""
+async def run_attached(session: Session, submit: Callable[[str], Awaitable[ActionOutcome]]) -> ActionOutcome:
+    """Submit an action with a new run id, print its progress and return its outcome. The session gets its warnings."""
     import asyncio
     import secrets
+
+    from msgspec import UNSET
 
     run = secrets.token_hex(6)
     follower = ProgressFollower(session, run)
     following = asyncio.ensure_future(follower.follow_submission())
     try:
-        result: dict[str, Any] = await session.call_with_timeout(
-            "resources", "run", timeout, request_id=run, **arguments
-        )
+        result = await submit(run)
     except asyncio.CancelledError:  # Ctrl-C or --timeout
-        if follower.last and not follower.last["ended"]:
+        if follower.last and not follower.last.ended:
             print_note(
                 f"if the action has started, it continues: `covey resource wait {run}`, `covey resource cancel {run}`"
             )
@@ -116,42 +120,37 @@ async def run_attached(session: Session, timeout: float, arguments: Mapping[str,
     with suppress(CoveyError, TimeoutError):
         async with asyncio.timeout(min(RESPONSE_MARGIN_SECONDS, session.remaining_seconds / 2)):
             await follower.update(0.0)
-    result.pop("secret_fields", None)
+    session.warnings += result.warnings or ()
+    result.secret_fields = result.warnings = UNSET
     return result
 
 
-async def with_units(session: Session, run: dict[str, Any]) -> dict[str, Any]:
-    """Format the sizes and durations in a run's result by its own node's class, unless the output is raw."""
-    result = run["result"] or {}
-    if session.settings.output in ("json", "yaml") or not any(
-        isinstance(value, int | float) for value in result.values()
-    ):
+async def complete_outcome(session: Session, run: ActionOutcome) -> ActionOutcome:
+    """Name a run's node. Unless the output is raw, also format the sizes and durations in its result."""
+    await add_names(session, [run])
+    result = run.result or {}
+    has_numbers = any(isinstance(value, int | float) for value in result.values())
+    if session.settings.output in ("json", "yaml") or not has_numbers:
         return run
-    try:
-        description = await session.call_with_timeout("resources", "class", 2.0, cls=run["class"], of_node=run["node"])
-    except CoveyError:  # The result matters more than its format.
-        return run
-    fields = {action["name"]: action.get("result", ()) for action in description.get("actions", ())}.get(
-        run["action"], ()
-    )
-    formatted = {
-        field["name"]: format_quantity(result[field["name"]], field.get("unit"), field["type"])
-        for field in fields
-        if field["name"] in result
-    }
-    return {**run, "result": result | formatted}
+    with suppress(CoveyError):  # The result matters more than its format.
+        declared = (await session.resources(timeout=2.0).class_(cls=run.cls, of_node=run.node)).action(run.action)
+        for field in declared.result if declared else ():
+            if field.name in result:
+                result[field.name] = format_quantity(result[field.name], field.unit, field.type)
+    return run
 
 
-def render_outcome(data: dict[str, Any]) -> list[Block]:
+def render_outcome(data: ActionOutcome) -> list[Block]:
     """Render the state of a run and its result."""
-    headline = f"{data['action']} of {data['class']} {format_cell(data['key'])} on node {data['node']}: "
-    headline += data.get("state", "done") + (f", id {data['run']}" if "run" in data else "")
-    return [headline, *([Fields(list(data["result"].items()))] if data["result"] else [])]
+    headline = f"{data.action} of {data.cls} {format_cell(data.key)} on node {data.node_name}: {data.state or 'done'}"
+    if data.run:
+        headline += f", id {data.run}"
+    return [headline, *([Fields(list(data.result.items()))] if data.result else [])]
 
 
-def _format_progress(report: Mapping[str, Any]) -> str:
-    percent = "" if report["fraction"] is None else f"{report['fraction']:.0%} "
-    return f"{percent}{report['message']}"
+def _format_progress(report: Progress | ProgressReport) -> str:
+    percent = "" if report.fraction is None else f"{report.fraction:.0%} "
+    return f"{percent}{report.message}"
 
 
 @standalone_command(
@@ -169,33 +168,44 @@ def actions(name: str, node: str | None, running: bool, limit: int) -> int:
     Each node keeps its last 200 finished actions until it restarts or goes offline. Sensitive results are redacted.
     """
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> list[ActionRun]:
         number = await node_number(session, node) if node else None
-        result = await session.call("resources", "actions", cls=name, of_node=number, limit=0 if running else limit)
-        session.warnings += result["warnings"]
-        if not result["items"] and number is not None:
+        result = await session.resources().actions(cls=name, of_node=number, limit=0 if running else limit)
+        session.warnings += result.warnings
+        if not result.items and number is not None:
             await require_node(session, number)
-        if not result["items"] and name:
-            await session.call("resources", "class", cls=name)  # This raises if the name is misspelt.
-        return result["items"]
+        if not result.items and name:
+            await session.resources().class_(cls=name)  # This raises if the name is misspelt.
+        await add_names(session, result.items)
+        return result.items
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
-        columns = ("run", "node", "class", "key", "action", "state")
+    def render(data: list[ActionRun]) -> list[Block]:
+        columns = ("id", "node", "class", "key", "action", "state", "submitted", "detail")
         rows = [
-            (*(item[column] for column in columns), item["submitted"][:19] + "Z", _format_detail(item)) for item in data
+            (
+                item.run,
+                item.node_name,
+                item.cls,
+                item.key,
+                item.action,
+                item.state,
+                item.submitted[:19] + "Z",
+                _format_detail(item),
+            )
+            for item in data
         ]
         empty = "no actions are running" if running else "no recent actions"
-        return [Table(("id", *columns[1:], "submitted", "detail"), rows, empty, fit=[6], cut=True, more="use -o json")]
+        return [Table(columns, rows, empty, fit=[6], cut=True, more="use -o json")]
 
     return run_query(request, render)
 
 
-def _format_detail(item: Mapping[str, Any]) -> str:
-    if item["error"]:
-        return truncate(item["error"]["message"], 200)
-    if item["ended"]:
-        return truncate(format_cell(item["result"] or None), 200)
-    return _format_progress(item["progress"]) if item["progress"] else ""
+def _format_detail(item: ActionRun) -> str:
+    if item.error:
+        return truncate(item.error.message, 200)
+    if item.ended:
+        return truncate(format_cell(item.result or None), 200)
+    return _format_progress(item.progress) if item.progress else ""
 
 
 @standalone_command(
@@ -209,12 +219,12 @@ def wait(run: str) -> int:
     fails with the same error. --timeout defaults to a day, and neither it nor Ctrl-C affects the action.
     """
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> ActionOutcome:
         result = await ProgressFollower(session, run).follow_to_end()
-        if result["error"]:
-            raise from_wire(result["error"]["code"], result["error"]["message"], result["error"]["hint"])
-        session.warnings += result["warnings"]
-        return await with_units(session, result)
+        if result.error:
+            raise from_wire(result.error.code, result.error.message, result.error.hint)
+        session.warnings += result.warnings
+        return await complete_outcome(session, result)
 
     return run_query(request, render_outcome, timeout=MAX_ACTION_SECONDS)
 
@@ -228,23 +238,21 @@ def cancel(run: str) -> int:
     command prints the final state, or exits with code 7 if the action still runs after --timeout (default: 30 s).
     """
 
-    async def request(session: Session) -> Any:
-        result = await session.call("resources", "action_cancel", run=run)
-        if result["ended"] and result["state"] != "cancelled":
+    async def request(session: Session) -> ActionRun:
+        from msgspec import UNSET
+
+        result = await session.resources().action_cancel(run=run)
+        if result.ended and result.state != "cancelled":
             session.warnings.append("the action had already ended")
-        elif not result["ended"]:
+        elif not result.ended:
             print_note("cancellation requested; waiting for the action to stop")
-            while not result["ended"]:
-                result = await session.call_with_timeout(
-                    "resources",
-                    "action_wait",
-                    LONG_POLL_SECONDS + RESPONSE_MARGIN_SECONDS,
-                    run=run,
-                    wait=LONG_POLL_SECONDS,
-                )
-                del result["reports"]
-            if result["state"] != "cancelled":
+            resources = session.resources(timeout=LONG_POLL_SECONDS + RESPONSE_MARGIN_SECONDS)
+            while not result.ended:
+                result = await resources.action_wait(run=run, wait=LONG_POLL_SECONDS)
+            result.reports = UNSET
+            if result.state != "cancelled":
                 session.warnings.append("the action ended without noticing the cancellation")
+        await add_names(session, [result])
         return result
 
     return run_query(request, render_outcome, timeout=CANCEL_TIMEOUT_SECONDS)

@@ -16,8 +16,9 @@ _MERGED_KEYS = ("many", "has_default", "enum", "min", "max", "fields", "values")
 
 
 def class_text(data: dict[str, Any]) -> list[Block]:
-    """Format a class description."""
-    scalars = [(name, value) for name, value in data.items() if name not in ("attributes", "actions")]
+    """Format a class description. It is plain data, because the columns are those of the fields that it has."""
+    data = data | {"nodes": data["node_names"]} if "node_names" in data else data
+    scalars = [(name, value) for name, value in data.items() if name not in ("attributes", "actions", "node_names")]
     head = [
         (n.replace("_", " "), (format_duration(v) if v else None) if n.endswith("_every") else v) for n, v in scalars
     ]

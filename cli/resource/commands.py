@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from itertools import zip_longest
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
 
@@ -21,6 +20,11 @@ from . import actions
 from .assignments import assignment_parameters, read_assignments
 from .class_text import class_text
 from .declarations import Declarations
+from .named_nodes import add_names, fetch_names
+
+if TYPE_CHECKING:
+    from ...components.interfaces.resources import ActionOutcome, ClassSummary, DiscoveryOutcome, ResourcesMethods
+    from ...controllers.schema.queries import Row
 
 command = CommandGroup(
     "resource",
@@ -43,33 +47,30 @@ _fresh_option = click.option(
 def classes() -> int:
     """List resource classes with their version, controller and nodes."""
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
-        columns = ("class", "version", "controller", "nodes")
-        rows = [row | {"nodes": "cluster-wide"} if row.get("scope") == "cluster" else row for row in data]
-        return [Table(columns, [tuple(row.get(column) for column in columns) for row in rows], "no classes yet")]
+    async def request(session: Session) -> list[ClassSummary]:
+        listing = await session.resources().classes()
+        session.warnings += listing.warnings
+        await add_names(session, groups=listing.items)
+        return listing.items
 
-    return run_query(lambda session: _query_items(session, "classes"), render)
+    def render(data: list[ClassSummary]) -> list[Block]:
+        rows = [
+            (row.cls, row.version, row.controller, "cluster-wide" if row.scope == "cluster" else row.node_names)
+            for row in data
+        ]
+        return [Table(("class", "version", "controller", "nodes"), rows, "no classes yet")]
+
+    return run_query(request, render)
 
 
-async def _query_items(session: Session, method: str, **arguments: Any) -> Any:
-    """Fetch a list and add its warnings to the session."""
-    result = await _query(session, method, **arguments)
-    session.warnings += result["warnings"]
-    return result["items"]
-
-
-async def _query(session: Session, method: str, **arguments: Any) -> Any:
-    """Fetch a result of any size. Without --timeout, a fresh one gets as long as its reads may take."""
-    from ...bus.rpc.large_results import fetch_complete
-
-    call = partial(session.call, "resources")
-    wait = session.remaining_seconds
-    if arguments.get("fresh") and session.settings.timeout is None:
-        target = {name: arguments[name] for name in ("cls", "key", "of_node") if name in arguments}
-        wait = QUERY_TIMEOUT_SECONDS
-        with suppress(NoVerb):  # The daemon runs an older release.
-            wait += await session.call_with_timeout("resources", "deadline", QUERY_TIMEOUT_SECONDS, **target)
-    return await fetch_complete(session.call_with_timeout("resources", method, wait, **arguments), call)
+async def _read_timeout(session: Session, fresh: bool, cls: str, of_node: int | None, key: str = "") -> float:
+    """Return the timeout of a query. Without --timeout, a fresh one gets as long as its reads may take."""
+    if not fresh or session.settings.timeout is not None:
+        return session.remaining_seconds
+    with suppress(NoVerb):  # The daemon runs an older release.
+        resources = session.resources(timeout=QUERY_TIMEOUT_SECONDS)
+        return QUERY_TIMEOUT_SECONDS + await resources.deadline(cls=cls, key=key, of_node=of_node)
+    return QUERY_TIMEOUT_SECONDS
 
 
 QUERY_TIMEOUT_SECONDS = 10.0
@@ -88,9 +89,14 @@ def describe(name: str, node: str | None) -> int:
     If nodes have different versions of it, --node picks one. The default is this node's.
     """
 
-    async def request(session: Session) -> Any:
-        target = {"of_node": await node_number(session, node)} if node else {}
-        return await session.call("resources", "class", cls=name, **target)
+    async def request(session: Session) -> dict[str, Any]:
+        from ...controllers.schema.classes import to_wire
+
+        if node:
+            details = await session.resources().class_(cls=name, of_node=await node_number(session, node))
+        else:  # Older daemons reject `of_node`.
+            details = await session.resources().class_(cls=name)
+        return to_wire(details) | {"node_names": list((await fetch_names(session, details.nodes)).values())}
 
     return run_query(request, class_text)
 
@@ -121,12 +127,15 @@ def ls(name: str, select: str, node: str | None, fresh: bool, columns: str | Non
     """
     declared = Declarations()
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> list[Row]:
         number = await node_number(session, node) if node else None
-        selected = {"select": select} if select else {}
-        rows = await _query_items(session, "ls", cls=name, of_node=number, fresh=fresh, **selected)
+        resources = session.resources(timeout=await _read_timeout(session, fresh, name, number))
+        listing = await resources.ls(cls=name, of_node=number, fresh=fresh, select=select)
+        session.warnings += listing.warnings
+        rows = listing.items
         if not rows and number is not None:
             await require_node(session, number)
+        await add_names(session, rows)
         await declared.fetch(session, name, rows)
         return rows
 
@@ -142,18 +151,18 @@ def ls(name: str, select: str, node: str | None, fresh: bool, columns: str | Non
     )
 
 
-def _render_list(data: list[dict[str, Any]], declared: Declarations, requested: str | None, empty: str) -> list[Block]:
-    keys = list(dict.fromkeys(name for row in data for name in row["key"]))
-    names = list(dict.fromkeys(name for row in data for name in row["attributes"] if name not in keys))
+def _render_list(data: list[Row], declared: Declarations, requested: str | None, empty: str) -> list[Block]:
+    keys = list(dict.fromkeys(name for row in data for name in row.key))
+    names = list(dict.fromkeys(name for row in data for name in row.attributes if name not in keys))
     if requested is not None and data:
         names = _parse_columns(requested, [*names, *keys], keys)
     note_column = ["note"] if any(map(_row_note, data)) else []
     rows = []
     for row in data:
-        age = row.get("age_s")
+        age = row.age_s
         cells = [declared.format_attribute(row, name) for name in (*keys, *names)]
         rows.append(
-            (row["node"], *cells, None if age is None else f"{age:.0f}s", *(_row_note(row) for _ in note_column))
+            (row.node_name, *cells, None if age is None else f"{age:.0f}s", *(_row_note(row) for _ in note_column))
         )
     columns = ["node", *keys, *names, "age", *note_column]
     first = 1 + len(keys)
@@ -163,10 +172,10 @@ def _render_list(data: list[dict[str, Any]], declared: Declarations, requested: 
     return [Table(columns, rows, empty, literal=True, fit=fit, more=hint)]
 
 
-def _row_note(row: dict[str, Any]) -> str:
-    if row.get("orphaned"):
+def _row_note(row: Row) -> str:
+    if row.orphaned:
         return "orphaned"
-    return f"class version {row['class_version']}" if "class_version" in row else ""
+    return f"class version {row.class_version}" if row.class_version else ""
 
 
 def _parse_columns(requested: str, known: list[str], keys: list[str]) -> list[str]:
@@ -202,12 +211,11 @@ def show(name: str, key: str, node: str | None, fresh: bool) -> int:
     """
     declared = Declarations()
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> Row:
         number = await node_number(session, node) if node else None
-        result = await _query(session, "show", cls=name, key=key, of_node=number, fresh=fresh)
-        await declared.fetch(session, name, [result])
-        session.warnings += result.pop("warnings")
-        return result
+        resources = session.resources(timeout=await _read_timeout(session, fresh, name, number, key))
+        row = await resources.show(cls=name, key=key, of_node=number, fresh=fresh)
+        return await _complete_row(session, row, declared)
 
     return run_query(
         request,
@@ -216,18 +224,29 @@ def show(name: str, key: str, node: str | None, fresh: bool) -> int:
     )
 
 
-def _render_resource(data: dict[str, Any], declared: Declarations) -> list[Block]:
-    head = [(name, data.get(name)) for name in ("class", "id", "node", "key")]
-    age = data.get("age_s")
+async def _complete_row(session: Session, row: Row, declared: Declarations) -> Row:
+    """Fetch what is needed to show a single row, and move its warnings to the session."""
+    from msgspec import UNSET
+
+    await add_names(session, [row])
+    await declared.fetch(session, row.cls, [row])
+    session.warnings += row.warnings or ()
+    row.warnings = UNSET
+    return row
+
+
+def _render_resource(data: Row, declared: Declarations) -> list[Block]:
+    head: list[tuple[str, Any]] = [("class", data.cls), ("id", data.id), ("node", data.node_name), ("key", data.key)]
+    age = data.age_s
     if age is not None:
         head.append(("age", f"{age:.0f}s"))
-    if data.get("gone"):
-        head.append(("gone since", data.get("since")))
+    if data.gone:
+        head.append(("gone since", data.since))
     if _row_note(data):
         head.append(("note", _row_note(data)))
-    if data.get("unreadable"):
-        head += [("unreadable since", data.get("unreadable_since")), ("reason", data.get("reason"))]
-    values = [(name, declared.format_attribute(data, name, last=True)) for name in data["attributes"]]
+    if data.unreadable:
+        head += [("unreadable since", data.unreadable_since), ("reason", data.reason)]
+    values = [(name, declared.format_attribute(data, name, last=True)) for name in data.attributes]
     return [Fields(head), "", Fields(values)]
 
 
@@ -249,7 +268,10 @@ def set_attributes(name: str, key: str, node: str | None, **assignments: tuple[s
     --help` for KEY, and `covey resource class CLASS` for the writable attributes. Numbers may have a unit (10GiB, 30s);
     lists are comma-separated, maps and records are a=1,b=2 or JSON, and null clears an optional attribute.
     """
-    return _change_resource("set", name, key, node, values=read_assignments(**assignments))
+    values = read_assignments(**assignments)
+    return _change_resource(
+        node, lambda resources, number: resources.set(cls=name, key=key, values=values, of_node=number, as_text=True)
+    )
 
 
 @command.subcommand("define", examples=["covey resource define Lamp Name=desk Brightness=80% --node n2"])
@@ -261,7 +283,10 @@ def define(name: str, node: str | None, **assignments: tuple[str, ...]) -> int:
 
     Pass the key and all required attributes; the others use their defaults. --node defaults to the local node.
     """
-    return _change_resource("define", name, None, node, values=read_assignments(**assignments))
+    values = read_assignments(**assignments)
+    return _change_resource(
+        node, lambda resources, number: resources.define(cls=name, values=values, of_node=number, as_text=True)
+    )
 
 
 @command.subcommand("undefine", examples=["covey resource undefine Lamp desk --yes"])
@@ -277,10 +302,24 @@ def undefine(name: str, key: str, node: str | None, yes: bool, force: bool) -> i
     """
     confirm(f"Remove {name} {key}?", yes)
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        return [f"{name} {format_cell(data['key'])} on node {data['node']}: removed"]
+    async def remove(resources: ResourcesMethods, number: int | None) -> Row:
+        from ...components.interfaces.resources import only_if_forced
 
-    return _change_resource("undefine", name, key, node, render, force=force)
+        return await resources.undefine(cls=name, key=key, of_node=number, **only_if_forced(force))
+
+    def render(data: Row) -> list[Block]:
+        return [f"{name} {format_cell(data.key)} on node {data.node_name}: removed"]
+
+    return _change_resource(node, remove, render)
+
+
+class _RunArguments(TypedDict):
+    cls: str
+    key: str
+    action: str
+    of_node: int | None
+    arguments: dict[str, Any]
+    as_text: bool
 
 
 @command.subcommand(
@@ -309,16 +348,28 @@ def run_action(
     """
     arguments = read_assignments(**assignments)
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> ActionOutcome:
+        from ...components.interfaces.resources import only_if_forced
+
         number = await node_number(session, node) if node else None
-        target = {"cls": name, "key": key, "action": action, "of_node": number}
-        call_arguments: dict[str, Any] = {**target, "arguments": arguments, "as_text": True, **_force_argument(force)}
+        target: _RunArguments = {
+            "cls": name,
+            "key": key,
+            "action": action,
+            "of_node": number,
+            "arguments": arguments,
+            "as_text": True,
+        }
         if detach:
-            result = await session.call("resources", "run", detach=True, **call_arguments)
+            outcome = await session.resources().run(**target, **only_if_forced(force), detach=True)
+            session.warnings += outcome.warnings or ()
         else:
-            result = await actions.run_attached(session, await actions.timeout_for(session, target), call_arguments)
-        session.warnings += result["warnings"] if detach else result.pop("warnings")
-        return await actions.with_units(session, result)
+            timeout = await actions.timeout_for(session, name, key, action, number)
+            outcome = await actions.run_attached(
+                session,
+                lambda run: session.resources(timeout=timeout, request_id=run).run(**target, **only_if_forced(force)),
+            )
+        return await actions.complete_outcome(session, outcome)
 
     return run_query(request, actions.render_outcome, timeout=30.0 if detach else actions.MAX_ACTION_SECONDS)
 
@@ -327,33 +378,17 @@ for _subcommand in actions.COMMANDS:
     command.add_command(_subcommand)
 
 
-def _force_argument(force: bool) -> dict[str, bool]:
-    """Return the RPC argument for --force. It is otherwise omitted, because older daemons reject it."""
-    return {"force": True} if force else {}
-
-
 def _change_resource(
-    method: str,
-    name: str,
-    key: str | None,
     node: str | None,
-    render: Callable[[dict[str, Any]], list[Block]] | None = None,
-    force: bool = False,
-    **extra: Any,
+    change: Callable[[ResourcesMethods, int | None], Awaitable[Row]],
+    render: Callable[[Row], list[Block]] | None = None,
 ) -> int:
-    """Change a resource and print its new state, or render the result with `render`."""
+    """Call `change` with the node's number. Print the new state of the resource, or render it with `render`."""
     declared = Declarations()
-    arguments: dict[str, Any] = {"cls": name, **({} if key is None else {"key": key}), **extra}
-    arguments |= _force_argument(force)
-    if extra:
-        arguments["as_text"] = True
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> Row:
         number = await node_number(session, node) if node else None
-        result = await session.call("resources", method, of_node=number, **arguments)
-        await declared.fetch(session, name, [result])
-        session.warnings += result.pop("warnings")
-        return result
+        return await _complete_row(session, await change(session.resources(), number), declared)
 
     return run_query(request, render or (lambda data: _render_resource(data, declared)), timeout=30.0)
 
@@ -394,15 +429,15 @@ def refresh() -> int:
     failed, and otherwise with code 7 if one has not finished in time.
     """
 
-    def exit_code(data: list[dict[str, Any]]) -> int:
-        states = {row["state"] for row in data}
+    def exit_code(data: list[DiscoveryOutcome]) -> int:
+        states = {row.state for row in data}
         return 1 if "failed" in states else 7 if "late" in states else 0
 
     return run_query(
-        lambda session: session.call("resources", "refresh"), _render_refresh, code=exit_code, timeout=MAX_QUERY_SECONDS
+        lambda session: session.resources().refresh(), _render_refresh, code=exit_code, timeout=MAX_QUERY_SECONDS
     )
 
 
-def _render_refresh(data: list[dict[str, Any]]) -> list[Block]:
-    rows = [(row["name"], row["state"], row["reason"]) for row in data]
+def _render_refresh(data: list[DiscoveryOutcome]) -> list[Block]:
+    rows = [(row.name, row.state, row.reason) for row in data]
     return [Table(("controller", "outcome", "reason"), rows, "no controllers are running")]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import sys
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,9 +15,24 @@ from ...config.display_units import format_duration
 from ...errors import InvalidFile
 from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
-from ..core.output import Block, Fields, Table, format_cell
+from ..core.output import Block, Fields, Table, fields_of, format_cell
 from ..core.session import Session, print_local_result, run_query
 from ..core.waiting import confirm, yes_option
+from .named_nodes import add_names
+
+if TYPE_CHECKING:
+    from ...components.interfaces.conditions import (
+        AlertHistory,
+        AlertTransition,
+        Cleared,
+        ConditionDetails,
+        ConditionState,
+        ConditionSummary,
+        Defined,
+        Evaluation,
+        Problem,
+        ResponseDetails,
+    )
 
 command = CommandGroup(
     "condition",
@@ -45,13 +60,16 @@ def define_file(file: str) -> int:
     """Define the conditions and responses in a file and print their names."""
     text, name = read_text(file), "standard input" if file == "-" else file
 
-    async def request(session: Session) -> Any:
-        result = await session.call("resources", "condition_define", text=text, file=name)
-        session.warnings += result.pop("warnings", ())
-        return result
+    async def request(session: Session) -> Defined:
+        from ...components.interfaces.conditions import Defined
 
-    def render(data: dict[str, list[str]]) -> list[Block]:
-        return [f"defined {part}: {', '.join(names)}" for part, names in data.items() if names]
+        result = await session.resources().condition_define(text=text, file=name)
+        session.warnings += result.warnings or ()
+        return Defined(result.conditions, result.responses)
+
+    def render(data: Defined) -> list[Block]:
+        parts = {"conditions": data.conditions, "responses": data.responses}
+        return [f"defined {part}: {', '.join(names)}" for part, names in parts.items() if names]
 
     return run_query(request, render)
 
@@ -89,8 +107,8 @@ def undefine(name: str, yes: bool) -> int:
     """Remove a condition and its history."""
     confirm(f"Remove condition {name}?", yes)
     return run_query(
-        lambda session: session.call("resources", "condition_undefine", name=name),
-        lambda data: [f"condition {data['name']}: removed"],
+        lambda session: session.resources().condition_undefine(name=name),
+        lambda _: [f"condition {name}: removed"],
     )
 
 
@@ -103,15 +121,24 @@ def ls(built_in: bool) -> int:
     evaluable.
     """
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
+    async def request(session: Session) -> list[ConditionSummary]:
+        resources = session.resources()
+        # Older daemons reject `built_in`.
+        rows = await (resources.condition_ls(built_in=True) if built_in else resources.condition_ls())
+        alerts = [alert for row in rows for alert in (*row.fired, *(row.gone or ()))]
+        failing = [entry for row in rows for entry in row.failing or ()]
+        await add_names(session, [*alerts, *failing], [problem for row in rows for problem in row.problems or ()])
+        return rows
+
+    def render(data: list[ConditionSummary]) -> list[Block]:
         rows = [
             (
-                row["name"],
-                row["class"],
-                row["event"],
-                row.get("severity", "warning"),
-                ", ".join(row.get("responses", ())) or None,
-                len(row["fired"]),
+                row.name,
+                row.cls,
+                row.event,
+                row.severity or "warning",
+                ", ".join(row.responses or ()) or None,
+                len(row.fired),
                 _format_status(row),
             )
             for row in data
@@ -124,50 +151,46 @@ def ls(built_in: bool) -> int:
             )
         ]
 
-    return run_query(
-        lambda session: _query(session, "condition_ls", **({"built_in": True} if built_in else {})), render
-    )
+    return run_query(request, render)
 
 
-async def _query(session: Session, method: str, **arguments: Any) -> Any:
-    """Fetch a result of any size."""
-    from ...bus.rpc.large_results import fetch_complete
-
-    call = partial(session.call, "resources")
-    return await fetch_complete(call(method, **arguments), call)
-
-
-def _format_status(row: dict[str, Any]) -> str:
-    alerts = [*row["fired"], *row.get("gone", ())]
-    counts = {"gone": len(row.get("gone", ())), "orphaned": sum("orphaned" in alert for alert in alerts)}
+def _format_status(row: ConditionSummary) -> str:
+    alerts = [*row.fired, *(row.gone or ())]
+    counts = {"gone": len(row.gone or ()), "orphaned": sum(bool(alert.orphaned) for alert in alerts)}
     parts = [f"{count} {kind}" for kind, count in counts.items() if count]
     parts += _format_failures(row)
-    return "; ".join([*parts, *map(_format_problem, row.get("problems", ()))]) or "ok"
+    return "; ".join([*parts, *map(_format_problem, row.problems or ())]) or "ok"
 
 
-def _format_failures(row: dict[str, Any]) -> list[str]:
-    groups: dict[tuple[str, str], list[int]] = {}
-    for entry in row.get("failing", ()):
-        groups.setdefault((entry["response"], entry["reason"]), []).append(entry["node"])
+def _format_failures(row: ConditionState) -> list[str]:
+    groups: dict[tuple[str, str], list[str]] = {}
+    for entry in row.failing or ():
+        groups.setdefault((entry.response, entry.reason), []).append(entry.node_name or str(entry.node))
     return [
         f"response {name} is failing{_format_location(nodes)}: {reason}" for (name, reason), nodes in groups.items()
     ]
 
 
-def _format_location(nodes: list[int]) -> str:
-    return f" on node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}" if nodes else ""
+def _format_location(nodes: Sequence[str]) -> str:
+    return f" on node{'s' if len(nodes) > 1 else ''} {', '.join(nodes)}" if nodes else ""
 
 
-def _format_problem(problem: dict[str, Any]) -> str:
-    location = _format_location(problem["nodes"])
-    return f"{'undecided' if problem['kind'] == 'unknown' else 'not evaluable'}{location}: {problem['reason']}"
+def _format_problem(problem: Problem) -> str:
+    location = _format_location(problem.node_names or ())
+    return f"{'undecided' if problem.kind == 'unknown' else 'not evaluable'}{location}: {problem.reason}"
 
 
 @command.subcommand("show", examples=["covey condition show var-full", "covey condition show resource-unreadable"])
 @click.argument("name")
 def show(name: str) -> int:
     """Show a condition with its recent transitions and response results for each resource."""
-    return run_query(lambda session: _query(session, "condition_show", name=name), _render_condition)
+
+    async def request(session: Session) -> ConditionDetails:
+        details = await session.resources().condition_show(name=name)
+        await add_names(session, [*details.records, *(details.failing or ())], details.problems or ())
+        return details
+
+    return run_query(request, _render_condition)
 
 
 @command.subcommand(
@@ -183,12 +206,14 @@ def clear(name: str, key: str, node: str | None) -> int:
     resource returns or you clear it. KEY selects one resource, as in `covey resource show`.
     """
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> Cleared:
         number = await node_number(session, node) if node else None
-        return await session.call("resources", "condition_clear", name=name, key=key, of_node=number)
+        result = await session.resources().condition_clear(name=name, key=key, of_node=number)
+        await add_names(session, result.cleared)
+        return result
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        rows = [(row["node"], row["class"], row["key"]) for row in data["cleared"]]
+    def render(data: Cleared) -> list[Block]:
+        rows = [(row.node_name, row.cls, row.key) for row in data.cleared]
         return [Table(("node", "class", "cleared"), rows, f"{name} has no alerts whose resources are gone")]
 
     return run_query(request, render)
@@ -205,16 +230,21 @@ def test(name: str, recording: str | None) -> int:
     With --recording, show when it would have fired and re-armed. A recording contains only changes, so only changes
     count towards `samples: N of M`.
     """
-    columns: tuple[str, ...] = ("node", "key", "holds", "values")
-    empty = "no matching resources"
-    if recording is not None:
-        columns, empty = ("at", "what", "node", "key", "values"), "the condition would not have fired"
-    samples = None if recording is None else _read_recording(recording)
+    samples = None if recording is None else tuple(_read_recording(recording))
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
-        return [Table(columns, [tuple(row[column] for column in columns) for row in data], empty)]
+    async def request(session: Session) -> list[Evaluation]:
+        results = await session.resources().condition_test(name=name, samples=samples)
+        await add_names(session, results)
+        return results
 
-    return run_query(lambda session: session.call("resources", "condition_test", name=name, samples=samples), render)
+    def render(data: list[Evaluation]) -> list[Block]:
+        if recording is None:
+            rows = [(row.node_name, row.key, row.holds, row.values) for row in data]
+            return [Table(("node", "key", "holds", "values"), rows, "no matching resources")]
+        transitions = [(row.at, row.what, row.node_name, row.key, row.values) for row in data]
+        return [Table(("at", "what", "node", "key", "values"), transitions, "the condition would not have fired")]
+
+    return run_query(request, render)
 
 
 RECORDING_HINT = "record with `covey resource watch CLASS -o json`"
@@ -230,21 +260,21 @@ def _read_recording(file: str) -> list[Any]:
     return samples
 
 
-def _render_condition(data: dict[str, Any]) -> list[Block]:
+def _render_condition(data: ConditionDetails) -> list[Block]:
     rows = [
         (
-            record["node"],
-            f"{record['class']} {format_cell(record['key'])}" if data["class"] == "*" else record["key"],
-            transition["at"],
-            transition["what"] + (_qualifier(record) if transition is record["last"][-1] else ""),
-            transition.get("values") or transition.get("reason"),
+            record.node_name,
+            f"{record.cls} {format_cell(record.key)}" if data.cls == "*" else record.key,
+            transition.at,
+            transition.what + (_qualifier(record) if transition is record.last[-1] else ""),
+            transition.values or transition.reason or None,
             _format_outcomes(record, transition),
         )
-        for record in data["records"]
-        for transition in reversed(record["last"])
+        for record in data.records
+        for transition in reversed(record.last)
     ]
     columns = ("node", "resource", "at", "what", "values", "responses")
-    problems = [f"{_format_problem(problem)}\n  {problem['hint']}" for problem in data.get("problems", ())]
+    problems = [f"{_format_problem(problem)}\n  {problem.hint}" for problem in data.problems or ()]
     problems += _format_failures(data)
     table = Table(columns, rows, "the condition has never fired", cut=True)
     return [
@@ -255,18 +285,18 @@ def _render_condition(data: dict[str, Any]) -> list[Block]:
     ]
 
 
-def _qualifier(record: dict[str, Any]) -> str:
+def _qualifier(record: AlertHistory) -> str:
     """Qualify the last transition if it is not the current state."""
-    if record["state"] != record["last"][-1]["what"]:
-        return " (not evaluable)" if record["state"] == "not_evaluable" else " (earlier definition)"
-    return " (orphaned)" if record.get("orphaned") else " (stale)" if record.get("stale") else ""
+    if record.state != record.last[-1].what:
+        return " (not evaluable)" if record.state == "not_evaluable" else " (earlier definition)"
+    return " (orphaned)" if record.orphaned else " (stale)" if record.stale else ""
 
 
-def definition_fields(data: dict[str, Any], *without: str) -> Fields:
+def definition_fields(data: ConditionDetails | ResponseDetails, *without: str) -> Fields:
     """Render a definition, omitting the fields in `without`."""
     durations = {"for", "deadline", "repeat", "retry_for"}
     pairs: list[tuple[str, Any]] = []
-    for name, value in data.items():
+    for name, value in fields_of(data).items():
         if name == "webhook":
             pairs += [(f"webhook.{key}", _format_nested(part)) for key, part in value.items()]
         elif name not in without:
@@ -278,11 +308,11 @@ def _format_nested(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _format_outcomes(record: dict[str, Any], transition: dict[str, Any]) -> str:
+def _format_outcomes(record: AlertHistory, transition: AlertTransition) -> str:
     retrying = {
-        name: f"retrying: {failure['reason']}"
-        for name, failure in record.get("failures", {}).items()
-        if failure["number"] == transition["number"]
+        name: f"retrying: {failure.reason}"
+        for name, failure in (record.failures or {}).items()
+        if failure.number == transition.number
     }
-    outcomes = {name: retrying.get(name, "due") for name in transition.get("due", ())} | transition.get("outcomes", {})
+    outcomes = {name: retrying.get(name, "due") for name in transition.due or ()} | (transition.outcomes or {})
     return "; ".join(f"{name}: {format_cell(outcome)}" for name, outcome in outcomes.items())

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...config.display_units import format_quantity
 from ...errors import CoveyError
@@ -13,50 +13,49 @@ from ..core.output import format_cell
 from ..core.session import Session
 from .unknown_values import value_text
 
-Row = Mapping[str, Any]
+if TYPE_CHECKING:
+    from ...controllers.schema.classes import Attribute
+    from ...controllers.schema.queries import Row
 
 
 class Declarations:
     """The declared attributes behind some rows. Without a declaration, a value has the unit stored with it."""
 
     def __init__(self) -> None:
-        self._variants: dict[str, dict[str, Row]] = {}
+        self._variants: dict[str, dict[str, Attribute]] = {}
 
     async def fetch(self, session: Session, cls: str, rows: Sequence[Row]) -> None:
         """Fetch each variant of the class that the rows use, unless the output is raw."""
         if session.settings.output in ("json", "yaml"):
             return
+        resources = session.resources()
         for variant, row in {_variant(row): row for row in rows}.items():
-            target = {"of_node": row["node"]} if "class_version" in row else {}
             with suppress(CoveyError):
-                description = await session.call("resources", "class", cls=cls, **target)
-                self._variants[variant] = {entry["name"]: entry for entry in description["attributes"]}
+                # Older daemons reject `of_node`, and their rows have no class version.
+                call = resources.class_(cls=cls, of_node=row.node) if row.class_version else resources.class_(cls=cls)
+                self._variants[variant] = {attribute.name: attribute for attribute in (await call).attributes}
 
     def is_dynamic(self, name: str) -> bool:
         """Whether an attribute is dynamic in any variant."""
-        return any(attributes.get(name, {}).get("kind") == "dynamic" for attributes in self._variants.values())
+        return any(name in variant and variant[name].kind == "dynamic" for variant in self._variants.values())
 
     def format_attribute(self, row: Row, name: str, last: bool = False) -> Any:
         """Format an attribute of a row, which may be unknown. With `last`, a null one comes with its last value."""
-        kind = self._variants.get(_variant(row), {}).get(name, {}).get("kind")
-        formatter = partial(self.format_value, row, name)
-        if kind == "dynamic":  # The row of a node that is down lacks dynamic attributes.
-            row = {**row, "attributes": {name: None, **row["attributes"]}}
-        return (
-            formatter(row["attributes"].get(name))
-            if kind == "persistent"
-            else value_text(row, name, formatter, last=last)
-        )
+        declared = self._variants.get(_variant(row), {}).get(name)
+        formatter = partial(_format_value, row, name, declared)
+        if declared and declared.kind == "persistent":
+            return formatter(row.attributes.get(name))
+        return value_text(row, name, formatter, last=last, dynamic=declared is not None)
 
-    def format_value(self, row: Row, name: str, value: Any) -> Any:
-        """Format a value. Where the class differs between nodes or is unavailable, a number carries its unit."""
-        declaration = self._variants.get(_variant(row), {}).get(name, {})
-        unit = declaration.get("unit") if declaration else row.get("units", {}).get(name)
-        text = format_quantity(value, unit, declaration.get("type"))
-        if ("class_version" in row or not declaration) and unit and isinstance(text, int | float):
-            return f"{format_cell(text)} {unit}"
-        return text
+
+def _format_value(row: Row, name: str, declared: Attribute | None, value: Any) -> Any:
+    """Format a value. Where the class differs between nodes or is unavailable, a number carries its unit."""
+    unit = declared.unit if declared else (row.units or {}).get(name)
+    text = format_quantity(value, unit, declared.type if declared else None)
+    if (row.class_version or not declared) and unit and isinstance(text, int | float):
+        return f"{format_cell(text)} {unit}"
+    return text
 
 
 def _variant(row: Row) -> str:
-    return f"{row.get('class_version')} {row.get('units')}"
+    return f"{row.class_version} {row.units}"

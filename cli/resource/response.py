@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -12,6 +12,10 @@ from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..core.waiting import confirm, yes_option
 from .condition import define_file, definition_fields
+from .named_nodes import add_names
+
+if TYPE_CHECKING:
+    from ...components.interfaces.conditions import ResponseDefinition, ResponseDetails, ResponseTrial
 
 TEST_TIMEOUT_SECONDS = 45.0
 """The default timeout of `covey response test`, which exceeds the default `deadline` of a response."""
@@ -41,8 +45,8 @@ def undefine(name: str, yes: bool) -> int:
     """Remove a response that no condition uses."""
     confirm(f"Remove response {name}?", yes)
     return run_query(
-        lambda session: session.call("resources", "response_undefine", name=name),
-        lambda data: [f"response {data['name']}: removed"],
+        lambda session: session.resources().response_undefine(name=name),
+        lambda _: [f"response {name}: removed"],
     )
 
 
@@ -50,22 +54,27 @@ def undefine(name: str, yes: bool) -> int:
 def ls() -> int:
     """List responses with their actions and schedules."""
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
+    def render(data: list[ResponseDefinition]) -> list[Block]:
         rows = [
             (
-                response["name"],
+                response.name,
                 kind,
-                _format_url(response[kind]["url"]) if kind == "webhook" else response[kind],
-                response.get("on", "fired"),
-                f"{response.get('days', '')} {response.get('hours', '')}".strip(),
+                action,
+                response.on or "fired",
+                f"{response.days or ''} {response.hours or ''}".strip(),
             )
             for response in data
-            for kind in ("command", "webhook", "event", "log")
-            if kind in response
+            for kind, action in _list_actions(response).items()
+            if action
         ]
         return [Table(("name", "type", "action", "on", "schedule"), rows, "no responses are defined")]
 
-    return run_query(lambda session: session.call("resources", "response_ls"), render)
+    return run_query(lambda session: session.resources().response_ls(), render)
+
+
+def _list_actions(response: ResponseDefinition) -> dict[str, object]:
+    url = response.webhook and _format_url(response.webhook["url"])
+    return {"command": response.command, "webhook": url, "event": response.event, "log": response.log}
 
 
 def _format_url(url: str | dict[str, str]) -> str:
@@ -77,12 +86,17 @@ def _format_url(url: str | dict[str, str]) -> str:
 def show(name: str) -> int:
     """Show a response, the conditions that use it and its recent results."""
 
-    def render(data: dict[str, Any]) -> list[Block]:
+    async def request(session: Session) -> ResponseDetails:
+        details = await session.resources().response_show(name=name)
+        await add_names(session, details.last)
+        return details
+
+    def render(data: ResponseDetails) -> list[Block]:
         columns = ("at", "condition", "what", "node", "key", "outcome")
-        rows = [tuple(result[column] for column in columns) for result in data["last"]]
+        rows = [(each.at, each.condition, each.what, each.node_name, each.key, each.outcome) for each in data.last]
         return [definition_fields(data, "last"), "", Table(columns, rows, "the response has never run", cut=True)]
 
-    return run_query(lambda session: session.call("resources", "response_show", name=name), render)
+    return run_query(request, render)
 
 
 @command.subcommand("test", examples=["covey response test mail-admin", "covey response test chat --node n2"])
@@ -94,13 +108,13 @@ def test(name: str, node: str | None) -> int:
     A failure is not retried, and gives the exit code 1.
     """
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> ResponseTrial:
         number = await node_number(session, node) if node else None
-        return await session.call("resources", "response_test", node=number, name=name)
+        return await session.resources(node=number).response_test(name=name)
 
     return run_query(
         request,
-        lambda data: [f"response {data['name']}: {data['ended']}"],
+        lambda data: [f"response {data.name}: {data.ended}"],
         timeout=TEST_TIMEOUT_SECONDS,
-        code=lambda data: int(data.get("failed", False)),
+        code=lambda data: int(bool(data.failed)),
     )

@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING
 
 from ...errors import BadExpression, CoveyError
-from ..core.output import Stream, format_cell, timestamp
+from ..core.output import Stream, fields_of, format_cell, timestamp
 from ..core.session import Session
+from .named_nodes import fetch_names
 from .unknown_values import value_text
+
+if TYPE_CHECKING:
+    from ...components.interfaces.resources import LocalChange
 
 LONG_POLL_SECONDS = 10.0
 """Long-poll duration, and the interval between checks for new nodes."""
@@ -29,8 +33,10 @@ class Watch:
     ) -> None:
         self.session = session
         self.stream = stream
-        self.selection = {"cls": cls, **({"select": select} if select else {})}
-        self.node_filter = {} if node is None else {"of_node": node}
+        self.cls = cls
+        self.select = select
+        self.of_node = node
+        self.names: dict[int, str] = {}
         self.remaining = count
         self.ended = asyncio.Event()
         self.error: CoveyError | None = None
@@ -38,11 +44,13 @@ class Watch:
 
     async def run(self) -> int:
         """Print changes until `count` is reached; raises if the request is invalid or no node responds."""
-        await self.session.call(
-            "resources", "watch", **self.selection, **self.node_filter, wait=0.0
-        )  # Validate the request.
-        for warning in (await self.session.call("resources", "classes"))["warnings"]:
-            if self.selection["cls"] in warning.split():
+        resources = self.session.resources()
+        if self.of_node is None:  # These calls validate the request. Older daemons reject `of_node`.
+            await resources.watch(cls=self.cls, select=self.select, wait=0.0)
+        else:
+            await resources.watch(cls=self.cls, select=self.select, wait=0.0, of_node=self.of_node)
+        for warning in (await resources.classes()).warnings:
+            if self.cls in warning.split():
                 self.stream.print_status(f"-- {warning} --")
         tasks: dict[int, asyncio.Task[None]] = {}
         try:
@@ -62,12 +70,12 @@ class Watch:
 
     async def _nodes_with_class(self, known: list[int]) -> list[int]:
         """Return the nodes that have the class, or `known` if the lookup fails."""
+        resources = self.session.resources(timeout=LONG_POLL_SECONDS)
         try:
-            response = await self.session.call_with_timeout(
-                "resources", "class", LONG_POLL_SECONDS, cls=self.selection["cls"], **self.node_filter
-            )
-            is_cluster_wide = response.get("scope") == "cluster"  # Then one node reports for all.
-            return list(response["nodes"] if is_cluster_wide else self.node_filter.values() or response["nodes"])
+            if self.of_node is None:
+                return (await resources.class_(cls=self.cls)).nodes
+            details = await resources.class_(cls=self.cls, of_node=self.of_node)
+            return details.nodes if details.scope == "cluster" else [self.of_node]  # One node may report for all.
         except CoveyError:
             if not known:
                 raise
@@ -75,39 +83,38 @@ class Watch:
 
     async def _follow(self, node: int) -> None:
         """Print one node's changes, resuming after restarts."""
-        cursor: dict[str, Any] = {}
+        name = await self._node_name(node)
+        resources = self.session.resources(node=node, timeout=2 * LONG_POLL_SECONDS)
+        token, since = "", 0
         failing = False
         while not self.ended.is_set():
             try:
-                response = await self.session.call_with_timeout(
-                    "resources",
-                    "watch_local",
-                    2 * LONG_POLL_SECONDS,
-                    node=node,
-                    **self.selection,
-                    **cursor,
-                    wait=LONG_POLL_SECONDS,
+                response = await resources.watch_local(
+                    cls=self.cls, select=self.select, token=token, since=since, wait=LONG_POLL_SECONDS
                 )
             except BadExpression as error:
                 first_line = error.message.partition("\n")[0]
-                self.stream.print_status(
-                    f"-- skipping node {node}, whose {self.selection['cls']} class differs: {first_line} --"
-                )
+                self.stream.print_status(f"-- skipping node {name}, whose {self.cls} class differs: {first_line} --")
                 return
             except CoveyError as error:
                 if not failing:
-                    self.stream.print_status(f"-- node {node}: {error.message}; retrying --")
+                    self.stream.print_status(f"-- node {name}: {error.message}; retrying --")
                 failing = True
                 self._stop_if_all_silent(error)
                 await asyncio.sleep(RETRY_DELAY_SECONDS)
                 continue
             failing = False
             self.last_response_at = asyncio.get_running_loop().time()
-            if response["missed"]:
-                self.stream.print_status(f"-- node {node}: at least {response['missed']} changes were missed --")
-            cursor = {"token": response["token"], "since": response["to"]}
-            for event in response["events"]:
-                self._print(event)
+            if response.missed:
+                self.stream.print_status(f"-- node {name}: at least {response.missed} changes were missed --")
+            token, since = response.token, response.to
+            for event in response.events:
+                self._print(event, await self._node_name(event.node))
+
+    async def _node_name(self, node: int) -> str:
+        if node not in self.names:
+            self.names.update(await fetch_names(self.session, [node]))
+        return self.names[node]
 
     def _stop_if_all_silent(self, error: CoveyError) -> None:
         """Stop if no node has responded within the command's timeout."""
@@ -115,16 +122,16 @@ class Watch:
             self.error = error
             self.ended.set()
 
-    def _print(self, event: dict[str, Any]) -> None:
-        if self.ended.is_set() or self.node_filter.get("of_node") not in (None, event["node"]):
+    def _print(self, event: LocalChange, node_name: str) -> None:
+        if self.ended.is_set() or self.of_node not in (None, event.node):
             return
-        values = {name: value_text(event, name, lambda value: value, last=True) for name in event["changed"]}
-        resource = f"{event['class']}/{format_cell(event['key'])}@{event['node']}"
+        values = {name: value_text(event, name, lambda value: value, last=True) for name in event.changed}
+        resource = f"{event.cls}/{format_cell(event.key)}@{node_name}"
         at = timestamp()
-        text = f"{event['type']:<8} {resource}" + (f"  {format_cell(values)}" if values else "")
-        if event.get("unreadable"):
-            text += f"  unreadable: {format_cell(event['reason'])}"
-        self.stream.line({"at": at, **event}, text)
+        text = f"{event.type:<8} {resource}" + (f"  {format_cell(values)}" if values else "")
+        if event.unreadable:
+            text += f"  unreadable: {format_cell(event.reason)}"
+        self.stream.line({"at": at, **fields_of(event), "node_name": node_name}, text)
         if self.remaining is not None:
             self.remaining -= 1
             if self.remaining == 0:

@@ -4,7 +4,7 @@
 methods that only Resource Managers call in `components/resources/peers.py`.
 """
 
-from typing import Annotated, Any, Protocol
+from typing import Annotated, Any, Protocol, TypedDict
 
 import msgspec
 from msgspec import UNSET
@@ -14,6 +14,7 @@ from ...bus.rpc.results import Maybe, Result, Time, one_of
 from ...controllers.schema.key_notation import Key
 from ...controllers.schema.queries import LastKnown, Progress, ResourceQueries, Row, Scope
 from .conditions import ConditionMethods
+from .health import Finding
 
 RunState = Annotated[str, one_of("queued", "running", "cancelling", "done", "failed", "cancelled", "timeout")]
 
@@ -40,7 +41,7 @@ class ClassListing(Result, frozen=True):
 class ResourceEvent(Result, frozen=True):
     """A change of a resource. `attributes` is its new state."""
 
-    type: Annotated[str, one_of("appeared", "changed", "gone", "deleted")]
+    type: str
     cls: str = msgspec.field(name="class")
     id: str
     key: dict[str, Any]
@@ -57,14 +58,15 @@ class StoredEvent(ResourceEvent, frozen=True):
 class StoredEvents(Result, frozen=True):
     """The changes in a range of revisions. Resume from `to + 1`."""
 
-    start: int = msgspec.field(name="from")
+    from_: int = msgspec.field(name="from")
     to: int
     events: list[StoredEvent]
 
 
 class LocalChange(ResourceEvent, frozen=True):
-    """A change that a node has seen: `appeared`, `changed` or `gone`. `changed` names the attributes."""
+    """A change that a node has seen. `changed` names the attributes."""
 
+    type: Annotated[str, one_of("appeared", "changed", "gone")]
     changed: list[str]
     unreadable: Maybe[bool] = UNSET
     unreadable_since: Maybe[Time] = UNSET
@@ -204,6 +206,15 @@ class Purged(Result, frozen=True):
     conditions: list[str]
 
 
+class _Force(TypedDict, total=False):
+    force: bool
+
+
+def only_if_forced(force: bool) -> _Force:
+    """Return the argument `force` only if it is set, because older daemons reject it."""
+    return {"force": True} if force else {}
+
+
 class ResourcesMethods(ResourceQueries, ConditionMethods, Protocol):
     """The handlers are in `components/resources/`."""
 
@@ -253,6 +264,7 @@ class ResourcesMethods(ResourceQueries, ConditionMethods, Protocol):
     async def action_cancel(self, *, run: str) -> ActionRun: ...
 
     # rpc/condition_rpc.py
+    async def findings(self) -> list[Finding]: ...
     async def purge(self, *, name: str, skip_offline: bool = ..., plan: bool = ...) -> Purged: ...
 
 

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any
-
-import msgspec
+from typing import TYPE_CHECKING
 
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from ...controllers.schema.key_notation import format_named_key, value_text
+from ...controllers.schema.queries import Row
 from ...errors import NoVerb, UnknownNode
+from ..interfaces.dcm import call_dcm
+from ..interfaces.resources import call_resources, only_if_forced
 from .results import ActionResult, ResourceList, ResourceRow
 
 if TYPE_CHECKING:
     from .watch import ResourceWatch
-
-SERVICE = "resources"  # The module of the messages would import the controller API.
 
 CHANGE_TIMEOUT_SECONDS = 30.0
 
@@ -49,21 +48,20 @@ class Resources:
         `fresh` reads dynamic attributes now instead of using the last poll. A node that does not respond is named in
         the list's `warnings`, and its rows are `unreadable`.
         """
-        from ...bus.rpc.large_results import fetch_complete  # It loads OpenSSL, which most programs do not need.
-
-        target = await self._target(cls, node)
-        call = partial(self._bus.call, SERVICE, timeout=await self._timeout(timeout, target if fresh else None))
-        listing = await fetch_complete(call("ls", **target, select=select, fresh=fresh), call)
-        return ResourceList(msgspec.convert(listing["items"], list[ResourceRow]), listing["warnings"])
+        number = await self._node_number(node)
+        timeout = await self._timeout(timeout, fresh, cls, number)
+        listing = await call_resources(self._bus, timeout=timeout).ls(
+            cls=cls, of_node=number, select=select, fresh=fresh
+        )
+        return ResourceList(map(_to_resource_row, listing.items), listing.warnings)
 
     async def show(
         self, cls: str, key: Key, *, node: int | str | None = None, fresh: bool = False, timeout: float | None = None
     ) -> ResourceRow:
         """Return one resource, even if it is `gone`; raises ResourceNotFound or Ambiguous."""
-        target = await self._target(cls, node, key)
-        return await self._call_for_row(
-            "show", await self._timeout(timeout, target if fresh else None), **target, fresh=fresh
-        )
+        number, text = await self._node_number(node), _format_key(key)
+        resources = call_resources(self._bus, timeout=await self._timeout(timeout, fresh, cls, number, text))
+        return _to_resource_row(await resources.show(cls=cls, of_node=number, key=text, fresh=fresh))
 
     async def set(
         self,
@@ -75,7 +73,8 @@ class Resources:
         timeout: float = CHANGE_TIMEOUT_SECONDS,
     ) -> ResourceRow:
         """Set writable attributes and return the resource; raises BadAttribute."""
-        return await self._call_for_row("set", timeout, **await self._target(cls, node, key), values=dict(values))
+        number, resources = await self._node_number(node), call_resources(self._bus, timeout=timeout)
+        return _to_resource_row(await resources.set(cls=cls, of_node=number, key=_format_key(key), values=dict(values)))
 
     async def define(
         self,
@@ -86,7 +85,8 @@ class Resources:
         timeout: float = CHANGE_TIMEOUT_SECONDS,
     ) -> ResourceRow:
         """Create a resource on `node` (default: this node) and return it; raises ResourceExists."""
-        return await self._call_for_row("define", timeout, **await self._target(cls, node), values=dict(values))
+        number, resources = await self._node_number(node), call_resources(self._bus, timeout=timeout)
+        return _to_resource_row(await resources.define(cls=cls, of_node=number, values=dict(values)))
 
     async def undefine(
         self,
@@ -98,7 +98,9 @@ class Resources:
         timeout: float = CHANGE_TIMEOUT_SECONDS,
     ) -> ResourceRow:
         """Remove a resource and return its last state. One that a failover service manages needs `force`."""
-        return await self._call_for_row("undefine", timeout, **await self._target(cls, node, key), **_forced(force))
+        number, resources = await self._node_number(node), call_resources(self._bus, timeout=timeout)
+        row = await resources.undefine(cls=cls, of_node=number, key=_format_key(key), **only_if_forced(force))
+        return _to_resource_row(row)
 
     async def run(
         self,
@@ -112,10 +114,12 @@ class Resources:
         timeout: float | None = None,
     ) -> ActionResult:
         """Run an action and wait for its result. One that could disrupt a failover service needs `force`."""
-        target = await self._target(cls, node, key) | {"action": action}
-        timeout = await self._timeout(timeout, target)
-        request = target | {"arguments": dict(arguments or {})} | _forced(force)
-        return msgspec.convert(await self._bus.call(SERVICE, "run", request, timeout=timeout), ActionResult)
+        number, text = await self._node_number(node), _format_key(key)
+        resources = call_resources(self._bus, timeout=await self._timeout(timeout, True, cls, number, text, action))
+        outcome = await resources.run(
+            cls=cls, of_node=number, key=text, action=action, arguments=dict(arguments or {}), **only_if_forced(force)
+        )
+        return ActionResult(outcome.id, outcome.node, outcome.result or {}, tuple(outcome.warnings or ()))
 
     def watch(self, cls: str, *, select: str = "", node: int | str | None = None) -> ResourceWatch:
         """Return an async iterator that yields each resource of a class as `appeared`, and then every change.
@@ -128,37 +132,35 @@ class Resources:
 
         return ResourceWatch(self._bus, cls, select, node, self.ls, self._node_number)
 
-    async def _call_for_row(self, method: str, timeout: float, **arguments: Any) -> ResourceRow:
-        return msgspec.convert(await self._bus.call(SERVICE, method, arguments, timeout=timeout), ResourceRow)
-
-    async def _target(self, cls: str, node: int | str | None, key: Key | None = None) -> dict[str, Any]:
-        """Return the RPC arguments that name a class or a resource."""
-        target: dict[str, Any] = {"cls": cls, "of_node": await self._node_number(node)}
-        if key is not None:
-            from ...controllers.schema.key_notation import format_named_key, value_text
-
-            target["key"] = format_named_key(key) if isinstance(key, Mapping) else value_text(key)
-        return target
-
     async def _node_number(self, node: int | str | None) -> int | None:
         """Return the number of a node; raises UnknownNode."""
         if node is None or node in (self._bus.node.number, self._bus.node.name):
             return None if node is None else self._bus.node.number
-        for defined in await self._bus.call("dcm", "node_ls"):
-            if str(node) in (defined["name"], str(defined["number"])):
-                return int(defined["number"])
+        for defined in await call_dcm(self._bus).node_ls():
+            if str(node) in (defined.name, str(defined.number)):
+                return defined.number
         raise UnknownNode(f"unknown node '{node}'", "`covey node ls` lists the nodes")
 
-    async def _timeout(self, timeout: float | None, target: Mapping[str, Any] | None) -> float:
-        """Return `timeout`, or by default one that covers the deadline of an action or of reading `target`."""
+    async def _timeout(
+        self, timeout: float | None, calls_controller: bool, cls: str, node: int | None, key: str = "", action: str = ""
+    ) -> float:
+        """Return `timeout`, or by default one that covers the deadline of an action or of a fresh read."""
         if timeout is not None:
             return timeout
-        if target is not None:
+        if calls_controller:
             with suppress(NoVerb):  # The daemon runs release 0.1.0.
-                return DEFAULT_TIMEOUT_SECONDS + float(await self._bus.call(SERVICE, "deadline", target))
+                deadline = await call_resources(self._bus).deadline(cls=cls, of_node=node, key=key, action=action)
+                return DEFAULT_TIMEOUT_SECONDS + deadline
         return DEFAULT_TIMEOUT_SECONDS
 
 
-def _forced(force: bool) -> dict[str, bool]:
-    """Return the argument `force` only if it is set, because older daemons reject it."""
-    return {"force": True} if force else {}
+def _format_key(key: Key) -> str:
+    return format_named_key(key) if isinstance(key, Mapping) else value_text(key)
+
+
+def _to_resource_row(row: Row) -> ResourceRow:
+    """Return the public form of a row, which shares its key and attributes."""
+    unreadable, reason, gone, warnings = bool(row.unreadable), row.reason or "", bool(row.gone), row.warnings or ()
+    return ResourceRow(
+        row.cls, row.id, row.node, row.key, row.attributes, row.age_s, unreadable, reason, gone, tuple(warnings)
+    )

@@ -18,9 +18,9 @@ import msgspec
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from ...bus.rpc.retry_delay import RetryDelay, jittered
 from ...errors import CoveyError, Denied, ResourceNotFound, UnknownNode, UsageError
+from ..interfaces.resources import LocalChange, LocalChanges, call_resources
 from ..registry.client import NODES_PREFIX
 from ..registry.watch import RegistryChange, RegistryWatch
-from ..resources.messages import SERVICE
 from .results import ResourceChange, ResourceList, ResourceRow
 
 log = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class _NodeWatch:
         self._of_node = of_node
         self._bus, self._cls, self._select, self._node, self._ls = bus, cls, select, node, ls
         self._rows: dict[str, ResourceRow] = {}
-        self._cursor: dict[str, Any] = {}  # Without a cursor, the next step is a listing.
+        self._cursor: tuple[str, int] | None = None  # Without a token and position, the next step is a listing.
         self._retry = RetryDelay(*RETRY_SECONDS)
         self._has_failed = False
 
@@ -50,15 +50,15 @@ class _NodeWatch:
         """Poll the node once and return the changes."""
         if self._has_failed:
             await self._retry.wait()
-        cursor, self._cursor, self._has_failed = self._cursor, {}, True
+        cursor, self._cursor, self._has_failed = self._cursor, None, True
         try:
             response = await self._poll(cursor)
             # Only a listing shows that a resource has stopped matching the selection.
-            is_selective = self._select or any(self._of_node not in (None, each["node"]) for each in response["events"])
-            if not cursor or response["missed"] or (is_selective and response["events"]):
+            is_selective = self._select or any(self._of_node not in (None, each.node) for each in response.events)
+            if not cursor or response.missed or (is_selective and response.events):
                 changes = self.replace(await self._list())
             else:
-                changes = [change for event in response["events"] for change in self._apply(event)]
+                changes = [change for event in response.events for change in self._apply(event)]
         except CoveyError as error:
             log.debug("cannot watch %s on node %d: %s", self._cls, self._node, error)
             try:
@@ -69,7 +69,7 @@ class _NodeWatch:
         # An unreadable row may stem from a listing that failed to reach the node, which no event would correct.
         is_listed = all(row.age_s is not None or not row.unreadable for row in self._rows.values())
         if is_listed:
-            self._cursor, self._has_failed = {"token": response["token"], "since": response["to"]}, False
+            self._cursor, self._has_failed = (response.token, response.to), False
             self._retry.reset()
         return changes
 
@@ -79,20 +79,28 @@ class _NodeWatch:
         gone = [ResourceChange("gone", self._rows.pop(key)) for key in sorted(self._rows.keys() - listed.keys())]
         return [change for row in listed.values() for change in self._update(row)] + gone
 
-    async def _poll(self, cursor: dict[str, Any]) -> Any:
+    async def _poll(self, cursor: tuple[str, int] | None) -> LocalChanges:
         wait = jittered(POLL_SECONDS) if cursor else 0.0
-        arguments = {"cls": self._cls, "wait": wait, **cursor}
-        return await self._bus.call(
-            SERVICE, "watch_local", arguments, node=self._node, timeout=wait + DEFAULT_TIMEOUT_SECONDS
-        )
+        token, since = cursor or ("", 0)
+        resources = call_resources(self._bus, node=self._node, timeout=wait + DEFAULT_TIMEOUT_SECONDS)
+        return await resources.watch_local(cls=self._cls, wait=wait, token=token, since=since)
 
     async def _list(self) -> list[ResourceRow]:
         """List the node's resources. A selection is evaluated on the node, so it cannot lag behind the events."""
         return await self._ls(self._cls, select=self._select or "true", node=self._of_node)
 
-    def _apply(self, event: dict[str, Any]) -> list[ResourceChange]:
-        row = msgspec.convert(event | {"age_s": 0.0}, ResourceRow)
-        if event["type"] != "gone":
+    def _apply(self, event: LocalChange) -> list[ResourceChange]:
+        row = ResourceRow(
+            event.cls,
+            event.id,
+            event.node,
+            event.key,
+            event.attributes,
+            0.0,
+            bool(event.unreadable),
+            event.reason or "",
+        )
+        if event.type != "gone":
             return self._update(row)
         return [ResourceChange("gone", self._rows.pop(row.id))] if row.id in self._rows else []
 
@@ -158,11 +166,11 @@ class ResourceWatch:
 
     async def _follow_cluster_class(self) -> None:
         """Follow only the connected node, if it reports this class for the whole cluster."""
-        description = await self._bus.call(SERVICE, "class", cls=self._cls)
-        self._is_cluster_wide = description.get("scope") == "cluster"
+        description = await call_resources(self._bus).class_(cls=self._cls)
+        self._is_cluster_wide = description.scope == "cluster"
         if self._is_cluster_wide:
             assert not isinstance(self._node, str)
-            (number,) = description["nodes"]
+            (number,) = description.nodes
             self._nodes[number] = _NodeWatch(self._bus, self._cls, self._select, number, self._ls, self._node)
 
     async def _wait_for_steps(self) -> None:

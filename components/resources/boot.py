@@ -10,6 +10,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -19,9 +20,10 @@ from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background
 from ...errors import CoveyError
 from ...plugins import debugger
+from ..interfaces.dcm import call_dcm
 from .classes.builtin import builtin_class_versions, builtin_controller_names
 from .classes.class_publisher import ClassPublisher
-from .classes.version_exchange import VersionExchange
+from .classes.version_exchange import Member, VersionExchange
 from .conditions.definition_watch import watch_conditions
 from .effects import EffectRunner
 from .health.monitor import HealthMonitor
@@ -84,7 +86,7 @@ class Boot:
         self._cluster = cluster
         self._background = background
         self._health = health
-        self._version_exchange = VersionExchange(context.bus, context.local.node, runner.feed, health.set_members)
+        self._version_exchange = VersionExchange(context.bus, context.local.node, runner.feed, self._set_members)
         self._class_publisher = ClassPublisher(context.bus, context.local.node, machine)
         self._registry_loaded = asyncio.Event()
         self._awaited_controllers: set[str] = set()
@@ -99,7 +101,7 @@ class Boot:
     async def run(self) -> None:
         """Run steps 17 to 21, then track controllers until cancelled. The state machine reports steps 22 to 24."""
         context = self._context
-        await context.step(17, f"read the local configuration of node {context.local.node}")
+        await context.step(17, f"read the local configuration of node {context.local.node_name}")
         await context.need("registry.writes")
         # The identity check precedes that function, and has brought the cluster's controller settings.
         settings = settings_from_node_config((await context.refresh()).settings)
@@ -151,6 +153,15 @@ class Boot:
                 else:
                     self._start_waiting_for(names)
 
+    def _set_members(self, members: list[Member]) -> None:
+        self._health.set_members(members)
+        if any(node not in self._cluster.names for node, _, _ in members):
+            self._background.start(self._learn_node_names(), "reading the node names")
+
+    async def _learn_node_names(self) -> None:
+        with suppress(CoveyError):  # Each listing reads the names too.
+            self._cluster.names.learn((await call_dcm(self._context.bus).local()).nodes.values())
+
     def _announce_definitions(self, definitions: ConditionsChanged) -> None:
         """Pass the definitions on. A built-in condition must not apply to a plugin's class of the same name."""
         conditions = {
@@ -175,9 +186,9 @@ class Boot:
         settings = self._context.local.settings
         while True:
             try:
-                result = await self._context.bus.call(
-                    "dcm", "controllers_start", timeout=CONTROLLERS_START_TIMEOUT_SECONDS
-                )
+                result = await call_dcm(
+                    self._context.bus, timeout=CONTROLLERS_START_TIMEOUT_SECONDS
+                ).controllers_start()
                 break
             except CoveyError as error:
                 log.warning("cannot start the controllers: %s", error)
@@ -187,9 +198,9 @@ class Boot:
             process: [process.removeprefix(DEDICATED_PROCESS_PREFIX)]
             if process.startswith(DEDICATED_PROCESS_PREFIX)
             else builtin_names
-            for process in result["processes"]
+            for process in result.processes
         }
-        return processes, result["stopped"]
+        return processes, result.stopped
 
     async def _follow_blocks(self) -> None:
         """Track the controllers that are blocked, unblocked or uninstalled while the node runs."""
@@ -236,7 +247,7 @@ class Boot:
                     if kind == "boot_step":
                         await self._context.step(body["step"], body["event"], body["how"], heard=True)
                     else:
-                        await self._context.bus.call("dcm", "plugin_state", **body)
+                        await call_dcm(self._context.bus).plugin_state(**body)
                     break
                 except CoveyError as error:
                     log.warning("cannot report %s to the DCM: %s", kind, error)

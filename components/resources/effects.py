@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Protocol
 
 from ...bus.machine import Address, Effect, Message, Notify, Received, Send
 from ...bus.rpc.client import Client
 from ...bus.rpc.driver import Background, Driver, Steppable, perform_common
-from ...errors import CoveyError, NoService
-from ..registry.client import read_all
+from ...controllers.runtime.interface import ReportedAttributes, call_controller
+from ...errors import CoveyError, Malformed, NoService
+from ..interfaces.registry import Comparison, Operation, call_registry
+from ..registry.client import read_prefix
 from .messages import (
     AwaitReports,
     CallFailed,
@@ -87,11 +90,11 @@ class EffectRunner:
             case Describe(id) | Discover(id) | AwaitReports(id) | Read(id) | Change(id) | ReadStored(id) | Write(id):
                 try:
                     response = await self._call(to, message, cause)
+                except (Malformed, TypeError, ValueError) as error:
+                    # A third-party controller or another version may return data of an unexpected shape.
+                    response = CallFailed(id, "plugin.failed", f"malformed response: {error}"[:200])
                 except CoveyError as error:
                     response = _to_call_failure(id, to, error)
-                except (TypeError, ValueError, KeyError, AttributeError) as error:
-                    # A third-party controller or another version may return data of an unexpected shape.
-                    response = CallFailed(id, "plugin.failed", f"malformed response: {error!r}"[:200])
                 self.feed(Received(to, response))
             case _:
                 try:
@@ -101,10 +104,14 @@ class EffectRunner:
 
     async def _call(self, to: Address, message: Message, cause: str) -> Message:
         bus, settings = self._bus, self._settings
+        controller = partial(call_controller, bus, service=to.service, cause=cause)
         match message:
             case Describe(id):
-                descriptions = await bus.call(to.service, "classes", timeout=settings.describe_deadline, cause=cause)
-                return Described(id, tuple(descriptions), **await self._read_profile(to, cause))
+                descriptions = await controller(timeout=settings.describe_deadline).classes()
+                profile = await controller(timeout=settings.describe_deadline).profile()
+                return Described(
+                    id, tuple(descriptions), profile.discover_deadline, profile.pushes, profile.single_threaded
+                )
             case Discover(id) if to.service in self._cached_discoveries:
                 cached = self._cached_discoveries.pop(to.service)
                 return Discovered(id, cached.found, cached.at, cached.findings, cached=True)
@@ -112,72 +119,61 @@ class EffectRunner:
                 return await self._discover(to, message, cause)
             case AwaitReports(id):
                 timeout = REPORT_POLL_SECONDS + settings.discover_deadline
-                result = await bus.call(to.service, "reports", timeout=timeout, cause=cause, wait=REPORT_POLL_SECONDS)
-                return Reported(
-                    id,
-                    tuple(result["reports"]),
-                    current_timestamp(),
-                    tuple(result["findings"]),
-                    result["lost"],
-                    result.get("task_failure", ""),
-                    result.get("reread", False),
-                )
-            case Change(id, method, deadline, arguments, recheck):
-                if recheck is not None and self.check_change is not None:
-                    await self.check_change(recheck)
-                timeout = deadline + settings.change_margin / 2
-                result = await bus.call(to.service, method, timeout=timeout, cause=cause, **arguments)
-                findings = tuple(result.get("findings") or ())
-                secret_fields = tuple(result.get("secret_fields") or ())
-                return Changed(
-                    id, current_timestamp(), result.get("attributes"), result.get("result"), findings, secret_fields
-                )
+                pushed = await controller(timeout=timeout).reports(wait=REPORT_POLL_SECONDS)
+                reports, findings, at = tuple(pushed.reports), tuple(pushed.findings), current_timestamp()
+                return Reported(id, reports, at, findings, pushed.lost, pushed.task_failure, pushed.reread)
+            case Change():
+                return await self._change(to, message, cause)
             case Read(id, cls, key, stored, deadline):
-                result = await bus.call(
-                    to.service, "read", timeout=deadline, cause=cause, cls=cls, key=key, stored=stored
-                )
-                return ReadResult(id, result["attributes"], tuple(result.get("findings") or ()))
+                read = await controller(timeout=deadline).read(cls=cls, key=key, stored=stored)
+                return ReadResult(id, read.attributes, tuple(read.findings))
             case ReadStored(id, prefix):
-                items = await read_all(bus, prefix, cause=cause)
-                return StoredItems(id, tuple((item["key"], item["value"], item["mod_revision"]) for item in items))
+                items = await read_prefix(bus, prefix, cause=cause)
+                return StoredItems(id, tuple((item.key, item.value, item.mod_revision) for item in items))
             case Write(id, compare, puts, deletes):
-                result = await bus.call(
-                    "registry",
-                    "txn",
-                    timeout=REGISTRY_TIMEOUT_SECONDS,
-                    request_id=id,
-                    cause=cause,
-                    compare=[{"key": key, "mod_revision": revision} for key, revision in compare],
-                    then=[{"op": "put", "key": key, "value": value} for key, value in puts]
-                    + [{"op": "delete", "key": key} for key in deletes],
+                written = await call_registry(bus, timeout=REGISTRY_TIMEOUT_SECONDS, request_id=id, cause=cause).txn(
+                    compare=tuple(Comparison(key, revision) for key, revision in compare),
+                    then=(
+                        *(Operation("put", key, value) for key, value in puts),
+                        *(Operation("delete", key) for key in deletes),
+                    ),
                 )
-                return Written(id, result["succeeded"], result["revision"])
+                return Written(id, written.succeeded, written.revision)
             case _:
                 raise TypeError(f"unexpected request {type(message).__name__}")
 
-    async def _read_profile(self, to: Address, cause: str) -> dict[str, Any]:
-        profile = await self._bus.call(to.service, "profile", timeout=self._settings.describe_deadline, cause=cause)
-        return {name: profile[name] for name in ("discover_deadline", "pushes", "single_threaded")}
+    async def _change(self, to: Address, change: Change, cause: str) -> Changed:
+        if change.recheck is not None and self.check_change is not None:
+            await self.check_change(change.recheck)
+        timeout = change.deadline + self._settings.change_margin / 2
+        controller = call_controller(self._bus, service=to.service, timeout=timeout, cause=cause)
+        if change.verb == "action":
+            ran = await controller.action(**change.arguments)
+            secret_fields = tuple(ran.secret_fields or ())
+            return Changed(change.id, current_timestamp(), None, ran.result, tuple(ran.findings), secret_fields)
+        methods: dict[str, Callable[..., Awaitable[ReportedAttributes]]]
+        methods = {"set": controller.set, "define": controller.define, "undefine": controller.undefine}
+        reported = await methods[change.verb](**change.arguments)
+        return Changed(change.id, current_timestamp(), reported.attributes, None, tuple(reported.findings))
 
     async def _discover(self, to: Address, request: Discover, cause: str) -> Discovered:
         """Feed the pages of a discovery to the machine, except the last, which is returned."""
-        timeout = request.deadline + self._settings.change_margin / 2  # Leave it time to report where it hung.
-        result = await self._bus.call(to.service, "discover", timeout=timeout, cause=cause, paged=True)
+        controller = partial(call_controller, self._bus, service=to.service, cause=cause)
+        # The margin leaves the controller time to report where it hung.
+        result = await controller(timeout=request.deadline + self._settings.change_margin / 2).discover(paged=True)
         at = current_timestamp()
         resources: list[Any] = []
         findings: list[Any] = []
         while True:
-            more = bool(result.get("more"))
-            page = Discovered(request.id, tuple(result["found"]), at, tuple(result.get("findings") or ()), more=more)
+            more = bool(result.more)
+            page = Discovered(request.id, tuple(result.found), at, tuple(result.findings), more=more)
             resources += page.found
             findings += page.findings
             if not more or len(resources) > self._settings.max_resources:
                 self._last_discoveries[to.service] = Discovered(request.id, tuple(resources), at, tuple(findings))
                 return page
             self.feed(Received(to, page))
-            result = await self._bus.call(
-                to.service, "next_page", timeout=self._settings.discover_deadline, cause=cause
-            )
+            result = await controller(timeout=self._settings.discover_deadline).next_page()
 
 
 def _to_call_failure(id: str, to: Address, error: CoveyError) -> CallFailed:

@@ -17,9 +17,9 @@ import msgspec
 
 from ...bus.machine import Address, Asked, Effect, Notify, Received, Reply, Send
 from ...controllers.schema.catalog import Catalog, Versions
-from ...controllers.schema.classes import to_wire
 from ...controllers.schema.selection import compile_selection
 from ...errors import CoveyError
+from ..interfaces.resources import ClassListing
 from .conditions.transitions import AlertTracker
 from .local.changes import ChangeQueue
 from .local.pending_requests import PendingRequests, build_response
@@ -329,13 +329,9 @@ class ResourcesMachine:
                 self.changes.submit(request.request, query, request.cause, self.pending_requests.owner(cls))
                 return []
             case DescribeClass(cls):
-                result = to_wire(self.catalog.get(cls))
+                result = self.catalog.get(cls)
             case ListClasses():
-                result = {
-                    "items": self.versions.rows(),
-                    "warnings": self.versions.differences(),
-                    "told": self.versions.reported_nodes,
-                }
+                result = ClassListing(self.versions.rows(), self.versions.differences(), self.versions.reported_nodes)
             case ListControllers():
                 result = [supervisor.status() for _, supervisor in sorted(self.controllers.items())]
             case _:

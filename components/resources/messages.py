@@ -319,8 +319,8 @@ LocalEvent = (
 class DiscoverAll(msgspec.Struct, frozen=True):
     """Run all discoveries in parallel and wait up to `wait` seconds for the results to be stored.
 
-    Returns a list of `{name, state: done|failed|late, reason}`. Without `rediscover`, an earlier discovery is
-    enough. With `extend_on_progress`, the wait is extended while results keep arriving or being stored.
+    Returns a `DiscoveryOutcome` for each controller. Without `rediscover`, an earlier discovery is enough.
+    With `extend_on_progress`, the wait is extended while results keep arriving or being stored.
     """
 
     wait: float
@@ -342,7 +342,7 @@ class LocalDeadline(msgspec.Struct, frozen=True):
 class ReadLocal(msgspec.Struct, frozen=True):
     """Read local dynamic attributes for `ids`, or for the whole class if empty.
 
-    Returns a list of `{id, attributes, age_s, reason}` from the last poll or, if `fresh`, read within `wait` seconds.
+    Returns a list of `DynamicValues` from the last poll or, if `fresh`, read within `wait` seconds.
     """
 
     cls: str
@@ -352,7 +352,7 @@ class ReadLocal(msgspec.Struct, frozen=True):
 
 
 class SelectLocal(msgspec.Struct, frozen=True):
-    """Select local resources by expression. Returns `{items, reasons}`: the rows and any read errors."""
+    """Select local resources by expression. Returns a `LocalSelection`."""
 
     cls: str
     select: str
@@ -364,7 +364,7 @@ class SelectLocal(msgspec.Struct, frozen=True):
 class WatchLocal(msgspec.Struct, frozen=True):
     """Wait for local changes after sequence number `since` of run `token`, or from now if `token` is empty.
 
-    Returns `{token, to, missed, events}` within `wait` seconds, filtered by the optional expression `select`.
+    Returns `LocalChanges` within `wait` seconds, filtered by the optional expression `select`.
     """
 
     cls: str
@@ -377,8 +377,8 @@ class WatchLocal(msgspec.Struct, frozen=True):
 class ChangeRequest(msgspec.Struct, frozen=True):
     """Change a local resource. `values` holds attributes or arguments, as unparsed strings if `as_text`.
 
-    Returns the row, or the `result` for `run`, with `warnings` about invalid controller output. A change with an id in
-    `run` can be withdrawn and announces its `ChangeState`. `force` skips the check against failover services.
+    Returns the `Row`, or an `ActionOutcome` for `run`, with `warnings` about invalid controller output. A change with
+    an id in `run` can be withdrawn and announces its `ChangeState`. `force` skips the check against failover services.
     """
 
     what: Literal["set", "define", "undefine", "run"]
@@ -415,7 +415,7 @@ class ListClasses(msgspec.Struct, frozen=True):
 
 
 class ListControllers(msgspec.Struct, frozen=True):
-    """Request `{name, state, reason, classes, resources}` for each local controller."""
+    """Request a `ControllerSummary` for each local controller."""
 
 
 LocalRequest = (

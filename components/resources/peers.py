@@ -2,6 +2,7 @@
 
 from typing import Any, Protocol
 
+import msgspec
 from msgspec import UNSET
 
 from ...bus.rpc.interface import Interface
@@ -29,7 +30,7 @@ class DynamicValues(Result, frozen=True, kw_only=True):
     since: Maybe[str] = UNSET
 
 
-class Undecided(Result, frozen=True):
+class Undecided(msgspec.Struct):
     """The `count` resources of a node that lack the attributes `names`. `ids` has those with an alert record."""
 
     condition: str

@@ -24,11 +24,21 @@ from ...bus.rpc.large_results import LargeResults
 from ...bus.rpc.retry_delay import jittered
 from ...bus.rpc.service import Request, Seconds, verb
 from ...controllers.api.base import Node
-from ...controllers.schema.classes import for_peer, from_peer
+from ...controllers.schema.classes import for_peer, to_wire
 from ...controllers.schema.key_notation import Key, to_key_text
+from ...controllers.schema.queries import ClassDetails, ControllerSummary, LocalSelection, Row, RowListing
 from ...controllers.schema.selection import compile_selection
 from ...errors import UsageError
 from ...plugins import debugger
+from ..interfaces.resources import (
+    ActionOutcome,
+    ClassListing,
+    DeclaredChange,
+    DeclaredStatus,
+    DiscoveryOutcome,
+    LocalChanges,
+    StoredEvents,
+)
 from ..sections.plan import SERVICE as SECTION_SERVICE
 from ..sections.service import OwnerService
 from .boot import Boot
@@ -56,6 +66,7 @@ from .messages import (
     WatchLocal,
 )
 from .model.health_classes import NODE_HEALTH
+from .peers import DynamicValues
 from .rpc.action_rpc import ActionHandlers
 from .rpc.change_router import ChangeRouter
 from .rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
@@ -97,30 +108,31 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         self._large_results = LargeResults()
 
     @verb()
-    async def classes(self) -> dict[str, Any]:
+    async def classes(self) -> ClassListing:
         """List the classes of the cluster: `items` of `{class, version, controller, nodes}`, and `warnings`.
 
         The classes for the cluster's own health also have a `scope`, which is `cluster` or `node`.
         """
         result = await self._cluster.classes()
-        items = [*result["items"], *await self._health.classes()]
-        return result | {"items": sorted(items, key=lambda item: item["class"])}
+        items = sorted([*result.items, *await self._health.classes()], key=lambda item: item.cls)
+        return msgspec.structs.replace(result, items=items)
 
-    async def describe_class(self, *, cls: str, here: bool = False, of_node: int | None = None) -> dict[str, Any]:
+    async def describe_class(self, *, cls: str, here: bool = False, of_node: int | None = None) -> ClassDetails:
         """Return a class description and the `nodes` that have it. `of_node` picks that node's version.
 
         `here` searches only this node.
         """
         if here:
-            return for_peer(await self._runner.request(DescribeClass(cls)))
+            return msgspec.convert(for_peer(to_wire(await self._runner.request(DescribeClass(cls)))), ClassDetails)
         if await self._health.includes(cls):
             return self._health.describe(cls)
-        return from_peer(await self._cluster.variants.describe(cls, of_node))
+        nodes = self._cluster.variants.require_nodes(cls)
+        return ClassDetails(**msgspec.structs.asdict(await self._cluster.variants.describe(cls, of_node)), nodes=nodes)
 
     @verb()
     async def ls(
         self, *, cls: str, of_node: int | None = None, fresh: bool = False, select: str = "", gone: bool = False
-    ) -> dict[str, Any]:
+    ) -> RowListing:
         """List a class on all nodes: `items` of `{class, id, key, node, attributes, age_s}`, and `warnings`.
 
         `fresh` bypasses cached dynamic attributes, `gone` includes removed resources, and `select` is a filter
@@ -152,7 +164,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         return await self._cluster.deadline(cls, to_key_text(cls, key), of_node, action)
 
     @verb()
-    async def show(self, *, cls: str, key: Key, of_node: int | None = None, fresh: bool = False) -> dict[str, Any]:
+    async def show(self, *, cls: str, key: Key, of_node: int | None = None, fresh: bool = False) -> Row:
         """Return one resource by id or key. Give a composite key as a mapping, VALUE,… or NAME=VALUE,…"""
         queries = self._health if await self._health.includes(cls) else self._cluster
         return await queries.show(cls, to_key_text(cls, key), of_node, fresh)
@@ -166,7 +178,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         wait: Seconds = 10.0,
         select: str = "",
         of_node: int | None = None,
-    ) -> dict[str, Any]:
+    ) -> StoredEvents:
         """Wait for changes to a class (default: all) and return `{from, to, events}`. Resume from `to + 1`.
 
         An event is `{type: changed|gone|deleted, class, id, key, node, attributes, revision}`.
@@ -177,13 +189,13 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         return await self._cluster.watch(cls, from_revision, wait, select, of_node)
 
     @verb()
-    async def controllers(self) -> list[dict[str, Any]]:
+    async def controllers(self) -> list[ControllerSummary]:
         """Return `{name, state, reason, classes, resources}` for each controller on this node."""
-        statuses: list[dict[str, Any]] = await self._runner.request(ListControllers())
+        statuses: list[ControllerSummary] = await self._runner.request(ListControllers())
         return statuses
 
     @verb()
-    async def declared(self, *, fresh: bool = False, wait: Seconds = 5.0) -> dict[str, Any]:
+    async def declared(self, *, fresh: bool = False, wait: Seconds = 5.0) -> DeclaredStatus:
         """Compare this node's resources with the cluster file's declarations: `{count, items, corrected}`.
 
         `items` has `{name, class, key, state, attributes, message, hint}` for each one that is missing, different,
@@ -194,7 +206,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
     @verb(Role.COMPONENT)
     async def declared_preview(
         self, *, before: dict[str, Declaration], after: dict[str, Declaration]
-    ) -> list[dict[str, Any]]:
+    ) -> list[DeclaredChange]:
         """Return what this node would do under the declarations `after`, which replace or remove those in `before`."""
         return await self._declared.preview(before, after)
 
@@ -204,7 +216,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         self._declared.start_over()
 
     @verb(Role.OPERATOR)
-    async def refresh(self, request: Request, *, wait: Seconds = 0.0) -> list[dict[str, Any]]:
+    async def refresh(self, request: Request, *, wait: Seconds = 0.0) -> list[DiscoveryOutcome]:
         """Rerun discovery on this node and return a list of `{name, state: done|failed|late, reason}`."""
         max_wait = await self._runner.request(LocalDeadline()) + 1.0
         return await self._discover(
@@ -212,7 +224,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         )
 
     @verb(Role.COMPONENT)
-    async def discover(self, request: Request, *, wait: Seconds | None = None) -> list[dict[str, Any]]:
+    async def discover(self, request: Request, *, wait: Seconds | None = None) -> list[DiscoveryOutcome]:
         """Wait up to `wait` seconds for the initial discovery to be stored. Called by the DCM during a join.
 
         Returns a list of `{name, state: done|failed|late, reason}`. Late results are stored when they arrive.
@@ -229,14 +241,14 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         values: dict[str, Any],
         of_node: int | None = None,
         as_text: bool = False,
-    ) -> dict[str, Any]:
+    ) -> Row:
         """Set writable attributes, and return the row with `warnings` once the registry is updated.
 
         With `as_text`, string values are parsed according to the attribute types.
         """
         row = await self._find_changeable(cls, key, of_node)
-        change = ChangeRequest("set", cls, row["id"], values, "", as_text)
-        return await self._with_class_version(cls, await self._changes.route(request, row["node"], change))
+        change = ChangeRequest("set", cls, row.id, values, "", as_text)
+        return await self._with_class_version(cls, await self._changes.route(request, row.node, change, Row))
 
     @verb(Role.OPERATOR)
     async def define(
@@ -247,19 +259,19 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         values: dict[str, Any],
         of_node: int | None = None,
         as_text: bool = False,
-    ) -> dict[str, Any]:
+    ) -> Row:
         """Define a resource on a node (default: this node) and return its row."""
         await self._health.refuse_change(cls)
         change = ChangeRequest("define", cls, "", values, "", as_text)
-        return await self._with_class_version(cls, await self._changes.route(request, of_node, change))
+        return await self._with_class_version(cls, await self._changes.route(request, of_node, change, Row))
 
     @verb(Role.OPERATOR)
     async def undefine(
         self, request: Request, *, cls: str, key: Key, of_node: int | None = None, force: bool = False
-    ) -> dict[str, Any]:
+    ) -> Row:
         """Remove a resource and return its last row. One that a failover service manages needs `force`."""
         row = await self._find_changeable(cls, key, of_node)
-        return await self._changes.route(request, row["node"], ChangeRequest("undefine", cls, row["id"], force=force))
+        return await self._changes.route(request, row.node, ChangeRequest("undefine", cls, row.id, force=force), Row)
 
     @verb(Role.OPERATOR)
     async def run(
@@ -274,7 +286,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         as_text: bool = False,
         detach: bool = False,
         force: bool = False,
-    ) -> dict[str, Any]:
+    ) -> ActionOutcome:
         """Run an action of a resource: `{class, id, key, node, action, result, warnings}`.
 
         With `detach`, return its item as in `actions` without waiting. A request id of 8 to 64 letters, digits and
@@ -283,15 +295,17 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         """
         run = self._changes.new_run(request)
         row = await self._find_changeable(cls, key, of_node)
-        change = ChangeRequest("run", cls, row["id"], arguments, action, as_text, run, force)
-        return await self._changes.route(request, row["node"], change, detach)
+        change = ChangeRequest("run", cls, row.id, arguments, action, as_text, run, force)
+        if detach:
+            return await self._changes.route_detached(request, row.node, change)
+        return await self._changes.route(request, row.node, change, ActionOutcome)
 
     @verb()
     async def read_local(
         self, *, cls: str, ids: tuple[str, ...] = (), fresh: bool = False, wait: Seconds = 2.0
-    ) -> list[dict[str, Any]]:
+    ) -> list[DynamicValues]:
         """Return the dynamic attributes of this node's resources of a class: `{id, attributes, age_s, reason}`."""
-        rows: list[dict[str, Any]] = await self._runner.request(ReadLocal(cls, ids, fresh, wait))
+        rows: list[DynamicValues] = await self._runner.request(ReadLocal(cls, ids, fresh, wait))
         return self._large_results.return_or_store(rows)
 
     @verb()
@@ -300,18 +314,18 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         return float(await self._runner.request(LocalDeadline(cls, ids, action)))
 
     @verb()
-    async def select_local(self, *, cls: str, select: str, fresh: bool = False, wait: Seconds = 2.0) -> dict[str, Any]:
+    async def select_local(self, *, cls: str, select: str, fresh: bool = False, wait: Seconds = 2.0) -> LocalSelection:
         """Return this node's resources that match an expression, as `{items, reasons}`.
 
         With `undiscovered` or `partial`, the registry may have further resources from before a restart.
         """
-        result: dict[str, Any] = await self._runner.request(SelectLocal(cls, select, fresh, wait))
+        result: LocalSelection = await self._runner.request(SelectLocal(cls, select, fresh, wait))
         return self._large_results.return_or_store(result)
 
     @verb()
     async def watch_local(
         self, *, cls: str, select: str = "", token: str = "", since: int = 0, wait: Seconds = 10.0
-    ) -> dict[str, Any]:
+    ) -> LocalChanges:
         """Wait for local changes to a class, including dynamic attributes. Returns `{token, to, missed, events}`.
 
         Resume with that `token` and `since=to`. An event is `{type: appeared|changed|gone, class, id, key, node,
@@ -320,17 +334,17 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         query = WatchLocal(cls, select, token, since, clamp_wait(wait, MAX_POLL_SECONDS))
         if await self._health.includes(cls):
             return await self._health.monitor.watch(query)
-        result: dict[str, Any] = await self._runner.request(query)
+        result: LocalChanges = await self._runner.request(query)
         return result
 
     @verb()
-    async def health_local(self) -> dict[str, Any]:
+    async def health_local(self) -> RowListing:
         """Return this node's `NodeHealth` as `{items, warnings}`. Called by other nodes."""
         return await self._health.list_here(NODE_HEALTH, fresh=True)
 
     @verb(Role.COMPONENT)
-    async def change_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> dict[str, Any]:
-        """Apply a change forwarded by another node's Resource Manager."""
+    async def change_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> object:
+        """Apply a change forwarded by another node's Resource Manager, and return its row or its action's outcome."""
         self._require_peer(request)
         return await self._changes.execute(change, who, uid, request.cause)
 
@@ -340,18 +354,18 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         self._require_peer(request)
         self._runner.feed(Received(Address(SERVICE, request.node), _peer_message_decoder.decode(body)))
 
-    async def _find_changeable(self, cls: str, key: Key, of_node: int | None) -> dict[str, Any]:
+    async def _find_changeable(self, cls: str, key: Key, of_node: int | None) -> Row:
         await self._health.refuse_change(cls)
         return await self._cluster.find_existing(cls, to_key_text(cls, key), of_node)
 
-    async def _with_class_version(self, cls: str, row: dict[str, Any]) -> dict[str, Any]:
+    async def _with_class_version(self, cls: str, row: Row) -> Row:
         """Add the class version to the result of a change, if it differs between nodes."""
         if self._cluster.variants.table.difference(cls):
-            row["warnings"] = [*row["warnings"], *await self._cluster.variants.annotate_rows(cls, [row])]
+            row.warnings = [*(row.warnings or ()), *await self._cluster.variants.annotate_rows(cls, [row])]
         return row
 
-    async def _discover(self, query: DiscoverAll, request: Request) -> list[dict[str, Any]]:
-        result: list[dict[str, Any]] = await self._runner.request(query, request.cause)
+    async def _discover(self, query: DiscoverAll, request: Request) -> list[DiscoveryOutcome]:
+        result: list[DiscoveryOutcome] = await self._runner.request(query, request.cause)
         return result
 
 
@@ -372,6 +386,7 @@ async def main(context: ComponentContext) -> None:
     )
     background = Background()
     machine = ResourcesMachine(local.node, secrets.token_hex(8), settings, _format_time)
+    machine.versions.names.learn(local.nodes.values())
     runner = EffectRunner(context.bus, machine, background, context.kept)
     cluster = ClusterQueries(context.bus, context.local.node, runner, machine.versions, settings)
     router = ChangeRouter(context.bus, context.local.node, runner, cluster, background)

@@ -41,10 +41,10 @@ class Harness:
         self._service = service
 
     async def call(self, method: str, **arguments: Any) -> dict[str, Any]:
-        """Call one of the controller's RPC methods."""
-        response: dict[str, Any] = await getattr(self._service, method)(_REQUEST, **arguments)
-        self._record_findings(response)
-        return response
+        """Call one of the controller's RPC methods, and return the fields of its result."""
+        response = msgspec.structs.asdict(await getattr(self._service, method)(_REQUEST, **arguments))
+        self._record_findings(response["findings"])
+        return {name: value for name, value in response.items() if value is not msgspec.UNSET}
 
     async def discover(self) -> list[dict[str, Any]]:
         """Return the discovered resources as `{class, id, key, attributes}`."""
@@ -65,18 +65,17 @@ class Harness:
         """Check the reports that were pushed so far, then run the tear-down hooks."""
         with suppress(Unsupported):  # The controller pushes no reports.
             for _ in range(MAX_RESOURCES // MAX_PAGE_RESOURCES):
-                self._record_findings(response := await self._service.reports())
-                if not response["reports"]:
+                response = await self._service.reports()
+                self._record_findings(response.findings)
+                if not response.reports:
                     break
         self.problems += [format_covey_error(error) for error in await self._service.close()]
         self.problems += [
             _format_problem(TASK_FAILED_CODE, failure.reason, "") for failure in self._service.task_failures
         ]
 
-    def _record_findings(self, response: Mapping[str, Any]) -> None:
-        self.problems += [
-            _format_problem(finding["code"], finding["message"], finding["hint"]) for finding in response["findings"]
-        ]
+    def _record_findings(self, findings: list[Any]) -> None:
+        self.problems += [_format_problem(finding["code"], finding["message"], finding["hint"]) for finding in findings]
 
 
 @asynccontextmanager

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from functools import partial
 from typing import TYPE_CHECKING
 
-from ...bus.rpc.large_results import fetch_complete
 from ...errors import CoveyError, Failed, Retry
 from ..api.base import Resource
-from ..schema.classes import from_wire
 from ..schema.code_values import attributes_for_code
+from ..schema.queries import query_resources
 
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
     from ...bus.rpc.client import Client
@@ -44,27 +42,27 @@ class Dependencies:
 
 
 async def _list_resources(bus: Client, class_name: str) -> list[Resource]:
-    call = partial(bus.call, "resources")
+    resources = query_resources(bus)
     try:
         async with asyncio.timeout(READ_TIMEOUT_SECONDS):
-            description = from_wire(await call("class", cls=class_name, here=True))
+            description = (await resources.class_(cls=class_name, here=True)).to_description()
             # The registry lags behind a discovery, so the Resource Manager's own list comes first.
-            local = await fetch_complete(call("select_local", cls=class_name, select="true"), call)
-            rows = {row["id"]: row for row in local["items"]}
-            if incomplete := local.get("undiscovered") or local.get("partial"):
-                stored = await fetch_complete(call("ls", cls=class_name, of_node=bus.node.number), call)
-                rows = {row["id"]: row for row in stored["items"]} | rows
+            local = await resources.select_local(cls=class_name, select="true")
+            rows = {row.id: row for row in local.items}
+            if incomplete := local.undiscovered or local.partial:
+                stored = await resources.ls(cls=class_name, of_node=bus.node.number)
+                rows = {row.id: row for row in stored.items} | rows
     except (CoveyError, TimeoutError) as error:
         raise Retry(f"cannot read {class_name}: {getattr(error, 'message', 'timed out')}") from None
     # After a failed discovery, an empty list would make the caller mark its own resources as gone.
     if incomplete and not rows:
-        raise Retry(f"cannot read {class_name}: {'; '.join(local['reasons']) or 'its discovery has not finished'}")
+        raise Retry(f"cannot read {class_name}: {'; '.join(local.reasons) or 'its discovery has not finished'}")
     return [
         Resource(
             class_name,
-            attributes_for_code(description, row["key"]),
-            row["id"],
-            attributes_for_code(description, row["attributes"]),
+            attributes_for_code(description, row.key),
+            row.id,
+            attributes_for_code(description, row.attributes),
         )
         for row in rows.values()
     ]

@@ -19,7 +19,9 @@ from ...bus.threads import thread_policy
 from ...errors import Cancelled, CoveyError, Retry
 from ..api.base import Resource
 from ..api.progress import Control, current
+from ..schema.queries import Progress
 from .executor import Executor
+from .interface import RunningOperation
 
 log = logging.getLogger(__name__)
 
@@ -35,8 +37,8 @@ MIN_PROGRESS_INTERVAL_SECONDS = 0.1
 MAX_PROGRESS_REPORTS = 100
 """The most progress reports in one message. Older ones are dropped."""
 
-SendProgress = Callable[[str, list[dict[str, Any]]], Awaitable[None]]
-"""Delivers a run's new `{message, fraction}` reports."""
+SendProgress = Callable[[str, list[Progress]], Awaitable[None]]
+"""Delivers a run's new reports."""
 
 
 class _Operation:
@@ -57,7 +59,7 @@ class _Operation:
         self._lock = threading.Lock()  # Guards the next three attributes, which the controller's threads use.
         self._started = False
         self._task: asyncio.Task[Any] | None = None
-        self._reports: deque[dict[str, Any]] = deque(maxlen=MAX_PROGRESS_REPORTS)
+        self._reports: deque[Progress] = deque(maxlen=MAX_PROGRESS_REPORTS)
 
     def wrap(self, method: Callable[..., Any]) -> Callable[..., Any]:
         """Return the method to hand to the executor."""
@@ -91,7 +93,7 @@ class _Operation:
             if not self._started:
                 self.finished.set()
 
-    def take_reports(self) -> list[dict[str, Any]]:
+    def take_reports(self) -> list[Progress]:
         """Return the progress reports that have not been taken yet."""
         with self._lock:
             reports = list(self._reports)
@@ -102,7 +104,7 @@ class _Operation:
         with self._lock:
             if not self._reports:
                 _call_on_loop(self._loop, self.reported.set)
-            self._reports.append({"message": message, "fraction": fraction})
+            self._reports.append(Progress(message, fraction))
 
     @contextmanager
     def _running(self, task: asyncio.Task[Any] | None) -> Iterator[None]:
@@ -165,17 +167,17 @@ class Operations:
             raise Cancelled(f"{name} {operation.reason}", "it may have been partly applied")
         return result
 
-    def running(self) -> list[dict[str, Any]]:
+    def running(self) -> list[RunningOperation]:
         """Describe the operations in progress. Timed-out ones are omitted: a restart is how to get rid of those."""
         now = asyncio.get_running_loop().time()
         return [
-            {
-                "id": operation.run,
-                "class": operation.resource.class_name,
-                "key": dict(operation.resource.key),
-                "action": operation.name,
-                "seconds": round(now - operation.started_at, 3),
-            }
+            RunningOperation(
+                id=operation.run,
+                cls=operation.resource.class_name,
+                key=dict(operation.resource.key),
+                action=operation.name,
+                seconds=round(now - operation.started_at, 3),
+            )
             for operation in self._active()
         ]
 
@@ -185,7 +187,7 @@ class Operations:
             if run and operation.run == run:
                 operation.cancel("was cancelled")
 
-    async def drain(self, wait: float, hold: float) -> list[dict[str, Any]]:
+    async def drain(self, wait: float, hold: float) -> list[RunningOperation]:
         """Refuse new operations and wait for the running ones. Return those that are left after `wait` seconds.
 
         If none is left, the refusal lasts another `hold` seconds.

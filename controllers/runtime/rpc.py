@@ -15,6 +15,7 @@ from functools import partial, update_wrapper
 from typing import Any
 
 import msgspec
+from msgspec import UNSET
 
 from ...bus.messages import Role
 from ...bus.rpc.service import Request, Seconds, verb
@@ -40,6 +41,15 @@ from ..schema.secret_tracking import fields_showing_secrets, register_secrets
 from ..schema.values import format_value
 from .binding import BoundController
 from .executor import Executor
+from .interface import (
+    ControllerStatus,
+    DiscoveryPage,
+    Profile,
+    PushedReports,
+    ReportedAttributes,
+    ReportedResult,
+    RunningOperation,
+)
 from .inventory import Inventory, ResourceKey
 from .lifecycle import Lifecycle
 from .operations import Operations
@@ -98,7 +108,7 @@ class ControllerService:
         self._executor = executor
         self._discovery_lock = asyncio.Lock()
         self._discover_deadline: float | None = None
-        self._pages: Iterator[dict[str, Any]] = iter(())
+        self._pages: Iterator[DiscoveryPage] = iter(())
         if bound is not None and controller is not None and executor is not None:  # Otherwise every method raises.
             self._inventory = Inventory(bound.description, node, poll)
             self._lifecycle = Lifecycle(name, controller, executor)
@@ -111,14 +121,14 @@ class ControllerService:
     # --- RPC methods ----------------------------------------------------------------------------------------
 
     @verb()
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> ControllerStatus:
         """Return the controller's state, classes and failure details."""
         classes = [description.name for description in self._bound.classes] if self._bound else []
         failures = [TaskFailure(self.reason, self.detail), *self.task_failures]
         reason = "; ".join(failure.reason for failure in failures if failure.reason)
         detail = "\n".join(failure.detail for failure in failures if failure.detail)
         state = "failed" if reason else "running"
-        return {"name": self.name, "state": state, "reason": scrub(reason), "why": detail, "classes": classes}
+        return ControllerStatus(self.name, state, scrub(reason), detail, classes)
 
     @verb()
     async def classes(self) -> list[dict[str, Any]]:
@@ -139,18 +149,14 @@ class ControllerService:
         return self._log_level
 
     @verb(role=Role.COMPONENT)
-    async def profile(self) -> dict[str, Any]:
+    async def profile(self) -> Profile:
         """Return how to call this controller: `{discover_deadline, pushes, single_threaded}`."""
         executor = self._require_loaded()[2]
         self._discover_deadline = await self._lifecycle.discovery_deadline(CALL_TIMEOUT_SECONDS)
-        return {
-            "discover_deadline": self._discover_deadline,
-            "pushes": self._lifecycle.reports is not None,
-            "single_threaded": executor.single_threaded,
-        }
+        return Profile(self._discover_deadline, self._lifecycle.reports is not None, executor.single_threaded)
 
     @verb(role=Role.COMPONENT)
-    async def discover(self, request: Request, *, paged: bool = False) -> dict[str, Any]:
+    async def discover(self, request: Request, *, paged: bool = False) -> DiscoveryPage:
         """Return the resources as `found: [{class, id, key, attributes}]`, with `findings` for discarded values.
 
         An invalid key discards the resource. An invalid attribute discards only that attribute. With `paged`, the
@@ -188,7 +194,7 @@ class ControllerService:
         return next(pages)
 
     @verb(role=Role.COMPONENT)
-    async def next_page(self) -> dict[str, Any]:
+    async def next_page(self) -> DiscoveryPage:
         """Return the next page of the last paged discovery."""
         page = next(self._pages, None)
         if page is None:
@@ -196,7 +202,7 @@ class ControllerService:
         return page
 
     @verb(role=Role.COMPONENT)
-    async def reports(self, *, wait: Seconds = 0.0) -> dict[str, Any]:
+    async def reports(self, *, wait: Seconds = 0.0) -> PushedReports:
         """Wait for pushed `reports: [{what, class, id, key, attributes}]`. `lost` calls for a discovery.
 
         `task_failure` says why background tasks are down. `reread` means that pushed values may have expired.
@@ -209,13 +215,13 @@ class ControllerService:
         taken, lost = queue.take(MAX_PAGE_RESOURCES)
         violations: list[Violation] = []
         entries = [self._inventory.record_report(report, violations) for report in taken]
-        return {
-            "reports": [entry for entry in entries if entry],
-            "findings": self._report_violations(violations),
-            "lost": lost,
-            "task_failure": "; ".join(failure.reason for failure in self.task_failures),
-            "reread": queue.take_task_change(),
-        }
+        return PushedReports(
+            reports=[entry for entry in entries if entry],
+            findings=self._report_violations(violations),
+            lost=lost,
+            task_failure="; ".join(failure.reason for failure in self.task_failures),
+            reread=queue.take_task_change(),
+        )
 
     @verb()
     async def read(
@@ -226,7 +232,7 @@ class ControllerService:
         key: dict[str, Any],
         stored: dict[str, Any] | None = None,
         probe: bool = False,
-    ) -> dict[str, Any]:
+    ) -> ReportedAttributes:
         """Return a resource's current `attributes`, with `findings` for discarded values.
 
         Here and in the methods that change a resource, `stored` holds the persistent values that the Resource Manager
@@ -243,10 +249,9 @@ class ControllerService:
         register_secrets(description.attributes, result, "controller")
         valid, violations = check_reported(description, {} if result is None else result)
         violations += self._inventory.find_expired(description, resource, valid)
-        return {
-            "attributes": redact_attributes(description, valid),
-            "findings": [violation.as_dict() for violation in violations],
-        }
+        return ReportedAttributes(
+            redact_attributes(description, valid), [violation.as_dict() for violation in violations]
+        )
 
     @verb(role=Role.COMPONENT)
     async def set(
@@ -257,7 +262,7 @@ class ControllerService:
         key: dict[str, Any],
         values: dict[str, Any],
         stored: dict[str, Any] | None = None,
-    ) -> dict[str, Any]:
+    ) -> ReportedAttributes:
         """Set writable attributes and return the resulting `attributes` and `findings`."""
         description = self._find_class(self._require_loaded()[0], cls)
         checked = checked_changes(description, values)
@@ -268,7 +273,7 @@ class ControllerService:
     @verb(role=Role.COMPONENT)
     async def define(
         self, request: Request, *, cls: str, key: dict[str, Any], values: dict[str, Any]
-    ) -> dict[str, Any]:
+    ) -> ReportedAttributes:
         """Create a resource and return the resulting `attributes` and `findings`."""
         description = self._find_class(self._require_loaded()[0], cls)
         key, checked = checked_definition(description, {**values, **key})
@@ -279,7 +284,7 @@ class ControllerService:
     @verb(role=Role.COMPONENT)
     async def undefine(
         self, request: Request, *, cls: str, key: dict[str, Any], stored: dict[str, Any] | None = None
-    ) -> dict[str, Any]:
+    ) -> ReportedAttributes:
         """Remove a resource. The returned `attributes` and `findings` are empty."""
         bound, controller, _ = self._require_loaded()
         resource = self._inventory.resource(self._find_class(bound, cls), key, stored)
@@ -287,7 +292,7 @@ class ControllerService:
             "undefine", controller.undefine, resource, deadline=_limit_timeout(CALL_TIMEOUT_SECONDS, request)
         )
         self._inventory.forget(resource)
-        return {"attributes": {}, "findings": []}
+        return ReportedAttributes({})
 
     @verb(role=Role.COMPONENT)
     async def action(
@@ -300,7 +305,7 @@ class ControllerService:
         arguments: dict[str, Any] | None = None,
         stored: dict[str, Any] | None = None,
         run: str = "",
-    ) -> dict[str, Any]:
+    ) -> ReportedResult:
         """Run an action and return its `result`, with `findings` for discarded values.
 
         `run` identifies it for progress and cancellation. `secret_fields`, if present, names the result fields that
@@ -325,12 +330,11 @@ class ControllerService:
             result = await self._operate(name, method, resource, run=run, deadline=deadline)
         register_secrets(declared.result, result, "controller")
         valid, violations = check_result(description, declared, result)
-        reply = {"result": valid, "findings": [violation.as_dict() for violation in violations]}
-        secret_fields = fields_showing_secrets(declared, valid)
-        return reply | {"secret_fields": secret_fields} if secret_fields else reply
+        findings = [violation.as_dict() for violation in violations]
+        return ReportedResult(valid, findings, fields_showing_secrets(declared, valid) or UNSET)
 
     @verb(role=Role.COMPONENT)
-    async def running(self) -> list[dict[str, Any]]:
+    async def running(self) -> list[RunningOperation]:
         """List the actions and changes in progress as `{id, class, key, action, seconds}`."""
         return self.operations.running()
 
@@ -340,7 +344,7 @@ class ControllerService:
         self.operations.cancel(run)
 
     @verb(role=Role.COMPONENT)
-    async def drain(self, *, wait: Seconds = 0.0, hold: Seconds = 30.0) -> list[dict[str, Any]]:
+    async def drain(self, *, wait: Seconds = 0.0, hold: Seconds = 30.0) -> list[RunningOperation]:
         """Refuse new actions and changes, and return those that are still running after `wait` seconds.
 
         If none is, the controller can be stopped, and it keeps refusing for `hold` seconds.
@@ -379,7 +383,7 @@ class ControllerService:
         description: ClassDescription,
         resource: Resource,
         values: dict[str, Any],
-    ) -> dict[str, Any]:
+    ) -> ReportedAttributes:
         deadline = _limit_timeout(CALL_TIMEOUT_SECONDS, request)
         converted = attributes_for_code(description, values)
         for form in (values, converted):
@@ -388,10 +392,9 @@ class ControllerService:
         register_secrets(description.attributes, result, "controller")
         valid, violations = check_reported(description, {} if result is None else result)
         self._inventory.record_change(description, resource, values | valid)
-        return {
-            "attributes": redact_attributes(description, valid),
-            "findings": [violation.as_dict() for violation in violations],
-        }
+        return ReportedAttributes(
+            redact_attributes(description, valid), [violation.as_dict() for violation in violations]
+        )
 
     async def _operate(
         self, name: str, method: Callable[..., Any], resource: Resource, *arguments: Any, run: str = "", deadline: float
@@ -413,20 +416,20 @@ class ControllerService:
 
     def _iter_pages(
         self, items: list[Any], violations: list[Violation], failures: list[dict[str, Any]], paged: bool
-    ) -> Iterator[dict[str, Any]]:
+    ) -> Iterator[DiscoveryPage]:
         """Validate a discovery page by page, so that neither a message nor a turn of the event loop gets too large."""
         seen: set[ResourceKey] = set()
         found: list[dict[str, Any]] = []
         size = 0
         for item in items:
             if paged and (len(found) >= MAX_PAGE_RESOURCES or size >= MAX_PAGE_BYTES):
-                yield {"found": found, "findings": self._report_violations(violations), "more": True}
+                yield DiscoveryPage(found, self._report_violations(violations), more=True)
                 found, violations, size = [], [], 0
             if (entry := self._inventory.record_discovered(item, seen, violations)) is not None:
                 found.append(entry)
                 size += len(msgspec.msgpack.encode(entry))
         self._inventory.end_discovery(seen, failures)
-        yield {"found": found, "findings": [*self._report_violations(violations), *failures]}
+        yield DiscoveryPage(found, [*self._report_violations(violations), *failures])
 
     def _report_violations(self, violations: list[Violation]) -> list[dict[str, str]]:
         """Log violations and return them as plain data, without endless repetitions of one kind."""

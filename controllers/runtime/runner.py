@@ -22,6 +22,7 @@ from ...plugins.manager import PluginManager
 from ...plugins.tracebacks import find_plugin_root, format_traceback_tail
 from ..api.base import GROUP, Controller, Node
 from ..schema.description import description_files, load_builtin_description
+from ..schema.queries import Progress
 from . import limits, options
 from .binding import BoundController, add_described_classes, bind
 from .dependencies import Dependencies
@@ -156,7 +157,7 @@ async def load_service(
     def node() -> int:
         return bus.node.number if bus else local.node if local else 0
 
-    async def send_progress(run: str, reports: list[dict[str, Any]]) -> None:
+    async def send_progress(run: str, reports: list[Progress]) -> None:
         if bus is not None:
             await bus.send("resources", "action_progress", run=run, reports=reports)
 

@@ -16,7 +16,9 @@ from ...errors import CoveyError, ResourceNotFound
 from ...plugins.manager import PluginManager
 from ..schema.classes import from_wire
 from ..schema.key_notation import names_resource
+from ..schema.queries import query_resources
 from ..schema.selection import compile_selection
+from .interface import call_controller
 from .rpc import ControllerService
 from .runner import load_service
 
@@ -35,27 +37,19 @@ async def resource_source(context: ComponentContext, cls: str, key: str) -> dict
     `options` may contain secrets, so keep it where only the daemon's user can read it.
     """
     bus = context.bus
-    name = next(
-        (
-            controller["name"]
-            for controller in await bus.call("resources", "controllers")
-            if cls in controller["classes"]
-        ),
-        None,
-    )
+    controllers = await query_resources(bus).controllers()
+    name = next((controller.name for controller in controllers if cls in controller.classes), None)
     if name is None:
         return None
     local, stored = context.local, {}
-    description = await bus.call("resources", "class", cls=cls, here=True)
-    if writable := [attribute["name"] for attribute in description["attributes"] if attribute.get("writable")]:
+    description = await query_resources(bus).class_(cls=cls, here=True)
+    if writable := [attribute.name for attribute in description.attributes if attribute.writable]:
         with suppress(ResourceNotFound):
-            row = await bus.call(
-                "resources", "show", cls=cls, key=key, of_node=local.node, timeout=CALL_TIMEOUT_SECONDS
-            )
-            stored = {field: row["attributes"][field] for field in writable if field in row["attributes"]}
+            row = await query_resources(bus, timeout=CALL_TIMEOUT_SECONDS).show(cls=cls, key=key, of_node=local.node)
+            stored = {field: row.attributes[field] for field in writable if field in row.attributes}
     revision = ""
     with suppress(CoveyError):  # The controller may be restarting.
-        revision = await bus.call(f"controller.{name}", "revision", timeout=CALL_TIMEOUT_SECONDS)
+        revision = await call_controller(bus, service=f"controller.{name}", timeout=CALL_TIMEOUT_SECONDS).revision()
     return {
         "class": cls,
         "key": key,
@@ -95,7 +89,7 @@ class StandaloneResource:
 
     async def read(self, *, probe: bool = False) -> dict[str, Any]:
         """Return the attributes. `probe` becomes `Resource.probe`. Raises the controller's error, or Timeout."""
-        return dict(self._persistent | (await self._service.read(_REQUEST, probe=probe, **self._target))["attributes"])
+        return dict(self._persistent | (await self._service.read(_REQUEST, probe=probe, **self._target)).attributes)
 
     async def run(self, action: str, cancel: asyncio.Event | None = None) -> dict[str, Any]:
         """Run an action without arguments until its deadline, and return its result. Setting `cancel` interrupts it."""
@@ -109,7 +103,7 @@ class StandaloneResource:
 
         interrupting = asyncio.create_task(interrupt())
         try:
-            return dict((await self._service.action(_REQUEST, name=action, run=run, **self._target))["result"])
+            return dict((await self._service.action(_REQUEST, name=action, run=run, **self._target)).result)
         finally:
             interrupting.cancel()
 
@@ -130,12 +124,12 @@ class _SharedController:
             service, cls, key = self._service, source["class"], source["key"]
             await service.profile()
             discovery = await service.discover(_REQUEST)
-        for found in discovery["found"]:
+        for found in discovery.found:
             if found["class"] == cls and names_resource(key, found["id"], found["key"]):
                 description = next(candidate for candidate in await service.classes() if candidate["name"] == cls)
                 return StandaloneResource(service, description, found, source["stored"])
         raise ResourceNotFound(
-            "; ".join([f"there is no {cls} '{key}'", *(finding["message"] for finding in discovery["findings"][:1])])
+            "; ".join([f"there is no {cls} '{key}'", *(finding["message"] for finding in discovery.findings[:1])])
         )
 
     async def _load(self, source: Mapping[str, Any]) -> ControllerService:

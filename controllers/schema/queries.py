@@ -23,7 +23,6 @@ class ClassDetails(ClassDescription, frozen=True, kw_only=True, omit_defaults=Tr
 
     nodes: list[int] = []
     scope: Maybe[Scope] = UNSET
-    node_names: Maybe[list[str]] = UNSET
 
     def to_description(self) -> ClassDescription:
         """Return the description alone, with its real types."""

@@ -74,7 +74,7 @@ def test_an_alert_fires_and_rearms_once_although_its_processes_are_killed(
 
     (mount / "fill").write_bytes(bytes(7_900_000))
     wait_for("fired", 1)
-    status = "response chat is failing on node 1: HTTP 503"
+    status = "response chat is failing on node n1: HTTP 503"
     block_until(lambda: status in node.covey("condition", "ls").out, "the failure to be listed")
     for name in ("covey:controlle", "covey:resources"):  # Process names are truncated to 15 characters.
         (pid,) = [pid for pid, value in node.processes().items() if value == name]

@@ -112,10 +112,10 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     result = conditions(one, "the new class", lambda rows: rows["slow"]["evaluable"] and not rows["full"]["evaluable"])
     assert [(item["kind"], item["nodes"]) for item in result["full"]["problems"]] == [("expression", [2])]
     assert [item["node"] for item in result["full"]["fired"]] == [1] and len(result["slow"]["fired"]) == 2
-    assert "not evaluable on node 2: there is no attribute 'Used'" in one.covey("condition", "show", "full").out
+    assert "not evaluable on node n2: there is no attribute 'Used'" in one.covey("condition", "show", "full").out
     assert {code for code in codes(one) if code != "doctor.disk"} == {"doctor.condition", "doctor.class_versions"}
     listing = one.covey("resource", "ls", "Tank", "--fresh")
-    assert "2 s" in listing.out and "2000 ms" in listing.out and "in s on node 1 and in ms on node 2" in listing.err
+    assert "2 s" in listing.out and "2000 ms" in listing.out and "in s on node n1 and in ms on node n2" in listing.err
     selected = one.covey("resource", "ls", "Tank", "-s", "Usage > 90", "--node", "2", "-o", "json").data
     assert [(row["class_version"], row["units"]) for row in selected] == [
         (2, {"Size": "By", "Settling": "ms", "Delay": "ms"})
@@ -126,11 +126,11 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
 
     two.stop()
     one.wait("node 2 to leave", lambda result: result["nodes"] == [1], ask=("resources", "class"), cls="Tank")
-    assert "node 2: stored values follow version 2 of Tank" in one.covey("resource", "ls", "Tank").err
-    assert "still installed on node 1" in one.covey("plugin", "purge", "tanks", "--yes").err
+    assert "node n2: stored values follow version 2 of Tank" in one.covey("resource", "ls", "Tank").err
+    assert "still installed on node n1" in one.covey("plugin", "purge", "tanks", "--yes").err
     install(one, tmp_path, None)
     assert one.covey("reload").code == 0
-    assert "unreachable node 2" in one.covey("plugin", "purge", "tanks", "--yes").err
+    assert "unreachable node n2" in one.covey("plugin", "purge", "tanks", "--yes").err
     plan = one.covey("plugin", "purge", "tanks", "--plan", "--skip-offline", "-o", "json").data
     assert (plan["resources"], plan["skipped"]) == (2, [2])
     install(two, tmp_path, None)

@@ -21,6 +21,7 @@ from covey.bus.server.broker_service import run_broker
 from covey.components.resources.service import main
 from covey.controllers.schema.classes import Action, Attribute, ClassDescription, Field, to_wire
 from support.nodes.with_fake_dcm import free_port
+from support.status import node_definition
 
 
 class Registry:
@@ -93,7 +94,9 @@ class Groups:
     async def _add(self, kind: str, who: dict[str, Any], body: Any = None) -> int:
         async with self.changed:
             number = len(self.events) + 1
-            self.events.append({"kind": kind, "sequence": number, "view": 1, "who": [who], "body": body})
+            member = {**who, "joined": number}
+            event = {"fast": False, "kind": kind, "sequence": number, "view": 1, "who": [member], "body": body}
+            self.events.append(event)
             self.changed.notify_all()
         return number
 
@@ -102,18 +105,21 @@ class Groups:
         who = {"node": request.node, "boot_id": "boot", "member": request.service}
         joined = await self._add("joined", who)
         self.members.append({**who, "joined": joined})
-        return {"group": group, "sequence": joined, "joined": joined, "members": self.members}
+        position = {"group": group, "view": 1, "sequence": joined, "joined": joined, "fast": (0, 0, 0)}
+        return {**position, "member": self.members[-1], "members": self.members, "state": None}
 
     @verb()
-    async def broadcast(self, request: Request, *, group: str, body: Any) -> None:
-        await self._add("message", {"node": request.node, "boot_id": "boot", "member": request.service}, body)
+    async def broadcast(self, request: Request, *, group: str, body: Any) -> dict[str, Any]:
+        who = {"node": request.node, "boot_id": "boot", "member": request.service}
+        return {"group": group, "view": 1, "sequence": await self._add("message", who, body)}
 
     @verb()
     async def poll(self, *, group: str, since: int, wait: float) -> dict[str, Any]:
         async with self.changed:
             if len(self.events) <= since:
                 await self.changed.wait()
-        return {"from": since + 1, "to": len(self.events), "missed": 0, "events": self.events[since:]}
+        position = {"group": group, "from": since + 1, "to": len(self.events), "fast": (0, 0, 0)}
+        return {**position, "missed": 0, "events": self.events[since:], "frozen": False}
 
 
 class Dcm:
@@ -257,7 +263,9 @@ async def running_nodes(
 ) -> AsyncIterator[tuple[list[Node], Registry]]:
     """Run the Resource Manager on one node for each controller; yield once all have booted."""
     registry, groups = Registry(), Groups()
-    registry.items = before or {f"/nodes/{number}": ({}, 0) for number in range(1, len(controllers) + 1)}
+    registry.items = before or {
+        f"/nodes/{number}": (node_definition(number), 0) for number in range(1, len(controllers) + 1)
+    }
     registry.revision = max(revision for _, revision in registry.items.values())
     port = free_port()
     numbers = range(1, len(controllers) + 1)
@@ -335,7 +343,7 @@ async def test_ls_merges_both_nodes_and_warns_of_an_unreachable_one(folder: Path
         assert len(listed["items"]) == 4
         assert [row["age_s"] is None for row in listed["items"]] == [False, False, True, True]
         old, silent = listed["warnings"]
-        assert "may be stale" in old and silent.startswith("node 2: persistent attributes only")
+        assert "may be stale" in old and silent.startswith("node n2: persistent attributes only")
 
 
 async def test_resources_of_a_stopped_controller_are_listed_with_a_warning(folder: Path) -> None:
@@ -345,7 +353,7 @@ async def test_resources_of_a_stopped_controller_are_listed_with_a_warning(folde
         listed = await first.bus.call("resources", "ls", cls="Tape")
         assert [row["attributes"]["Model"] for row in listed["items"]] == ["old"]
         (warning,) = listed["warnings"]
-        assert warning.startswith("node 1: last known values") and "covey plugin ls" in warning
+        assert warning.startswith("node n1: last known values") and "covey plugin ls" in warning
         with pytest.raises(errors.ResourceNotFound) as not_found:
             await first.bus.call("resources", "ls", cls="Gpu")
         assert "covey plugin ls" in not_found.value.hint
@@ -384,9 +392,9 @@ async def test_one_resource_of_a_large_class_is_found_without_listing_the_class(
             with pytest.raises(errors.ResourceNotFound, match="there is no Disk"):
                 await first.bus.call("resources", "show", cls="Disk", key=key, of_node=node)
 
-        registry.items["/nodes/3"] = ({}, 1)  # offline, so its ids cannot be computed
+        registry.items["/nodes/3"] = (node_definition(3), 1)  # offline, so its ids cannot be computed
         registry.items["/resources/Disk/3-x"] = (last | {"id": "3-x", "node": 3}, 1)
-        with pytest.raises(errors.Ambiguous, match="nodes 2, 3"):
+        with pytest.raises(errors.Ambiguous, match="nodes n2, n3"):
             await first.bus.call("resources", "show", cls="Disk", key="29")
 
 
@@ -487,7 +495,7 @@ async def test_each_node_evaluates_a_selection_and_stored_values_replace_an_unre
         result = await first.bus.call("resources", "ls", cls="Disk", select='Model == "B" || Reads > 9000')
         assert [(row["node"], row["key"]["Slot"], row["age_s"]) for row in result["items"]] == [(2, 1, None)]
         silent, unknown = result["warnings"]
-        assert silent.startswith("node 2: persistent attributes only") and "more resources may match" in unknown
+        assert silent.startswith("node n2: persistent attributes only") and "more resources may match" in unknown
 
 
 async def test_a_selection_skips_a_node_whose_class_lacks_the_attribute_but_changes_work(folder: Path) -> None:
@@ -495,7 +503,7 @@ async def test_a_selection_skips_a_node_whose_class_lacks_the_attribute_but_chan
         result = await first.bus.call("resources", "ls", cls="Disk", select="Reads >= 0", fresh=True)
         assert {row["node"] for row in result["items"]} == {1}
         skipped, differs = result["warnings"]
-        assert skipped == "node 2 skipped, its Disk class differs: there is no attribute 'Reads'"
+        assert skipped == "node n2 skipped, its Disk class differs: there is no attribute 'Reads'"
         assert differs.startswith("class Disk differs between nodes")
         row = await first.bus.call("resources", "set", cls="Disk", key="0", of_node=2, values={"Model": "B"})
         assert row["attributes"] == {"Slot": 0, "Model": "B"} and second.disks.models == {0: "B"}

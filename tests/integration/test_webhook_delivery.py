@@ -61,7 +61,7 @@ def test_an_alert_reaches_a_receiver_that_was_down_and_the_failure_shows_meanwhi
     node, url_file = cluster(controllers={"host": {}})[1], tmp_path / "chat.url"
     text = file_with(chat={"webhook": {"url": {"file": str(url_file)}}, "on": "both", "repeat": "1m"})
     (warning,) = node.call("resources", "condition_define", text=text)["warnings"]
-    assert "cannot be sent from node 1" in warning and delivery_findings(node) == [warning]
+    assert "cannot be sent from node n1" in warning and delivery_findings(node) == [warning]
     url_file.write_text(f"{receiver.url}/{TOKEN}\n")
     url_file.chmod(0o600)
     receiver.status = 503

@@ -251,7 +251,7 @@ def test_actions_run_between_versions(release: str, tmp_path: Path) -> None:
         assert detached.error["code"] == "resource.unsupported"
         listed = new.call("resources", "actions")
         assert [run["node"] for run in listed["items"]] == [new.number] * 2
-        assert listed["warnings"] == ["node 1 runs an older release that does not list its actions"]
+        assert listed["warnings"] == [f"node {old.name} runs an older release that does not list its actions"]
 
 
 @pytest.mark.parametrize("release", RELEASES)

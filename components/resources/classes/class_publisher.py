@@ -10,10 +10,11 @@ import logging
 from typing import Any
 
 from ....bus.rpc.client import Client
-from ....controllers.schema.classes import from_wire, to_wire
+from ....bus.server.interface import call_broker
+from ....controllers.schema.classes import to_wire
 from ....errors import CoveyError
+from ...interfaces.resources import call_resources
 from ..machine import ResourcesMachine
-from ..messages import SERVICE
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +50,7 @@ class ClassPublisher:
             descriptions = await self._collect_descriptions()
             if descriptions != published:
                 try:
-                    await self._bus.call("bus", "know_classes", classes=descriptions)
+                    await call_broker(self._bus).know_classes(classes=descriptions)
                 except CoveyError as error:
                     log.info("cannot publish classes to the broker: %s", error)
                     await asyncio.sleep(RETRY_SECONDS)
@@ -90,14 +91,13 @@ class ClassPublisher:
 
     async def _fetch_description(self, node: int, name: str, version: int, fingerprint: str) -> dict[str, Any]:
         if (name, fingerprint) not in self._peer_descriptions:
+            peer = call_resources(self._bus, node=node, timeout=DESCRIBE_TIMEOUT_SECONDS)
             try:
-                description = await self._bus.call(
-                    SERVICE, "class", node=node, timeout=DESCRIBE_TIMEOUT_SECONDS, cls=name, here=True
-                )
+                details = await peer.class_(cls=name, here=True)
             except CoveyError as error:
-                log.info("node %d did not describe class %s: %s", node, name, error)
-                description = None
-            if description is None or from_wire(description).fingerprint != fingerprint:
+                log.info("node %s did not describe class %s: %s", self._machine.versions.names[node], name, error)
+                details = None
+            if details is None or details.to_description().fingerprint != fingerprint:
                 return {"name": name, "version": version, "attributes": []}
-            self._peer_descriptions[name, fingerprint] = description
+            self._peer_descriptions[name, fingerprint] = to_wire(details)
         return self._peer_descriptions[name, fingerprint]

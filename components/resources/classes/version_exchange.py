@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -18,6 +18,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ....controllers.schema.catalog import Versions
 from ....errors import CoveyError
+from ...interfaces.groups import GroupMember, PolledEvent, call_groups
 from ..messages import GROUP, SERVICE, ClassVersions, MembersChanged
 
 log = logging.getLogger(__name__)
@@ -82,7 +83,7 @@ class VersionExchange:
             self._changed.clear()
             body = {"node": self._node, "classes": self._own_versions}
             try:
-                await self._bus.call("groups", "broadcast", group=GROUP, body=body, timeout=CALL_TIMEOUT_SECONDS)
+                await call_groups(self._bus, timeout=CALL_TIMEOUT_SECONDS).broadcast(group=GROUP, body=body)
                 retry.reset()
             except CoveyError as error:
                 log.info("cannot broadcast class versions: %s", error)
@@ -91,36 +92,35 @@ class VersionExchange:
 
     async def _join(self) -> int:
         """Join the group, which is idempotent, and return the sequence number just before this client's join."""
-        result = await self._bus.call("groups", "join", group=GROUP, timeout=CALL_TIMEOUT_SECONDS)
-        self._members = [_member_key(member) for member in result["members"]]
+        result = await call_groups(self._bus, timeout=CALL_TIMEOUT_SECONDS).join(group=GROUP)
+        self._members = [_member_key(member) for member in result.members]
         self._report_members()
         self._joined.set()
-        return int(result["joined"]) - 1
+        return result.joined - 1
 
     async def _poll_events(self, since: int) -> int:
         """Handle the events after `since`, and return the last sequence number."""
-        result = await self._bus.call(
-            "groups", "poll", group=GROUP, since=since, wait=POLL_SECONDS, timeout=POLL_SECONDS + CALL_TIMEOUT_SECONDS
-        )
-        if result["missed"]:
-            self._members = [_member_key(member) for member in result["members"]]
+        groups = call_groups(self._bus, timeout=POLL_SECONDS + CALL_TIMEOUT_SECONDS)
+        result = await groups.poll(group=GROUP, since=since, wait=POLL_SECONDS)
+        if result.missed:
+            self._members = [_member_key(member) for member in result.members or ()]
             self._report_members()
-        for event in result["events"]:
+        for event in result.events:
             self._handle_event(event)
-        return int(result["to"])
+        return result.to
 
-    def _handle_event(self, event: Mapping[str, Any]) -> None:
-        members = dict.fromkeys(_member_key(member) for member in event["who"])
-        if event["kind"] == "joined":
+    def _handle_event(self, event: PolledEvent) -> None:
+        members = dict.fromkeys(_member_key(member) for member in event.who)
+        if event.kind == "joined":
             self._members = list(dict.fromkeys(self._members) | members)
             self._report_members()
-        elif event["kind"] in LEAVE_EVENTS:
+        elif event.kind in LEAVE_EVENTS:
             self._members = [member for member in self._members if member not in members]
             self._report_members()
             if (self._node, self._bus.name) in {(node, client) for node, _, client in members}:
                 self._joined.clear()  # The group declared this client failed, so it must join again.
-        elif event["kind"] == "message":
-            self._handle_versions(event["body"])
+        elif event.kind == "message":
+            self._handle_versions(event.body)
 
     def _handle_versions(self, body: Any) -> None:
         try:
@@ -137,5 +137,5 @@ class VersionExchange:
         self._on_members(self._members)
 
 
-def _member_key(member: Mapping[str, Any]) -> Member:
-    return member["node"], member["boot_id"], member["member"]
+def _member_key(member: GroupMember) -> Member:
+    return member.node, member.boot_id, member.member

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
 
+from ....controllers.schema.queries import Row
+from ...interfaces.conditions import Evaluation
 from ..model.condition_definitions import UNRESOLVED, Status
 from ..timestamps import format_timestamp
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
@@ -38,7 +40,7 @@ class _Replay:
         self.state: Status = "rearmed"
         self.last_sample = sample
         self.at = sample.at.timestamp()
-        self.transitions: list[dict[str, Any]] = []
+        self.transitions: list[Evaluation] = []
 
     def add_sample(self, sample: Sample) -> None:
         """Advance to a sample and evaluate it."""
@@ -77,29 +79,29 @@ class _Replay:
         if state is not None and state != self.state:
             self.state = state
             at = format_timestamp(datetime.fromtimestamp(self.at, UTC))
-            resource = {"node": self.last_sample.node, "key": self.last_sample.key}
-            self.transitions.append({"at": at, "what": state, **resource, "values": dict(self.evaluator.values)})
+            sample, values = self.last_sample, dict(self.evaluator.values)
+            self.transitions.append(Evaluation(at=at, what=state, node=sample.node, key=sample.key, values=values))
 
 
-def evaluate_rows(rule: Rule | None, rows: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def evaluate_rows(rule: Rule | None, rows: Iterable[Row]) -> list[Evaluation]:
     """Return the selected resources and whether the event `holds` for each (None if unknown).
 
     Without a rule, because the condition does not fit their class, all are unknown.
     """
     if rule is None:
-        return [{"node": row["node"], "key": row["key"], "holds": None, "values": {}} for row in rows]
+        return [Evaluation(node=row.node, key=row.key, holds=None, values={}) for row in rows]
     results = []
     for row in rows:
-        attributes, unreadable = {**row["key"], **row["attributes"]}, bool(row.get("unreadable"))
+        attributes, unreadable = {**row.key, **row.attributes}, bool(row.unreadable)
         if rule.selects(Reading(attributes, unreadable)):
             values = {name: attributes.get(name) for name in rule.names if "@" not in name}
             holds = rule.event(attributes, unreadable)
-            results.append({"node": row["node"], "key": row["key"], "holds": holds, "values": values})
+            results.append(Evaluation(node=row.node, key=row.key, holds=holds, values=values))
     return results
 
 
-def replay_recording(rule: Rule, samples: Iterable[Sample]) -> list[dict[str, Any]]:
-    """Replay a recording and return its transitions as `{at, what, node, key, values}`.
+def replay_recording(rule: Rule, samples: Iterable[Sample]) -> list[Evaluation]:
+    """Replay a recording and return its transitions.
 
     Values are assumed to be constant between samples, and `now()` is the time in the recording.
     """
@@ -109,4 +111,6 @@ def replay_recording(rule: Rule, samples: Iterable[Sample]) -> list[dict[str, An
         if resource not in replays:
             replays[resource] = _Replay(rule, sample)
         replays[resource].add_sample(sample)
-    return sorted((entry for replay in replays.values() for entry in replay.transitions), key=lambda entry: entry["at"])
+    return sorted(
+        (entry for replay in replays.values() for entry in replay.transitions), key=lambda entry: entry.at or ""
+    )

@@ -9,9 +9,10 @@ from typing import Any
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, Failed
 from ...features import require_feature
-from ..messages import SERVICE
-from ..model.class_table import format_nodes
+from ...interfaces.dcm import call_dcm
 from ..model.condition_definitions import Webhook
+from ..model.node_names import NodeNames
+from ..peers import call_peer
 
 FEATURE = "webhooks"
 
@@ -52,22 +53,23 @@ def exposure_warnings(responses: Definitions) -> list[str]:
 async def find_unusable_files(bus: Client, responses: Definitions) -> list[tuple[list[int], str]]:
     """Describe each problem with the files of webhooks, with the nodes that have it. Silent nodes are skipped."""
     webhooks = {name: response["webhook"] for name, response in responses.items() if _uses_files(response)}
+    if not webhooks:
+        return []
 
     async def check(node: int) -> dict[str, str]:
         try:
-            return dict(
-                await bus.call(SERVICE, "check_webhooks", node=node, timeout=CHECK_TIMEOUT_SECONDS, webhooks=webhooks)
-            )
+            return await call_peer(bus, node=node, timeout=CHECK_TIMEOUT_SECONDS).check_webhooks(webhooks=webhooks)
         except CoveyError:
             return {}
 
-    nodes = sorted(node["number"] for node in (await bus.call("dcm", "local"))["nodes"].values()) if webhooks else []
+    names = NodeNames()
+    nodes = names.learn((await call_dcm(bus).local()).nodes.values())
     groups: dict[tuple[str, str], list[int]] = {}
     for node, reasons in zip(nodes, await asyncio.gather(*map(check, nodes)), strict=True):
         for problem in reasons.items():
             groups.setdefault(problem, []).append(node)
     return [
-        (affected, f"the response {name} cannot be sent from {format_nodes(affected)}: {reason}")
+        (affected, f"the response {name} cannot be sent from {names.format(affected)}: {reason}")
         for (name, reason), affected in sorted(groups.items())
     ]
 

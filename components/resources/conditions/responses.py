@@ -19,10 +19,12 @@ from ....config.fields.time_windows import is_in_window
 from ....controllers.api.base import Node, Resource
 from ....controllers.commands import subprocesses
 from ....controllers.runtime.executor import Executor
-from ....controllers.schema.classes import ClassDescription, from_wire
+from ....controllers.schema.classes import ClassDescription
 from ....errors import CoveyError, Failed, Timeout
 from ....plugins.tracebacks import PluginRoot
-from ..messages import SERVICE, ResponsesFinished
+from ...interfaces.dcm import call_dcm
+from ...interfaces.resources import call_resources
+from ..messages import ResponsesFinished
 from ..model.condition_definitions import Response, Webhook
 from .alert_store import RecordedTransition
 from .delivery import Attempt
@@ -145,20 +147,18 @@ class Responder:
             return values
         description = self._descriptions.get(record.cls)
         if description is None:
+            resources = call_resources(self._bus, timeout=DESCRIBE_TIMEOUT_SECONDS)
             try:
-                described = await self._bus.call(
-                    SERVICE, "class", cls=record.cls, here=True, timeout=DESCRIBE_TIMEOUT_SECONDS
-                )
+                description = (await resources.class_(cls=record.cls, here=True)).to_description()
             except CoveyError:
                 return values
-            description = from_wire(described)
         return readable_values(attempt.condition, values, description)
 
     async def _node_name(self, number: int) -> str:
         """Return the name of the node that an alert is about, or "" if it is no longer defined."""
         if number == self.node.number:
             return self.node.name
-        nodes = (await self._bus.call("dcm", "local"))["nodes"].values()
+        nodes = (await call_dcm(self._bus).local()).nodes.values()
         return next((node["name"] for node in nodes if node["number"] == number), "")
 
     def _executor(self, name: str) -> Executor:

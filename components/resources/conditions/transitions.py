@@ -25,6 +25,7 @@ from ..local.supervision import ControllerSupervisor
 from ..local.validation import LocalClass
 from ..messages import CallFailed, ConditionsChanged, ResponsesFinished, StoredItems, Written
 from ..model.condition_definitions import EVERY_CLASS, UNRESOLVED, Record, Status, Transition, record_path
+from ..peers import Undecided
 from ..settings import Settings
 from .alert_store import Alert, AlertStore
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
@@ -119,12 +120,9 @@ class AlertTracker:
         times.append(self._timer_heap[0][0] if self._timer_heap else None)
         return min((time for time in times if time is not None), default=None)
 
-    def undecided(self) -> list[dict[str, Any]]:
-        """Count the resources that a condition lacks values for: `{condition, unreadable, count, names, reason, ids}`.
-
-        `ids` names those that have an alert record.
-        """
-        entries: dict[tuple[str, bool], dict[str, Any]] = {}
+    def undecided(self) -> list[Undecided]:
+        """Count the resources that a condition lacks values for."""
+        entries: dict[tuple[str, bool], Undecided] = {}
         for cls, compiled_class in self._classes.items():
             rules = [(name, rule) for name, rule in compiled_class.valid_rules() if rule.condition.cls != EVERY_CLASS]
             for polled in compiled_class.resources() if rules else ():
@@ -132,17 +130,13 @@ class AlertTracker:
                 for name, rule in rules:
                     names = rule.missing_attributes(reading) if reading.unreadable is not None else []
                     if names and _is_undecided(rule, reading):
-                        initial = {"names": names, "reason": reading.reason, "count": 0, "ids": []}
-                        entry = entries.setdefault((name, bool(reading.unreadable)), initial)
-                        entry["count"] += 1
-                        if (
-                            record_path(self._node, name, rule.condition, cls, polled.resource.id)
-                            in self._store.alerts_by_path
-                        ):
-                            entry["ids"].append(polled.resource.id)
-        return [
-            {"condition": name, "unreadable": unreadable, **counts} for (name, unreadable), counts in entries.items()
-        ]
+                        initial = Undecided(name, bool(reading.unreadable), names, reading.reason, 0, [])
+                        entry = entries.setdefault((name, initial.unreadable), initial)
+                        entry.count += 1
+                        path = record_path(self._node, name, rule.condition, cls, polled.resource.id)
+                        if path in self._store.alerts_by_path:
+                            entry.ids.append(polled.resource.id)
+        return list(entries.values())
 
     def queue_sample(self, kind: str, polled: PolledResource) -> None:
         """Queue a sample or a removal for the next `tick`."""

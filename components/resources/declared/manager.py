@@ -9,11 +9,18 @@ from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
 from ....bus.rpc.component_context import ComponentContext
+from ....controllers.schema.queries import Row
 from ....errors import CoveyError, Timeout
-from ...registry.client import NODES_PREFIX, read_all
+from ...interfaces.resources import (
+    ActionOutcome,
+    DeclaredChange,
+    DeclaredCorrection,
+    DeclaredDifference,
+    DeclaredStatus,
+)
+from ...registry.client import NODES_PREFIX, read_prefix
 from ..effects import EffectRunner
 from ..machine import ResourcesMachine
 from ..messages import ChangeRequest, ClassesDeclared, DiscoverClass
@@ -36,7 +43,7 @@ class DeclaredResources:
         self._runner = runner
         self._mirror = DeclarationMirror(context.bus, context.local.node)
         self._reconcilers: dict[str, ClassReconciler] = {}
-        self._corrected: deque[dict[str, Any]] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
+        self._corrected: deque[DeclaredCorrection] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
         self._observed = asyncio.Event()
         self._tasks = asyncio.TaskGroup()
         self._node_name = context.local.node_name
@@ -51,8 +58,8 @@ class DeclaredResources:
         async with self._tasks:
             await self._mirror.follow(self._on_registry_change)
 
-    async def status(self, fresh: bool, wait: float) -> dict[str, Any]:
-        """Return `{count, items, corrected}`. Raises CoveyError if the declarations are not known to be current."""
+    async def status(self, fresh: bool, wait: float) -> DeclaredStatus:
+        """Compare the resources with their declarations. Raises CoveyError if these are not known to be current."""
         now = asyncio.get_running_loop().time()
         try:
             async with asyncio.timeout_at(now + wait):
@@ -73,16 +80,14 @@ class DeclaredResources:
                 observation = replace(observation, problem=f"the discovery did not finish within {wait:g} s")
             exempt = self._exempt(cls, reconciler.planner)
             count += len(reconciler.planner.entries) - len(exempt)
-            items += [
-                item for item in reports.differences(reconciler.planner, observation) if item["name"] not in exempt
-            ]
-        return {"count": count, "items": items, "corrected": list(self._corrected)}
+            items += [item for item in reports.differences(reconciler.planner, observation) if item.name not in exempt]
+        return DeclaredStatus(count, items, list(self._corrected))
 
-    async def preview(self, before: dict[str, Declaration], after: dict[str, Declaration]) -> list[dict[str, Any]]:
+    async def preview(self, before: dict[str, Declaration], after: dict[str, Declaration]) -> list[DeclaredChange]:
         """Return what this node would do if `after` were all declarations, and `before` the replaced ones."""
         if await self._refresh_node_name() and self._mirror.settled:
             self._distribute()
-        rows: list[dict[str, Any]] = []
+        rows: list[DeclaredChange] = []
         old_by_class, new_by_class = self._group_by_class(before), self._group_by_class(after)
         for cls in sorted(old_by_class.keys() | new_by_class.keys()):
             old, new = self._new_planner(), self._new_planner()
@@ -93,7 +98,7 @@ class DeclaredResources:
             observation = await self._surroundings.observe_with_secrets(cls, new)
             old.describe(observation.description)
             exempt = self._exempt(cls, old) | self._exempt(cls, new)
-            rows += [row for row in reports.preview(old, new, observation) if row["name"] not in exempt]
+            rows += [row for row in reports.preview(old, new, observation) if row.name not in exempt]
         return rows
 
     def start_over(self) -> None:
@@ -102,14 +107,16 @@ class DeclaredResources:
             reconciler.planner.start_over(asyncio.get_running_loop().time())
             reconciler.wake.set()
 
-    def note_manual_change(self, change: ChangeRequest, row: Mapping[str, Any]) -> list[str]:
+    def note_manual_change(self, change: ChangeRequest, outcome: Row | ActionOutcome) -> list[str]:
         """Return the warnings about an operator's completed change."""
         if (reconciler := self._reconcilers.get(change.cls)) is None:
             return []
         planner = reconciler.planner
-        warning = reports.manual_change_warning(planner, self._surroundings.observe(change.cls, planner), change, row)
+        warning = reports.manual_change_warning(
+            planner, self._surroundings.observe(change.cls, planner), change, outcome
+        )
         if warning and change.what != "undefine":
-            planner.forget_secrets(row["id"])
+            planner.forget_secrets(outcome.id)
             reconciler.wake.set()
         return [warning] if warning else []
 
@@ -158,12 +165,12 @@ class DeclaredResources:
         ):
             await self._observed.wait()
 
-    async def _find_orphans(self) -> AsyncIterator[dict[str, Any]]:
+    async def _find_orphans(self) -> AsyncIterator[DeclaredDifference]:
         """Yield the declarations that no node would report. One node does so for the cluster."""
         versions, local = self._machine.versions, self._context.local
         if not self._mirror.declarations or local.node != min(versions.nodes, default=local.node):
             return
-        nodes = {item["value"]["name"] for item in await read_all(self._context.bus, NODES_PREFIX)}
+        nodes = {item.value["name"] for item in await read_prefix(self._context.bus, NODES_PREFIX)}
         classes = versions.variants()
         for name, declaration in self._mirror.declarations.items():
             entry = Entry(declaration, 0.0)

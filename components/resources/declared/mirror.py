@@ -10,7 +10,8 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.client import Client
-from ...registry.client import read_all
+from ...interfaces.registry import RegistryEntry, call_registry
+from ...registry.client import read_prefix
 from ...registry.watch import RegistryWatch
 from ..messages import APPLIED_PREFIX
 from ..rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
@@ -34,14 +35,14 @@ class DeclarationMirror:
         self._bus = bus
         self._node = node
         self._applied_key = f"{APPLIED_PREFIX}{node}/digests"
-        self._items: dict[str, dict[str, Any]] = {}
+        self._items: dict[str, RegistryEntry] = {}
         self.settled = False
         """Whether the copy is loaded, and its follower has handled the last change."""
         self._updated = asyncio.Event()
         self._save_lock = asyncio.Lock()
 
     @property
-    def failover_items(self) -> list[dict[str, Any]]:
+    def failover_items(self) -> list[RegistryEntry]:
         """The definitions and states of the failover services."""
         return [item for key, item in self._items.items() if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]
 
@@ -59,7 +60,7 @@ class DeclarationMirror:
                 elif change.key == self._applied_key:
                     self.applied = change.value["digests"] if change.value else {}
                 elif change.type == "put":
-                    self._items[change.key] = {"key": change.key, "value": change.value, "revision": change.revision}
+                    self._items[change.key] = RegistryEntry(change.key, change.value, change.revision)
                 else:
                     self._items.pop(change.key, None)
             await on_change(is_first)
@@ -71,8 +72,8 @@ class DeclarationMirror:
         """Wait until the copy is as new as a linearizable read. Raises CoveyError, such as NoQuorum."""
         while True:
             updated = self._updated
-            current = {item["key"]: item["mod_revision"] for item in await read_all(self._bus, FENCING_PREFIXES)}
-            if self.settled and current == {key: item["revision"] for key, item in self._items.items()}:
+            current = {item.key: item.mod_revision for item in await read_prefix(self._bus, FENCING_PREFIXES)}
+            if self.settled and current == {key: item.mod_revision for key, item in self._items.items()}:
                 return
             await updated.wait()
 
@@ -81,7 +82,7 @@ class DeclarationMirror:
         async with self._save_lock:
             if (applied := digests()) != self.applied:
                 value = {"node": self._node, "digests": applied}
-                await self._bus.call("registry", "put", key=self._applied_key, value=value)
+                await call_registry(self._bus).put(key=self._applied_key, value=value)
                 self.applied = applied
 
     def _update_declaration(self, name: str, value: Any) -> None:

@@ -13,6 +13,8 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ....controllers.schema.classes import resource_path
 from ....errors import BadAttribute, Busy, CoveyError
+from ...interfaces.dcm import call_dcm
+from ...interfaces.resources import DeclaredCorrection
 from ..effects import EffectRunner
 from ..machine import ResourcesMachine
 from ..messages import SERVICE, DiscoverClass
@@ -42,7 +44,7 @@ class Surroundings:
     runner: EffectRunner
     mirror: DeclarationMirror
     applied_digests: Callable[[], dict[str, str]]
-    corrected: Callable[[dict[str, Any]], None]
+    corrected: Callable[[DeclaredCorrection], None]
 
     def observe(self, cls: str, *planners: ClassPlanner) -> Observation:
         """Return the current state of a class, without secrets, and give the planners its description."""
@@ -110,11 +112,7 @@ class ClassReconciler:
         size = 1 if supervisor and supervisor.poller.single_threaded else BATCH_SIZE
         planned = self.planner.entries
         # An apply may have changed the controller's settings too, and the old ones may lead to other data.
-        if (
-            work.due
-            and supervisor
-            and not await surroundings.bus.call("dcm", "controller_is_current", name=supervisor.name)
-        ):
+        if work.due and supervisor and not await call_dcm(surroundings.bus).controller_is_current(name=supervisor.name):
             raise Busy(f"the controller {supervisor.name} does not have the cluster's newest settings")
         for start in range(0, len(work.due), size):
             if start:
@@ -166,9 +164,10 @@ class ClassReconciler:
         elif was_applied:
             cause = assessment.message.removeprefix("differs: ") if assessment.action == "set" else "it does not exist"
             item = status_item(name, entry, assessment.state, f"was corrected: {cause}", "")
-            log.warning("resources/%s: %s", name, item["message"])
-            fields = {field: item[field] for field in ("name", "class", "key", "message")}
-            self._surroundings.corrected(fields | {"at": current_timestamp()})
+            log.warning("resources/%s: %s", name, item.message)
+            self._surroundings.corrected(
+                DeclaredCorrection(name, item.cls, item.key, item.message, current_timestamp())
+            )
         return assessment.action, "done" if error is None else error.code
 
 

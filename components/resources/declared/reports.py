@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
+from ....controllers.schema.queries import Row
+from ...interfaces.resources import ActionOutcome, DeclaredChange, DeclaredDifference
 from ..messages import ChangeRequest
 from .planner import ClassPlanner, Entry, Observation
 
@@ -16,14 +17,15 @@ HINTS = {
 
 def status_item(
     name: str, entry: Entry, state: str, message: str, hint: str, attributes: tuple[str, ...] = ()
-) -> dict[str, Any]:
+) -> DeclaredDifference:
     """Return an item of `resources.declared`."""
     subject = f"{entry.declaration.cls} '{entry.key}'" if entry.key else f"the declared {entry.declaration.cls}"
-    identity = {"name": name, "class": entry.declaration.cls, "key": entry.key}
-    return identity | {"state": state, "attributes": list(attributes), "message": f"{subject} {message}", "hint": hint}
+    return DeclaredDifference(
+        name, entry.declaration.cls, entry.key, state, list(attributes), f"{subject} {message}", hint
+    )
 
 
-def differences(planner: ClassPlanner, observation: Observation) -> Iterator[dict[str, Any]]:
+def differences(planner: ClassPlanner, observation: Observation) -> Iterator[DeclaredDifference]:
     """Yield an item for each resource that is not known to match its declaration."""
     for name, entry in planner.entries.items():
         found = planner.assess(entry, observation)
@@ -38,11 +40,11 @@ def differences(planner: ClassPlanner, observation: Observation) -> Iterator[dic
         yield status_item(name, entry, state, message, hint, found.attributes)
 
 
-def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation) -> Iterator[dict[str, Any]]:
+def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation) -> Iterator[DeclaredChange]:
     """Yield what the node would do if the declarations of `after` replaced those of `before`."""
 
-    def row(name: str, entry: Entry, action: str, note: str) -> dict[str, Any]:
-        return {"name": name, "class": entry.declaration.cls, "key": entry.key, "action": action, "note": note}
+    def row(name: str, entry: Entry, action: str, note: str) -> DeclaredChange:
+        return DeclaredChange(name, entry.declaration.cls, entry.key, action, note)
 
     for name, entry in after.entries.items():
         found = after.assess(entry, observation)
@@ -63,21 +65,21 @@ def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation)
 
 
 def manual_change_warning(
-    planner: ClassPlanner, observation: Observation, change: ChangeRequest, row: Mapping[str, Any]
+    planner: ClassPlanner, observation: Observation, change: ChangeRequest, outcome: Row | ActionOutcome
 ) -> str:
     """Return the warning for an operator whose completed change conflicts with a declaration, or ""."""
-    name = planner.names_by_id.get(row["id"])
+    name = planner.names_by_id.get(outcome.id)
     if name is None or (target := (entry := planner.entries[name]).target) is None or not observation.description:
         return ""
     declared = [*target.values, *target.files]
     if change.what == "undefine":
         subject, consequence = "this resource", "define it again"
     else:
-        if change.what == "run":
+        if isinstance(outcome, ActionOutcome):
             action = observation.description.action(change.action)
             touched = set(action.effects if action else ())
         else:
-            touched = {name for name, value in target.values.items() if row["attributes"].get(name, value) != value}
+            touched = {name for name, value in target.values.items() if outcome.attributes.get(name, value) != value}
             touched |= target.files.keys() & set(map(observation.description.current_name, change.values))
         if not (names := [name for name in dict.fromkeys(declared) if name in touched]):
             return ""

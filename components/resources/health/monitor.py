@@ -9,12 +9,12 @@ import secrets
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.driver import Background
 from ....controllers.api.base import Node
 from ....errors import CoveyError
+from ...interfaces.resources import LocalChanges
 from ...liveness.messages import VIEW_TOPIC
 from ...registry.watch import RegistryWatch
 from ..classes.version_exchange import Member
@@ -31,6 +31,7 @@ from ..model.health_classes import (
     HEALTH_CLASSES,
     NODE_HEALTH,
 )
+from ..peers import Undecided
 from ..settings import Settings
 from .classes import HealthClasses
 from .election import Election
@@ -111,7 +112,7 @@ class HealthMonitor:
         self._election.members = members
         self._assignment_outdated.set()
 
-    def undecided(self) -> list[dict[str, Any]]:
+    def undecided(self) -> list[Undecided]:
         """Count the resources that a cluster-wide condition lacks values for, if this node evaluates them."""
         return self._machine.alerts.undecided() if self._machine.alerts else []
 
@@ -120,7 +121,7 @@ class HealthMonitor:
         max_age = self.classes.descriptions[cls].poll_every if cls == FINDING and not fresh else 0.0
         return await self._read(cls, self._clock() - max_age)
 
-    async def watch(self, query: WatchLocal) -> dict[str, Any]:
+    async def watch(self, query: WatchLocal) -> LocalChanges:
         """Wait for changes to a class."""
         was_watched = self._watched_until[query.cls] > self._clock()
         until = self._clock() + query.wait + self._settings.watch_retention
@@ -128,7 +129,7 @@ class HealthMonitor:
         if not was_watched:
             await self.read(query.cls, fresh=False)  # What changed while nobody watched is not news.
             self._outdated[query.cls].set()
-        result: dict[str, Any] = await self._runner.request(query)
+        result: LocalChanges = await self._runner.request(query)
         return result
 
     async def _read(self, cls: str, since: float) -> HealthTable:

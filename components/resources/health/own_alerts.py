@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from ....bus import wall_clock
 from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.queries import Row
 from ....errors import BadExpression
 from ..conditions.evaluation import Evaluator, Reading, Rule
 from ..conditions.local_alerts import LocalAlerts
@@ -21,9 +19,9 @@ class OwnAlerts:
         self._description = description
         self._evaluators: dict[tuple[str, str], Evaluator] = {}  # By name and digest of the condition.
 
-    def evaluate(self, now: float, row: Mapping[str, Any]) -> None:
+    def evaluate(self, now: float, row: Row) -> None:
         """Evaluate the conditions on a new sample, which is a row of `resource ls`."""
-        reading = Reading(row["attributes"], at=wall_clock.now())
+        reading = Reading(row.attributes, at=wall_clock.now())
         previous, self._evaluators = self._evaluators, {}
         for name, condition in self._alerts.conditions.items():
             if condition.cls != self._description.name:
@@ -35,12 +33,12 @@ class OwnAlerts:
                 continue  # `covey condition ls` says why.
             match evaluator.rule.selects(reading):
                 case True:
-                    state = evaluator.evaluate(now, reading, self._recorded_state(name, condition, row["id"]))
+                    state = evaluator.evaluate(now, reading, self._recorded_state(name, condition, row.id))
                 case selected:
                     state = None if selected is None else "rearmed"
             if state is not None:
-                values = {**row["attributes"], **evaluator.values}
-                self._alerts.set_state(name, condition.cls, row["id"], row["key"], state, values)
+                values = {**row.attributes, **evaluator.values}
+                self._alerts.set_state(name, condition.cls, row.id, row.key, state, values)
 
     def _recorded_state(self, name: str, condition: Condition, identity: str) -> StoredStatus:
         records = [record for record in self._alerts.records() if (record.condition, record.id) == (name, identity)]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from ....controllers.schema.classes import ClassDescription, resource_id
+from ....controllers.schema.queries import Row
 from ..local.polling import ChangeListener, Poller
 from ..local.registry_cache import Resource
 from ..local.validation import LocalClass
@@ -59,17 +59,17 @@ class HealthTable:
                 self.poller.remove(now, path)
                 del self._nodes[polled.resource.id]
 
-    def rows(self, now: float) -> list[dict[str, Any]]:
+    def rows(self, now: float) -> list[Row]:
         """Return the rows of `resource ls`."""
         return [
-            {
-                "class": polled.resource.cls,
-                "id": polled.resource.id,
-                "key": polled.resource.key,
-                "node": self.node_of(polled.resource.id),
-                "attributes": {**polled.resource.key, **polled.values},
-                "age_s": round(polled.age(now), 3),
+            Row(
+                cls=polled.resource.cls,
+                id=polled.resource.id,
+                key=polled.resource.key,
+                node=self.node_of(polled.resource.id),
+                attributes={**polled.resource.key, **polled.values},
+                age_s=round(polled.age(now), 3),
                 **polled.unknown_fields(now),
-            }
+            )
             for polled in self.poller.resources.values()
         ]

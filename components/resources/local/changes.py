@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 import msgspec
+from msgspec import UNSET
 
 from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Reply, Send
 from ....controllers.schema.classes import Action, ClassDescription, resource_id, resource_path
@@ -21,6 +22,7 @@ from ....controllers.schema.conformance import (
     unknown_action_error,
 )
 from ....controllers.schema.key_notation import key_text
+from ....controllers.schema.queries import Row
 from ....errors import (
     Cancelled,
     CoveyError,
@@ -31,6 +33,7 @@ from ....errors import (
     Timeout,
     from_wire,
 )
+from ...interfaces.resources import ActionOutcome
 from ..messages import CallFailed, Change, Changed, ChangeRequest, ChangeState
 from ..settings import Settings
 from .registry_cache import Resource
@@ -65,6 +68,11 @@ class PendingChange(msgspec.Struct):
     values: dict[str, Any] = {}
     warnings: tuple[str, ...] = ()
     announced: bool = False
+
+    @property
+    def resource_id(self) -> str:
+        """The id of the resource."""
+        return self.path.rpartition("/")[2]
 
     def apply_event(self, event: str) -> None:
         """Apply a state transition."""
@@ -247,8 +255,8 @@ class ChangeQueue:
         )
         polled = supervisor.poller.resources.get(change.path)
         before: Mapping[str, Any] = polled.resource.attributes if polled is not None else {}
-        identity = change.path.rpartition("/")[2]
-        resource = Resource(change.query.cls, identity, change.key, {**before, **persistent}, description.version)
+        attributes = {**before, **persistent}
+        resource = Resource(change.query.cls, change.resource_id, change.key, attributes, description.version)
         change.warnings = (*warnings, *supervisor.apply_change(now, resource, dynamic, change.query.values))
 
     def _finish_action(
@@ -270,28 +278,26 @@ class ChangeQueue:
             ]
             supervisor.refresh_after_action(now, change.path, action.effects)
         change.apply_event("ran")
-        change.warnings = tuple(warnings)
-        reply = {**self._identify(change), "action": change.query.action, "result": result}
-        if message.secret_fields:
-            reply["secret_fields"] = list(message.secret_fields)
-        return self._finish(change, reply)
+        outcome = ActionOutcome(
+            cls=change.query.cls,
+            id=change.resource_id,
+            key=change.key,
+            node=self._node,
+            action=change.query.action,
+            result=result,
+            secret_fields=list(message.secret_fields) or UNSET,
+            warnings=warnings,
+        )
+        return self._finish(change, outcome)
 
-    def _identify(self, change: PendingChange) -> dict[str, Any]:
-        identity = change.path.rpartition("/")[2]
-        return {"class": change.query.cls, "id": identity, "key": change.key, "node": self._node}
-
-    def _build_row(self, now: float, change: PendingChange, supervisor: ControllerSupervisor | None) -> dict[str, Any]:
+    def _build_row(self, now: float, change: PendingChange, supervisor: ControllerSupervisor | None) -> Row:
         polled = supervisor.poller.resources.get(change.path) if supervisor is not None else None
-        attributes, age = dict(change.key), None
-        if polled is not None:
-            attributes |= polled.resource.attributes | polled.values
-            age = round(polled.age(now), 3)
-        return {
-            **self._identify(change),
-            "attributes": attributes,
-            "age_s": age,
-            **(polled.unknown_fields(now) if polled else {}),
-        }
+        identity = (change.query.cls, change.resource_id, change.key, self._node)
+        warnings = list(change.warnings)
+        if polled is None:
+            return Row(*identity, dict(change.key), None, warnings=warnings)
+        attributes = change.key | polled.attributes
+        return Row(*identity, attributes, round(polled.age(now), 3), **polled.unknown_fields(now), warnings=warnings)
 
     def _time_out(self, change: PendingChange) -> list[Effect]:
         subject = f"{change.query.what} of {change.query.cls} '{key_text(change.key)}'"
@@ -301,7 +307,7 @@ class ChangeQueue:
                 self._timed_out.pop(next(iter(self._timed_out)))
             error = Timeout(f"{subject}: the controller did not respond", "it may still complete")
         else:
-            error = Timeout(f"{subject}: applied on node {self._node} but not in the registry yet", "still retrying")
+            error = Timeout(f"{subject}: applied on its node but not in the registry yet", "still retrying")
         change.apply_event("late")
         return self._finish(change, error)
 
@@ -309,10 +315,8 @@ class ChangeQueue:
         change.apply_event("refused")
         return self._finish(change, error)
 
-    def _finish(self, change: PendingChange, result: Any) -> list[Effect]:
+    def _finish(self, change: PendingChange, result: Row | ActionOutcome | CoveyError) -> list[Effect]:
         self.pending.remove(change)
-        if isinstance(result, dict):
-            result["warnings"] = list(change.warnings)
         return [Reply(change.request, result, change.cause)]
 
 

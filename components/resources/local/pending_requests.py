@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any
 
 import msgspec
+from msgspec import UNSET
 
 from ....bus.machine import Effect, Reply
 from ....controllers.schema.catalog import Catalog
 from ....controllers.schema.classes import resource_path
+from ....controllers.schema.queries import LocalSelection, Row
 from ....controllers.schema.selection import compile_selection
 from ....errors import CoveyError
+from ...interfaces.resources import DiscoveryOutcome
 from ..messages import DiscoverAll, LocalDeadline, ReadLocal, SelectLocal
-from ..model.rows import optional_fields, sort_rows
+from ..model.rows import add_state, sort_rows
 from ..model.set_values import format_unapplied
+from ..peers import DynamicValues
 from ..settings import Settings
 from .supervision import ControllerSupervisor
 
@@ -137,7 +140,7 @@ class PendingRequests:
                 self.read_waiters.remove(read)
                 late = {path for path in read.pending_paths if owner is not None and owner.poller.is_read_pending(path)}
                 result = build_response(now, self._node, owner, read.query, late)
-                if owner is not None and isinstance(read.query, ReadLocal):
+                if owner is not None and isinstance(result, list):
                     result += [
                         _gone_values(now, owner, path)
                         for path in read.requested_paths
@@ -146,11 +149,11 @@ class PendingRequests:
                 effects.append(Reply(read.request, result, read.cause))
         return effects
 
-    def _discovery_outcomes(self, late: set[str]) -> list[dict[str, Any]]:
+    def _discovery_outcomes(self, late: set[str]) -> list[DiscoveryOutcome]:
         return [
-            {"name": name, "state": "late", "reason": supervisor.reason or LATE_DISCOVERY_REASON}
-            if name in late
-            else {"name": name, "state": supervisor.outcome, "reason": supervisor.reason}
+            DiscoveryOutcome(name, "late", supervisor.reason or LATE_DISCOVERY_REASON)
+            if name in late or supervisor.outcome is None
+            else DiscoveryOutcome(name, supervisor.outcome, supervisor.reason)
             for name, supervisor in sorted(self._controllers.items())
         ]
 
@@ -189,7 +192,7 @@ def build_response(
     owner: ControllerSupervisor | None,
     query: ReadLocal | SelectLocal,
     late: Collection[str] = (),
-) -> Any:
+) -> list[DynamicValues] | LocalSelection | CoveyError:
     """Build a response from cached values, or return a CoveyError for an invalid expression.
 
     `late` has the paths whose fresh read has not ended.
@@ -197,48 +200,49 @@ def build_response(
     if isinstance(query, ReadLocal):
         return [_resource_values(now, owner, path, path in late) for path in _requested_paths(owner, query)]
     if owner is None or query.cls not in owner.classes:
-        return {"items": [], "reasons": []}
+        return LocalSelection([], [])
     try:
         predicate = compile_selection(owner.classes[query.cls].description, query.select)
     except CoveyError as error:
         return error
     selectable = _requested_paths(owner, query)
     if not selectable and not owner.has_listed(query.cls):
-        return {"items": [], "reasons": [owner.reason] if owner.reason else [], "undiscovered": True}
+        return LocalSelection([], [owner.reason] if owner.reason else [], undiscovered=True)
     items = []
     reasons = set()
     for path in selectable:
         resource = owner.poller.resources[path].resource
         values = _resource_values(now, owner, path, path in late)
-        reasons |= {values["reason"], values.get("warning", "")}
-        attributes = {**resource.key, **resource.attributes, **values["attributes"]}
+        reasons |= {values.reason, values.warning or ""}
+        attributes = {**resource.key, **resource.attributes, **values.attributes}
         if predicate(attributes, owner.poller.resources[path].unreadable):
-            row = {"class": resource.cls, "id": resource.id, "key": resource.key, "node": node}
-            items.append(row | {"attributes": attributes, "age_s": values["age_s"]} | optional_fields(values))
-    response: dict[str, Any] = {"items": sort_rows(items), "reasons": sorted(reasons - {""})[:MAX_REASONS]}
-    return response | {"partial": True} if query.cls in owner.undiscovered else response
+            row = Row(resource.cls, resource.id, resource.key, node, attributes, values.age_s)
+            add_state(row, values)
+            items.append(row)
+    is_partial = query.cls in owner.undiscovered
+    return LocalSelection(sort_rows(items), sorted(reasons - {""})[:MAX_REASONS], partial=is_partial or UNSET)
 
 
-def _resource_values(now: float, owner: ControllerSupervisor | None, path: str, late: bool) -> dict[str, Any]:
-    """Return `{id, attributes, age_s, reason}` of one resource, and its other optional fields."""
+def _resource_values(now: float, owner: ControllerSupervisor | None, path: str, late: bool) -> DynamicValues:
     assert owner is not None
     polled = owner.poller.resources[path]
     resource = polled.resource
     reason = polled.reason or owner.failure_of(resource) or (STALE_VALUES_REASON if late else "")
     partial = "" if owner.failure_of(resource) else owner.undiscovered.get(resource.cls)
     unapplied = format_unapplied(resource.cls, resource.version, resource.unapplied)
-    return {
-        **polled.unknown_fields(now),
-        **({"unapplied": resource.unapplied} if unapplied else {}),
-        **({"warning": f"the list is partial: {partial}"} if partial else {}),
-        "id": polled.resource.id,
-        "attributes": polled.values,
-        "age_s": round(polled.age(now), 3),
-        "reason": "; ".join(filter(None, (reason, unapplied))),
-    }
+    fields = polled.unknown_fields(now)
+    fields["reason"] = "; ".join(filter(None, (reason, unapplied)))
+    return DynamicValues(
+        **fields,
+        unapplied=dict(resource.unapplied) if unapplied else UNSET,
+        warning=f"the list is partial: {partial}" if partial else UNSET,
+        id=resource.id,
+        attributes=polled.values,
+        age_s=round(polled.age(now), 3),
+    )
 
 
-def _gone_values(now: float, owner: ControllerSupervisor, path: str) -> dict[str, Any]:
+def _gone_values(now: float, owner: ControllerSupervisor, path: str) -> DynamicValues:
     """Return the entry for a resource that turned out to be gone, which the registry may not know yet."""
     since = owner.poller.format_time(now)
-    return {"id": path.rpartition("/")[2], "attributes": {}, "age_s": None, "reason": "", "gone": True, "since": since}
+    return DynamicValues(id=path.rpartition("/")[2], attributes={}, age_s=None, reason="", gone=True, since=since)

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import Any, TypedDict
 
 import msgspec
 
 from ....bus.machine import Address, Effect, Send
 from ....controllers.schema.key_notation import key_text
+from ....controllers.schema.queries import LastKnown
 from ..messages import Read
 from ..settings import Settings
 from .registry_cache import Resource
@@ -24,6 +25,15 @@ from .validation import LocalClass, ValidatedRead
 
 IMMEDIATELY = float("-inf")
 """The due time of an on-demand read."""
+
+
+class UnknownFields(TypedDict, total=False):
+    """The fields that a row or an event has while something is unknown."""
+
+    unreadable: bool
+    unreadable_since: str
+    reason: str
+    last_known: dict[str, LastKnown]
 
 
 class PolledResource(msgspec.Struct):
@@ -64,14 +74,14 @@ class PolledResource(msgspec.Struct):
         at = self.seen_at if self.poll_interval is None or self.read_at is None else self.read_at
         return now - min([at, *(self.pushed_at[name] for name in self.pushed)])
 
-    def unknown_fields(self, now: float) -> dict[str, Any]:
-        """Return the fields that a row or an event has while something is unknown."""
-        fields: dict[str, Any] = {}
-        if self.unreadable:
-            fields |= {"unreadable": True, "unreadable_since": self.unreadable_since, "reason": self.reason}
+    def unknown_fields(self, now: float) -> UnknownFields:
+        """Return what is unknown about the resource, and why."""
+        fields: UnknownFields = {}
+        if self.unreadable_since is not None:
+            fields = {"unreadable": True, "unreadable_since": self.unreadable_since, "reason": self.reason}
         if self.last_known:
             last = self.last_known.items()
-            fields["last_known"] = {name: {"value": value, "age_s": round(now - at, 3)} for name, (value, at) in last}
+            fields["last_known"] = {name: LastKnown(value, round(now - at, 3)) for name, (value, at) in last}
         return fields
 
     def replace_values(self, values: dict[str, Any]) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple
 
 from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Send
 from ....controllers.schema.catalog import Catalog
+from ....controllers.schema.queries import ControllerSummary
 from ....errors import CycleError, Gone, PluginError, Timeout
 from ..messages import AwaitReports, CallFailed, Describe, Described, Discover, Discovered, ReadResult, Reported
 from ..settings import Settings
@@ -154,15 +155,15 @@ class ControllerSupervisor:
             return ""
         return self._table.failure_of(resource) if self.undiscovered else self.reason
 
-    def status(self) -> dict[str, object]:
-        """Return the controller's status as plain data."""
-        return {
-            "name": self.name,
-            "state": "failed" if self._task_failure else self.state,
-            "reason": "; ".join(filter(None, (self._task_failure, self.reason))),
-            "classes": sorted(self.classes),
-            "resources": len(self.poller.resources),
-        }
+    def status(self) -> ControllerSummary:
+        """Return the controller's status."""
+        return ControllerSummary(
+            name=self.name,
+            state="failed" if self._task_failure else self.state,
+            reason="; ".join(filter(None, (self._task_failure, self.reason))),
+            classes=sorted(self.classes),
+            resources=len(self.poller.resources),
+        )
 
     def handle_appeared(self, now: float) -> None:
         """Restart discovery after the service registers. Known resources remain in the meantime."""
@@ -469,7 +470,7 @@ class ControllerSupervisor:
         if self.state == "starting" or recovering or self.awaits_dependencies:
             return []
         state = "failed" if self.state == "failed" or self._task_failure else "running"
-        reason = self.status()["reason"] or ("" if state == "failed" else self.poller.reason)
+        reason = self.status().reason or ("" if state == "failed" else self.poller.reason)
         report: dict[str, Any] = {"name": self.name, "state": state, "reason": reason, "classes": sorted(self.classes)}
         if self._restart_deadline is not None:
             report["exited"] = True

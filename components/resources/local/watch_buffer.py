@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection
-from typing import Any
 
 import msgspec
 
 from ....bus.machine import Effect, Reply
 from ....config.expressions.predicate import Predicate
+from ...interfaces.resources import LocalChange, LocalChanges
 from ..messages import WatchLocal
 from ..settings import Settings
 from .polling import PolledResource
@@ -39,7 +39,7 @@ class WatchBuffer:
         self._node = node
         self._token = token
         self._max_events = settings.max_watch_events
-        self._events: deque[dict[str, Any]] = deque(maxlen=settings.watch_buffer_size)
+        self._events: deque[LocalChange] = deque(maxlen=settings.watch_buffer_size)
         self._retention = settings.watch_retention
         self._retain_until = 0.0
         self._watched = False
@@ -59,16 +59,16 @@ class WatchBuffer:
             return
         resource = polled.resource
         self._events.append(
-            {
-                "type": kind,
-                "class": resource.cls,
-                "id": resource.id,
-                "key": resource.key,
-                "node": node or self._node,
-                "attributes": {**resource.key, **polled.attributes},
-                "changed": list(names),
+            LocalChange(
+                type=kind,
+                cls=resource.cls,
+                id=resource.id,
+                key=resource.key,
+                node=node or self._node,
+                attributes={**resource.key, **polled.attributes},
+                changed=list(names),
                 **polled.unknown_fields(now),
-            }
+            )
         )
 
     def add_watcher(self, now: float, request: int, cause: str, query: WatchLocal, predicate: Predicate | None) -> None:
@@ -93,16 +93,16 @@ class WatchBuffer:
         effects: list[Effect] = []
         oldest = self._last_sequence - len(self._events)
         for watcher in list(self.waiting):
-            events: list[dict[str, Any]] = []
+            events: list[LocalChange] = []
             while watcher.since < self._last_sequence and len(events) < self._max_events:
                 event = self._events[max(watcher.since - oldest, 0)]
                 watcher.since += 1
-                if event["class"] == watcher.cls and (
-                    watcher.predicate is None or watcher.predicate(event["attributes"], "unreadable" in event)
+                if event.cls == watcher.cls and (
+                    watcher.predicate is None or watcher.predicate(event.attributes, bool(event.unreadable))
                 ):
                     events.append(event)
             if events or watcher.missed or watcher.expires_at <= now:
                 self.waiting.remove(watcher)
-                batch = {"token": self._token, "to": watcher.since, "missed": watcher.missed, "events": events}
+                batch = LocalChanges(self._token, watcher.since, watcher.missed, events)
                 effects.append(Reply(watcher.request, batch, watcher.cause))
         return effects

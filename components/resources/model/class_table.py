@@ -6,15 +6,17 @@ A mismatch is only a warning, because each stored resource records its class ver
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any
 
 from ....controllers.schema.catalog import Versions
+from ...interfaces.resources import ClassSummary
+from .node_names import NodeNames
 
 
 class VersionTable:
     """Class versions by member of `sys.resources`, or None until the node reports them."""
 
     def __init__(self) -> None:
+        self.names = NodeNames()
         self._nodes: dict[int, Versions | None] = {}
 
     @property
@@ -63,14 +65,14 @@ class VersionTable:
         for versions, nodes in groups:
             self._nodes.update(dict.fromkeys(unreported.intersection(nodes), versions))
 
-    def rows(self) -> list[dict[str, Any]]:
-        """Return `{class, version, controller, nodes}` for each class version."""
+    def rows(self) -> list[ClassSummary]:
+        """Return an entry for each class version."""
         nodes: dict[tuple[str, int, str], list[int]] = {}
         for node, versions in sorted(self._nodes.items()):
             for cls, (version, _, controller) in sorted((versions or {}).items()):
                 nodes.setdefault((cls, version, controller), []).append(node)
         return [
-            {"class": cls, "version": version, "controller": controller, "nodes": version_nodes}
+            ClassSummary(cls, version, controller, version_nodes)
             for (cls, version, controller), version_nodes in sorted(nodes.items())
         ]
 
@@ -86,30 +88,26 @@ class VersionTable:
     def difference(self, cls: str) -> str:
         """Return a warning if a class differs between nodes, else ""."""
         variants = self.variants().get(cls, {})
-        return _format_difference(cls, variants) if len(variants) > 1 else ""
+        return self._format_difference(cls, variants) if len(variants) > 1 else ""
 
     def class_differences(self) -> list[str]:
         """Return a warning for each class that differs between nodes."""
         return [
-            _format_difference(cls, variants) for cls, variants in sorted(self.variants().items()) if len(variants) > 1
+            self._format_difference(cls, variants)
+            for cls, variants in sorted(self.variants().items())
+            if len(variants) > 1
         ]
 
     def differences(self) -> list[str]:
         """Return warnings for classes that differ between nodes and for nodes that have not reported."""
         warnings = self.class_differences()
         if self.unreported_nodes:
-            warnings.append(f"classes not yet reported by {format_nodes(self.unreported_nodes)}")
+            warnings.append(f"classes not yet reported by {self.names.format(self.unreported_nodes)}")
         return warnings
 
-
-def _format_difference(cls: str, variants: Mapping[tuple[int, str], list[int]]) -> str:
-    parts = [
-        f"version {version} ({digest[:8]}) on {format_nodes(nodes)}"
-        for (version, digest), nodes in sorted(variants.items())
-    ]
-    return f"class {cls} differs between nodes: {'; '.join(parts)}"
-
-
-def format_nodes(nodes: Collection[int]) -> str:
-    """Format node numbers: `node 1`, `nodes 1, 2`."""
-    return f"node{'s' if len(nodes) > 1 else ''} {', '.join(str(node) for node in sorted(nodes))}"
+    def _format_difference(self, cls: str, variants: Mapping[tuple[int, str], list[int]]) -> str:
+        parts = [
+            f"version {version} ({digest[:8]}) on {self.names.format(nodes)}"
+            for (version, digest), nodes in sorted(variants.items())
+        ]
+        return f"class {cls} differs between nodes: {'; '.join(parts)}"

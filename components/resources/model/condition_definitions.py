@@ -14,6 +14,7 @@ from typing import Any, Literal, get_args
 import msgspec
 
 from ....config.built_in_conditions import DEFINITIONS
+from ...interfaces.conditions import Failure
 from .health_classes import CLUSTER_NODE, CLUSTER_SCOPE, NODE_HEALTH
 
 CONDITIONS_PREFIX = "/conditions/"
@@ -160,15 +161,6 @@ class Result(msgspec.Struct, frozen=True):
     node: int
     failed: bool = False
     is_final: bool = True
-
-
-class Failure(msgspec.Struct, frozen=True):
-    """Why a response last failed, for which transition and on which node, and since when it has not succeeded."""
-
-    number: int
-    node: int
-    since: str
-    reason: str
 
 
 class Transition(msgspec.Struct, frozen=True, omit_defaults=True):

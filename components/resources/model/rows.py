@@ -1,77 +1,86 @@
-"""The rows of `resource ls`: `{class, id, key, node, attributes, age_s}`. Pure: no I/O.
-
-`attributes` includes the key. `age_s` is the age of the dynamic attributes (or of the discovery, if there are none),
-and None if the node did not respond. A row has each of the `OPTIONAL_FIELDS` only while it applies.
-"""
+"""Builds, sorts and searches the rows of `resource ls`. Pure: no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from msgspec import UNSET
+
 from ....controllers.schema.key_notation import format_named_key, key_text, names_resource, value_text
+from ....controllers.schema.queries import Row
 from ....errors import Ambiguous, ResourceNotFound
-
-OPTIONAL_FIELDS = ("reason", "unreadable", "unreadable_since", "last_known", "unapplied", "gone", "since")
-
-
-def optional_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the optional row fields in a node's entry for a resource."""
-    return {name: entry[name] for name in OPTIONAL_FIELDS if entry.get(name)}
+from ...interfaces.registry import RegistryEntry
+from ..peers import DynamicValues
+from .node_names import NodeNames
 
 
-def stored_rows(
-    items: Iterable[Mapping[str, Any]], node: int | None = None, gone: bool = False
-) -> list[dict[str, Any]]:
-    """Convert registry items to sorted rows. Gone resources are included only if `gone` is set."""
+def stored_rows(entries: Iterable[RegistryEntry], node: int | None = None, gone: bool = False) -> list[Row]:
+    """Convert registry entries to sorted rows. Gone resources are included only if `gone` is set."""
     rows = []
-    for item in items:
-        value = item["value"]
+    for entry in entries:
+        value = entry.value
         if not isinstance(value, dict) or (node is not None and value.get("node") != node):
             continue
         if value.get("gone") and not gone:
             continue
-        row = {
-            "class": value["class"],
-            "id": value["id"],
-            "key": dict(value["key"]),
-            "node": value["node"],
-            "attributes": {**value["key"], **value["attributes"]},
-            "age_s": None,
-        }
-        rows.append(row | optional_fields(value) | ({"units": value["units"]} if "units" in value else {}))
+        rows.append(
+            Row(
+                value["class"],
+                value["id"],
+                value["key"],
+                value["node"],
+                attributes={**value["key"], **value["attributes"]},
+                age_s=None,
+                unapplied=value.get("unapplied") or UNSET,
+                gone=value.get("gone") or UNSET,
+                since=value.get("since") or UNSET,
+                units=value.get("units", UNSET),
+            )
+        )
     return sort_rows(rows)
 
 
-def sort_rows(rows: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+def sort_rows(rows: Iterable[Row]) -> list[Row]:
     """Sort rows by node and key."""
-    return sorted(rows, key=lambda row: (row["node"], _key_order(row["key"]), row["id"]))
+    return sorted(rows, key=lambda row: (row.node, _key_order(row.key), row.id))
 
 
-def add_values(rows: Iterable[dict[str, Any]], node: int, entries: Iterable[Mapping[str, Any]]) -> None:
+def add_values(rows: Iterable[Row], node: int, entries: Iterable[DynamicValues]) -> None:
     """Merge a node's dynamic attributes into its rows."""
-    by_id = {entry["id"]: entry for entry in entries}
+    by_id = {entry.id: entry for entry in entries}
     for row in rows:
-        entry = by_id.get(row["id"]) if row["node"] == node else None
-        if entry is not None and not row.get("gone"):
-            row["attributes"] |= entry["attributes"]
-            row["age_s"] = entry["age_s"]
-            row |= optional_fields(entry)
+        entry = by_id.get(row.id) if row.node == node else None
+        if entry is not None and not row.gone:
+            row.attributes |= entry.attributes
+            add_state(row, entry)
 
 
-def find_row(rows: Iterable[dict[str, Any]], cls: str, key: str) -> dict[str, Any]:
+def add_state(row: Row, entry: DynamicValues) -> None:
+    """Copy all that a node says about a resource into its row, except the attributes."""
+    row.age_s = entry.age_s
+    row.reason = entry.reason or UNSET
+    row.unreadable = entry.unreadable
+    row.unreadable_since = entry.unreadable_since
+    row.last_known = entry.last_known
+    row.unapplied = entry.unapplied or row.unapplied
+    row.gone = entry.gone
+    row.since = entry.since
+
+
+def find_row(rows: Iterable[Row], cls: str, key: str, names: NodeNames) -> Row:
     """Find a row by key value, NAME=VALUE,… or id. Raises ResourceNotFound or Ambiguous."""
     rows = list(rows)
-    matches = [row for row in rows if names_resource(key, row["id"], row["key"])]
+    matches = [row for row in rows if names_resource(key, row.id, row.key)]
     # A gone resource counts only if no existing one has the key.
-    matches = [row for row in matches if not row.get("gone")] or matches
+    matches = [row for row in matches if not row.gone] or matches
     if len(matches) > 1:
-        nodes = sorted({row["node"] for row in matches})
+        nodes = sorted({row.node for row in matches})
         raise Ambiguous(
-            f"{cls} '{key}' is on nodes {', '.join(map(str, nodes))}", f"add --node, for example --node {nodes[0]}"
+            f"{cls} '{key}' is on {names.format(nodes)}", f"add --node, for example --node {names[nodes[0]]}"
         )
     if not matches:
-        keys = [row["key"] for row in rows if not row.get("gone")]
+        keys = [row.key for row in rows if not row.gone]
         available = sorted({f"'{format_named_key(key)}'" if len(key) > 1 else key_text(key) for key in keys})
         examples = ", ".join(available[:5]) + (", …" if len(available) > 5 else "")
         raise ResourceNotFound(

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
 import msgspec
 
 from ....bus.rpc.wakeups import Signal
 from ....config.known_secrets import REDACTED
+from ....controllers.schema.queries import Progress
 from ....controllers.schema.sensitive_values import redact_value
 from ....errors import Cancelled, CoveyError, Timeout
+from ...interfaces.resources import ActionOutcome, ActionRun, ProgressReport, RunError
 from ..messages import ChangeRequest, ChangeState
 from ..timestamps import current_timestamp
 
@@ -33,77 +34,80 @@ class Run:
 
     def __init__(self, node: int, change: ChangeRequest, caller: str, uid: int, state: ChangeState) -> None:
         self.state = state
-        self.summary: dict[str, Any] = {
-            "run": change.run,
-            "class": change.cls,
-            "id": change.id,
-            "key": state.key,
-            "node": node,
-            "action": change.action,
-            "state": "queued",
-            "who": caller,
-            "uid": uid,
-            "submitted": current_timestamp(),
-            "started": None,
-            "ended": None,
-            "progress": None,
-            "result": None,
-            "error": None,
-            "warnings": [],
-        }
-        self._reports: deque[dict[str, Any]] = deque(maxlen=MAX_PROGRESS_REPORTS)
+        self.summary = ActionRun(
+            run=change.run,
+            cls=change.cls,
+            id=change.id,
+            key=state.key,
+            node=node,
+            action=change.action,
+            state="queued",
+            who=caller,
+            uid=uid,
+            submitted=current_timestamp(),
+            started=None,
+            ended=None,
+            progress=None,
+            result=None,
+            error=None,
+            warnings=[],
+        )
+        self._reports: deque[ProgressReport] = deque(maxlen=MAX_PROGRESS_REPORTS)
         self._report_count = 0
         self._changed = Signal()
 
     @property
     def finished(self) -> bool:
         """Whether the outcome is known."""
-        return self.summary["ended"] is not None
+        return self.summary.ended is not None
 
     def begin(self, state: ChangeState) -> None:
         """Record that the action was sent to its controller."""
         self.state = state
-        self._update(state="running", started=current_timestamp())
+        self.summary.started = current_timestamp()
+        self._enter("running")
 
     def mark_cancelling(self) -> None:
         """Record that the controller was asked to cancel the action."""
         if not self.finished:
-            self._update(state="cancelling")
+            self._enter("cancelling")
 
-    def add_reports(self, reports: Iterable[Mapping[str, Any]]) -> None:
+    def add_reports(self, reports: Iterable[Progress]) -> None:
         """Record progress."""
         for report in reports:
             self._report_count += 1
-            self._reports.append({"number": self._report_count, **report})
-            self._update(progress=dict(report))
+            self._reports.append(ProgressReport(self._report_count, report.message, report.fraction))
+            self.summary.progress = report
+        self._changed.notify()
 
-    def end(self, outcome: Mapping[str, Any] | CoveyError) -> None:
+    def end(self, outcome: ActionOutcome | CoveyError) -> None:
         """Record the reply to the caller, without its secrets."""
+        summary = self.summary
+        summary.ended = current_timestamp()
         if isinstance(outcome, CoveyError):
-            state = {Cancelled.code: "cancelled", Timeout.code: "timeout"}.get(outcome.code, "failed")
             message, hint = (str(text)[: MAX_RESULT_BYTES // 2] for text in (outcome.message, outcome.hint))
-            self._update(
-                state=state, ended=current_timestamp(), error={"code": outcome.code, "message": message, "hint": hint}
-            )
+            summary.error = RunError(outcome.code, message, hint)
+            self._enter({Cancelled.code: "cancelled", Timeout.code: "timeout"}.get(outcome.code, "failed"))
             return
         fields = {field.name: field for field in self.state.result}
-        result: dict[str, Any] | None = {
-            name: REDACTED if name in outcome.get("secret_fields", ()) else redact_value(value, fields.get(name))
-            for name, value in outcome["result"].items()
+        summary.result = {
+            name: REDACTED if name in (outcome.secret_fields or ()) else redact_value(value, fields.get(name))
+            for name, value in (outcome.result or {}).items()
         }
-        warnings = outcome["warnings"][:MAX_WARNINGS]
-        if len(msgspec.msgpack.encode(result)) > MAX_RESULT_BYTES:
-            result = None
-            warnings.append(f"the result exceeds {MAX_RESULT_BYTES // 1024} KiB and was not kept")
-        self._update(state="done", ended=current_timestamp(), result=result, warnings=warnings)
+        summary.warnings = (outcome.warnings or [])[:MAX_WARNINGS]
+        if len(msgspec.msgpack.encode(summary.result)) > MAX_RESULT_BYTES:
+            summary.result = None
+            summary.warnings.append(f"the result exceeds {MAX_RESULT_BYTES // 1024} KiB and was not kept")
+        self._enter("done")
 
-    async def follow(self, after: int | None, wait: float) -> dict[str, Any]:
+    async def follow(self, after: int | None, wait: float) -> ActionRun:
         """Wait for the end, or for progress reports numbered above `after`. Return the summary with those `reports`."""
         await self._changed.until(lambda: self.finished or (after is not None and self._report_count > after), wait)
-        return {**self.summary, "reports": [report for report in self._reports if report["number"] > (after or 0)]}
+        reports = [report for report in self._reports if report.number > (after or 0)]
+        return msgspec.structs.replace(self.summary, reports=reports)
 
-    def _update(self, **fields: Any) -> None:
-        self.summary |= fields
+    def _enter(self, state: str) -> None:
+        self.summary.state = state
         self._changed.notify()
 
 
@@ -114,7 +118,7 @@ class ActionHistory:
         self.runs: dict[str, Run] = {}
         self._finished: deque[str] = deque()
 
-    def end(self, run: str, outcome: Mapping[str, Any] | CoveyError) -> None:
+    def end(self, run: str, outcome: ActionOutcome | CoveyError) -> None:
         """Record the outcome of a run, if it was accepted, and forget the oldest finished one beyond the limit."""
         if run in self.runs:
             self.runs[run].end(outcome)
@@ -123,9 +127,9 @@ class ActionHistory:
                 del self.runs[self._finished.popleft()]
 
 
-def select_recent(summaries: Iterable[dict[str, Any]], limit: int) -> list[dict[str, Any]]:
+def select_recent(summaries: Iterable[ActionRun], limit: int) -> list[ActionRun]:
     """Return all unfinished runs and the `limit` most recently finished ones, in the order of submission."""
     runs = list(summaries)
-    finished = sorted((run for run in runs if run["ended"]), key=lambda run: run["ended"])
+    finished = sorted((run for run in runs if run.ended), key=lambda run: run.ended or "")
     dropped = {id(run) for run in finished[: max(len(finished) - limit, 0)]}
-    return sorted((run for run in runs if id(run) not in dropped), key=lambda run: run["submitted"])
+    return sorted((run for run in runs if id(run) not in dropped), key=lambda run: run.submitted)

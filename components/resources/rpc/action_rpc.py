@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Annotated, Any
+from collections.abc import Awaitable, Callable
+from typing import Annotated
 
 import msgspec
 
@@ -11,8 +12,11 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.deadlines import clamp_wait
 from ....bus.rpc.service import Request, Seconds, verb
+from ....controllers.schema.queries import Progress
 from ....errors import CoveyError, Denied, NotFound, NoVerb
+from ...interfaces.resources import ActionListing, ActionRun
 from ..messages import SERVICE, ChangeRequest
+from ..peers import PeerMethods, call_peer
 from ..settings import Settings
 from .action_history import MAX_FINISHED_RUNS, Run, select_recent
 from .change_router import ChangeRouter
@@ -33,56 +37,44 @@ class ActionHandlers:
     _settings: Settings
 
     @verb(Role.OPERATOR)
-    async def actions(self, *, cls: str = "", of_node: int | None = None, limit: Limit = 20) -> dict[str, Any]:
+    async def actions(self, *, cls: str = "", of_node: int | None = None, limit: Limit = 20) -> ActionListing:
         """List the unfinished actions of all nodes and the last `limit` finished ones: `items` and `warnings`.
 
         An item is `{run, class, id, key, node, action, state, who, uid, submitted, started, ended, progress, result,
         error, warnings}`. Sensitive results are redacted.
         """
-        items, warnings = await self._collect_runs(of_node, cls=cls, limit=limit)
-        return {"items": select_recent(items, limit), "warnings": warnings}
+        items, warnings = await self._collect_runs(of_node, lambda peer: peer.actions_local(cls=cls, limit=limit))
+        return ActionListing(select_recent(items, limit), warnings)
 
     @verb(Role.OPERATOR)
-    async def action_wait(self, *, run: str, after: int | None = None, wait: Seconds = 5.0) -> dict[str, Any]:
+    async def action_wait(self, *, run: str, after: int | None = None, wait: Seconds = 5.0) -> ActionRun:
         """Wait up to `wait` seconds for an action to end, and return its item with the progress `reports`.
 
         With `after`, also return as soon as there are reports with a higher `number`, and only those.
         """
         wait = clamp_wait(wait, MAX_POLL_SECONDS)
-        summary: dict[str, Any] = await self._bus.call(
-            SERVICE,
-            "wait_local",
-            node=await self._find_node(run),
-            timeout=wait + PEER_MARGIN_SECONDS,
-            run=run,
-            after=after,
-            wait=wait,
-        )
-        return summary
+        peer = call_peer(self._bus, node=await self._find_node(run), timeout=wait + PEER_MARGIN_SECONDS)
+        return await peer.wait_local(run=run, after=after, wait=wait)
 
     @verb(Role.OPERATOR)
-    async def action_cancel(self, request: Request, *, run: str) -> dict[str, Any]:
+    async def action_cancel(self, request: Request, *, run: str) -> ActionRun:
         """Drop a queued action or ask a running one to stop, and return its item. A finished one is left as it is."""
-        summary: dict[str, Any] = await self._bus.call(
-            SERVICE, "cancel_local", node=await self._find_node(run), run=run, who=request.source, uid=request.uid
-        )
-        return summary
+        peer = call_peer(self._bus, node=await self._find_node(run))
+        return await peer.cancel_local(run=run, who=request.source, uid=request.uid)
 
     @verb(Role.COMPONENT)
-    async def actions_local(self, *, cls: str = "", run: str = "", limit: Limit = 20) -> list[dict[str, Any]]:
+    async def actions_local(self, *, cls: str = "", run: str = "", limit: Limit = 20) -> list[ActionRun]:
         """List this node's actions, optionally only those of a class or the one with the id `run`."""
         summaries = (item.summary for item in self._changes.history.runs.values())
-        return select_recent(
-            (item for item in summaries if cls in ("", item["class"]) and run in ("", item["run"])), limit
-        )
+        return select_recent((item for item in summaries if cls in ("", item.cls) and run in ("", item.run)), limit)
 
     @verb(Role.COMPONENT)
-    async def wait_local(self, *, run: str, after: int | None, wait: Seconds) -> dict[str, Any]:
+    async def wait_local(self, *, run: str, after: int | None, wait: Seconds) -> ActionRun:
         """Follow an action of this node."""
         return await self._require_run(run).follow(after, wait)
 
     @verb(Role.COMPONENT)
-    async def cancel_local(self, request: Request, *, run: str, who: str, uid: int) -> dict[str, Any]:
+    async def cancel_local(self, request: Request, *, run: str, who: str, uid: int) -> ActionRun:
         """Cancel an action of this node."""
         self._require_peer(request)
         local_run = self._require_run(run)
@@ -91,7 +83,7 @@ class ActionHandlers:
         return local_run.summary
 
     @verb(Role.COMPONENT)
-    async def detach_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> dict[str, Any]:
+    async def detach_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> ActionRun:
         """Submit a detached action forwarded by another node's Resource Manager."""
         self._require_peer(request)
         return await self._changes.detach(change, who, uid, request.cause)
@@ -103,7 +95,7 @@ class ActionHandlers:
         self._changes.withdraw(run)
 
     @verb(Role.COMPONENT)
-    def action_progress(self, *, run: str, reports: list[dict[str, Any]]) -> None:
+    def action_progress(self, *, run: str, reports: list[Progress]) -> None:
         """Record the progress that a local controller reports."""
         if run in self._changes.history.runs:
             self._changes.history.runs[run].add_reports(reports)
@@ -123,26 +115,28 @@ class ActionHandlers:
         node = self._changes.routes.get(run)
         warnings: list[str] = []
         if node is None and run:
-            items, warnings = await self._collect_runs(None, run=run)
+            items, warnings = await self._collect_runs(None, lambda peer: peer.actions_local(run=run))
             if items:
-                node = items[0]["node"]
+                node = items[0].node
                 self._changes.remember_route(run, node)
         if not node:
             raise _unknown_run_error(run, warnings)
         return node
 
-    async def _collect_runs(self, of_node: int | None, **arguments: Any) -> tuple[list[dict[str, Any]], list[str]]:
+    async def _collect_runs(
+        self, of_node: int | None, list_runs: Callable[[PeerMethods], Awaitable[list[ActionRun]]]
+    ) -> tuple[list[ActionRun], list[str]]:
         nodes, warnings = await self._cluster.nodes() if of_node is None else ([of_node], [])
-        items: list[dict[str, Any]] = []
+        items: list[ActionRun] = []
 
         async def fetch(node: int) -> None:
+            name = self._cluster.names[node]
             try:
-                timeout = self._settings.peer_deadline
-                items.extend(await self._bus.call(SERVICE, "actions_local", arguments, node=node, timeout=timeout))
+                items.extend(await list_runs(call_peer(self._bus, node=node, timeout=self._settings.peer_deadline)))
             except NoVerb:
-                warnings.append(f"node {node} runs an older release that does not list its actions")
+                warnings.append(f"node {name} runs an older release that does not list its actions")
             except CoveyError as error:
-                warnings.append(f"node {node}: its actions are missing: {error.message}")
+                warnings.append(f"node {name}: its actions are missing: {error.message}")
 
         await asyncio.gather(*map(fetch, nodes))
         return items, sorted(warnings)

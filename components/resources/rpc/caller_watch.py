@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from ....bus.messages import CLIENT_TOPIC
 from ....bus.rpc.client import Client
+from ....bus.server.interface import call_broker
 from ....errors import CoveyError, UnknownNode, Unreachable
 
 CHECK_INTERVAL_SECONDS = 5.0
@@ -35,9 +36,9 @@ async def wait_for_disconnect(bus: Client, caller: str) -> None:
 
 async def _is_connected(bus: Client, name: str, node: int) -> bool:
     try:
-        status = await bus.call("bus", "status", node=node)
+        status = await call_broker(bus, node=node).status()
     except (Unreachable, UnknownNode):
         return False
     except CoveyError:
         return True  # It is unknown, and the request's timeout still applies.
-    return any(client["name"] == name for client in status["parties"])
+    return any(client.name == name for client in status.parties)

@@ -12,19 +12,25 @@ import asyncio
 import logging
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
+from ....bus import models
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background
 from ....bus.rpc.service import Request
+from ....controllers.runtime.interface import call_controller
+from ....controllers.schema.queries import Row
 from ....errors import CoveyError, NoVerb, Overloaded, ResourceManaged, Unsupported
+from ...interfaces.dcm import call_dcm
+from ...interfaces.resources import ActionOutcome, ActionRun
 from ..effects import EffectRunner
 from ..messages import SERVICE, ChangeRequest, ChangeState, Withdrawn
+from ..peers import PeerMethods, call_peer
 from .action_history import ActionHistory, Run
 from .caller_watch import wait_for_disconnect
 from .cluster_queries import ClusterQueries
@@ -44,6 +50,9 @@ MAX_ROUTES = 2000
 RUN_ID_PATTERN = re.compile(r"[0-9A-Za-z][0-9A-Za-z-]{7,63}")
 """A request id of this form becomes the id of the run."""
 
+Outcome = Row | ActionOutcome
+T = TypeVar("T")
+
 
 @dataclass
 class _Pending:
@@ -62,7 +71,7 @@ class ChangeRouter:
     ) -> None:
         self.history = ActionHistory()
         self.routes: dict[str, int] = {}
-        self.note_change: Callable[[ChangeRequest, Mapping[str, Any]], list[str]] = lambda change, result: []
+        self.note_change: Callable[[ChangeRequest, Outcome], list[str]] = lambda change, result: []
         """Learns of each change that succeeded on this node, and returns warnings for its caller."""
         self._bus = bus
         self._node = node
@@ -86,34 +95,28 @@ class ChangeRouter:
         if len(self.routes) > MAX_ROUTES:
             del self.routes[next(iter(self.routes))]
 
-    async def route(
-        self, request: Request, node: int | None, change: ChangeRequest, detach: bool = False
-    ) -> dict[str, Any]:
-        """Apply a change on `node` (None for this node) on behalf of the caller."""
-        if change.run in self.routes:
-            self.routes[change.run] = node or self._node
-        if node is None or node == self._node:
-            if detach:
-                return await self.detach(change, request.source, request.uid, request.cause)
-            return await self.execute(change, request.source, request.uid, request.cause)
-        await self._check(change, node, request.source, request.uid)  # An older node does not check for itself.
-        change = msgspec.structs.replace(change, run=change.run or _new_id())
-        arguments = {"change": msgspec.to_builtins(change), "who": request.source, "uid": request.uid}
-        method = "detach_local" if detach else "change_local"
-        try:
-            result: dict[str, Any] = await self._bus.call(
-                SERVICE, method, arguments, node=node, timeout=request.budget or DEFAULT_TIMEOUT_SECONDS
-            )
-        except NoVerb:
-            text = f"node {node} runs an older release that cannot detach actions"
-            raise Unsupported(text, "nothing was run; upgrade that node, or do not detach") from None
-        except asyncio.CancelledError:  # The other node's timeout started later, so it has not expired yet.
-            with suppress(CoveyError):
-                await self._bus.send(SERVICE, "withdraw_local", node=node, run=change.run)
-            raise
-        return result
+    async def route(self, request: Request, node: int | None, change: ChangeRequest, expected: type[T]) -> T:
+        """Apply a change on `node` (None for this node) on behalf of the caller. `expected` is its kind of outcome."""
+        outcome: object
+        if (peer := self._choose_peer(node, change)) is None:
+            outcome = await self.execute(change, request.source, request.uid, request.cause)
+        else:
+            async with self._forwarding(request, peer, change) as (methods, forwarded):
+                outcome = await methods.change_local(change=forwarded, who=request.source, uid=request.uid)
+        return models.convert(outcome, expected, f"the outcome of {change.what}")
 
-    async def execute(self, change: ChangeRequest, caller: str, uid: int, cause: str) -> dict[str, Any]:
+    async def route_detached(self, request: Request, node: int, change: ChangeRequest) -> ActionRun:
+        """Submit an action on `node` on behalf of the caller."""
+        if self._choose_peer(node, change) is None:
+            return await self.detach(change, request.source, request.uid, request.cause)
+        try:
+            async with self._forwarding(request, node, change) as (methods, forwarded):
+                return await methods.detach_local(change=forwarded, who=request.source, uid=request.uid)
+        except NoVerb:
+            text = f"node {self._cluster.names[node]} runs an older release that cannot detach actions"
+            raise Unsupported(text, "nothing was run; upgrade that node, or do not detach") from None
+
+    async def execute(self, change: ChangeRequest, caller: str, uid: int, cause: str) -> Outcome:
         """Apply a change locally and return its outcome."""
         await self._check(change, self._node, caller, uid)
         run, outcome = self._submit(_Pending(change, caller, uid, detached=False), cause)
@@ -123,19 +126,19 @@ class ChangeRouter:
             self.withdraw(run)
             raise
 
-    async def detach(self, change: ChangeRequest, caller: str, uid: int, cause: str) -> dict[str, Any]:
+    async def detach(self, change: ChangeRequest, caller: str, uid: int, cause: str) -> ActionRun:
         """Submit an action locally and return its summary without waiting."""
         await self._check(change, self._node, caller, uid)
         if sum(pending.detached for pending in self._pending.values()) >= MAX_DETACHED_RUNS:
-            text = f"node {self._node} already has {MAX_DETACHED_RUNS} unfinished detached actions"
+            text = f"node {self._cluster.names[self._node]} already has {MAX_DETACHED_RUNS} unfinished detached actions"
             raise Overloaded(text, "nothing was run; see `covey resource actions --running`")
         run, outcome = self._submit(_Pending(change, caller, uid, detached=True), cause)
-        if run not in self.history.runs:  # It was rejected.
-            return await _unwrap(outcome)
+        if run not in self.history.runs:  # It was rejected, and the outcome is the error.
+            await _unwrap(outcome)
         accepted = self.history.runs[run]
         sensitive_fields = [field.name for field in accepted.state.result if field.has_secrets]
         warnings = [f"{name} is sensitive, so a detached run does not keep it" for name in sensitive_fields]
-        return {**accepted.summary, "warnings": warnings}
+        return msgspec.structs.replace(accepted.summary, warnings=warnings)
 
     def withdraw(self, run: str, reason: str = "its caller timed out") -> None:
         """Drop a change unless it has started or is detached."""
@@ -144,13 +147,34 @@ class ChangeRouter:
 
     async def cancel(self, run: Run, caller: str, uid: int) -> None:
         """Drop a queued action, or ask the controller to cancel a running one."""
-        details = {name: run.summary[name] for name in ("class", "id", "action", "run")}
+        summary = run.summary
         if run.state.begun:
-            await self._bus.call(f"controller.{run.state.controller}", "cancel", run=details["run"])
+            await call_controller(self._bus, service=f"controller.{run.state.controller}").cancel(run=summary.run)
             run.mark_cancelling()
         else:
-            self._runner.feed(Withdrawn(details["run"], "it was cancelled"))
+            self._runner.feed(Withdrawn(summary.run, "it was cancelled"))
+        details = {"class": summary.cls, "id": summary.id, "action": summary.action, "run": summary.run}
         await audit(self._bus, caller, uid, "resource_cancel", "done", details)
+
+    def _choose_peer(self, node: int | None, change: ChangeRequest) -> int | None:
+        """Note where a run goes, and return that node unless it is this one."""
+        if change.run in self.routes:
+            self.routes[change.run] = node or self._node
+        return None if node == self._node else node
+
+    @asynccontextmanager
+    async def _forwarding(
+        self, request: Request, node: int, change: ChangeRequest
+    ) -> AsyncIterator[tuple[PeerMethods, ChangeRequest]]:
+        """Yield a peer and the change to send it, and withdraw the change if the call is cancelled."""
+        await self._check(change, node, request.source, request.uid)  # An older node does not check for itself.
+        change = msgspec.structs.replace(change, run=change.run or _new_id(), values=msgspec.to_builtins(change.values))
+        try:
+            yield call_peer(self._bus, node=node, timeout=request.budget or DEFAULT_TIMEOUT_SECONDS), change
+        except asyncio.CancelledError:  # The other node's timeout started later, so it has not expired yet.
+            with suppress(CoveyError):
+                await self._bus.send(SERVICE, "withdraw_local", node=node, run=change.run)
+            raise
 
     async def _check(self, change: ChangeRequest, node: int, caller: str, uid: int) -> None:
         try:
@@ -161,7 +185,7 @@ class ChangeRouter:
             )
             raise
 
-    def _submit(self, pending: _Pending, cause: str) -> tuple[str, Awaitable[dict[str, Any] | CoveyError]]:
+    def _submit(self, pending: _Pending, cause: str) -> tuple[str, Awaitable[Outcome | CoveyError]]:
         run = pending.change.run
         if not run or run in self._pending or run in self.history.runs:
             run = _new_id()
@@ -186,29 +210,28 @@ class ChangeRouter:
         await wait_for_disconnect(self._bus, pending.caller)
         self.withdraw(pending.change.run, "its caller disconnected")
 
-    async def _record_outcome(
-        self, pending: _Pending, response: Awaitable[dict[str, Any]]
-    ) -> dict[str, Any] | CoveyError:
+    async def _record_outcome(self, pending: _Pending, response: Awaitable[Outcome]) -> Outcome | CoveyError:
         """Record the outcome of a change, whether or not its caller still waits."""
         change = pending.change
-        outcome: dict[str, Any] | CoveyError
+        outcome: Outcome | CoveyError
         try:
             outcome = await response
-            outcome["warnings"] += self.note_change(change, outcome)
+            outcome.warnings = [*(outcome.warnings or ()), *self.note_change(change, outcome)]
         except CoveyError as error:
             outcome = error
         finally:
             del self._pending[change.run]
             if pending.watch is not None:
                 pending.watch.cancel()
-        self.history.end(change.run, outcome)
-        code, result = (outcome.code, {}) if isinstance(outcome, CoveyError) else ("done", outcome)
-        details = _audit_details(change, change.id or result.get("id"))
+        if not isinstance(outcome, Row):
+            self.history.end(change.run, outcome)
+        code, resource_id = (outcome.code, None) if isinstance(outcome, CoveyError) else ("done", outcome.id)
+        details = _audit_details(change, change.id or resource_id)
         await audit(self._bus, pending.caller, pending.uid, f"resource_{change.what}", code, details)
         return outcome
 
 
-async def _unwrap(outcome: Awaitable[dict[str, Any] | CoveyError]) -> dict[str, Any]:
+async def _unwrap(outcome: Awaitable[Outcome | CoveyError]) -> Outcome:
     result = await asyncio.shield(outcome)
     if isinstance(result, CoveyError):
         raise result
@@ -231,6 +254,6 @@ def _new_id() -> str:
 async def audit(bus: Client, caller: str, uid: int, what: str, outcome: str, details: dict[str, Any]) -> None:
     """Write an audit record through the DCM. Failures are logged, not raised."""
     try:
-        await bus.call("dcm", "audit", who=caller, uid=uid, what=what, outcome=outcome, about=details)
+        await call_dcm(bus).audit(who=caller, uid=uid, what=what, outcome=outcome, about=details)
     except CoveyError as error:
         log.error("cannot write audit record for %s of %s by %s: %s", what, details, caller, error)

@@ -6,21 +6,24 @@ During an upgrade, a class can have several *variants*, each with its own attrib
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import msgspec
+from msgspec import UNSET
 
 from ....bus.rpc.client import Client
 from ....config.expressions.predicate import Predicate
 from ....config.suggestions import closest_match
-from ....controllers.schema.classes import ClassDescription, from_wire
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.queries import Row
 from ....controllers.schema.selection import compile_selection
 from ....errors import BadExpression, CoveyError, ResourceNotFound
+from ...interfaces.resources import call_resources
 from ..effects import EffectRunner
 from ..local.validation import units_of
-from ..messages import SERVICE, DescribeClass
-from ..model.class_table import VersionTable, format_nodes
+from ..messages import DescribeClass
+from ..model.class_table import VersionTable
 from ..model.health_classes import HEALTH_CLASSES
+from ..model.node_names import NodeNames
 from ..settings import Settings
 from .orphans import representative_item
 
@@ -58,12 +61,12 @@ class ClassVariants:
             raise ResourceNotFound(f"no node has a class '{cls}'", hint)
         return nodes
 
-    async def describe(self, cls: str, of_node: int | None = None) -> dict[str, Any]:
-        """Return a description with all `nodes` that have the class: that of `of_node`, else preferably this node's."""
-        nodes = self.require_nodes(cls)
+    async def describe(self, cls: str, of_node: int | None = None) -> ClassDescription:
+        """Return the description that `of_node` has, or else preferably this node's."""
+        nodes, names = self.require_nodes(cls), self.table.names
         if of_node is not None and of_node not in nodes and of_node in self.table.reported_nodes:
-            raise ResourceNotFound(f"node {of_node} has no class '{cls}'", f"it is on {format_nodes(nodes)}")
-        return {**await self._fetch(cls, nodes if of_node is None else [of_node]), "nodes": nodes}
+            raise ResourceNotFound(f"node {names[of_node]} has no class '{cls}'", f"it is on {names.format(nodes)}")
+        return await self._fetch(cls, nodes if of_node is None else [of_node])
 
     async def fetch_variants(self, cls: str) -> list[Variant]:
         """Return the variants of a class that some node can describe, this node's first."""
@@ -72,10 +75,8 @@ class ClassVariants:
         variants = {}
         for (_, fingerprint), nodes in sorted(groups.items(), key=lambda group: self._node not in group[1]):
             try:
-                variants[fingerprint] = Variant(
-                    cached.get(fingerprint) or from_wire(await self._fetch(cls, nodes)), nodes
-                )
-            except (CoveyError, msgspec.ValidationError):
+                variants[fingerprint] = Variant(cached.get(fingerprint) or await self._fetch(cls, nodes), nodes)
+            except CoveyError:
                 continue  # Its controller is starting, or its nodes have just failed.
         if variants:
             self._cache[cls] = {variant.description.fingerprint: variant.description for variant in variants.values()}
@@ -89,7 +90,7 @@ class ClassVariants:
         If `of_node` has the class, only its variant counts.
         """
         nodes = self.require_nodes(cls)
-        variants = await self.fetch_variants(cls) or [Variant(from_wire(await self.describe(cls)), nodes)]
+        variants = await self.fetch_variants(cls) or [Variant(await self.describe(cls), nodes)]
         compiled: dict[int, Predicate | BadExpression] = {}
         for variant in [entry for entry in variants if of_node in entry.nodes] or variants:
             try:
@@ -101,60 +102,57 @@ class ClassVariants:
             raise errors[0]
         return compiled
 
-    async def annotate_rows(self, cls: str, rows: Collection[dict[str, Any]]) -> list[str]:
+    async def annotate_rows(self, cls: str, rows: Collection[Row]) -> list[str]:
         """Where the version of a class differs between nodes, add `class_version` and `units`, and return warnings.
 
         Otherwise a row keeps its stored `units` only if its node cannot describe the class.
         """
         nodes_with_class = set(self.nodes(cls))
-        annotations: dict[int, dict[str, Any]] = {}
+        class_versions: dict[int, int] = {}
+        units: dict[int, dict[str, str]] = {}
         warnings = []
         if difference := self.table.difference(cls):
             variants = await self.fetch_variants(cls)
             for description, nodes in variants:
-                annotations |= {
-                    node: {"class_version": description.version, "units": units_of(description)} for node in nodes
-                }
-            warnings.append(
-                "; ".join([difference, *_unit_changes(variants), "each node's values follow its own class"])
-            )
+                class_versions |= dict.fromkeys(nodes, description.version)
+                units |= dict.fromkeys(nodes, units_of(description))
+            changes = _unit_changes(variants, self.table.names)
+            warnings.append("; ".join([difference, *changes, "each node's values follow its own class"]))
         versions = {version for version, _ in self.table.variants().get(cls, {})}
-        for node in sorted({row["node"] for row in rows} - nodes_with_class) if versions else ():
+        for node in sorted({row.node for row in rows} - nodes_with_class) if versions else ():
             item = await representative_item(self._bus, cls, node)  # The node cannot describe its class.
-            if item and (version := item["value"].get("version")) is not None and versions != {version}:
-                annotations[node] = {"class_version": version}
-                warnings.append(f"node {node}: stored values follow version {version} of {cls}, whose units may differ")
+            if item and (version := item.value.get("version")) is not None and versions != {version}:
+                class_versions[node] = version
+                name = self.table.names[node]
+                warnings.append(f"node {name}: stored values follow version {version} of {cls}, whose units may differ")
         for row in rows:
-            if row["node"] in nodes_with_class:
-                row.pop("units", None)
-            row |= annotations.get(row["node"], {})
+            row.class_version = class_versions.get(row.node, UNSET)
+            if row.node in nodes_with_class:
+                row.units = units.get(row.node, UNSET)
         return warnings
 
-    async def _fetch(self, cls: str, nodes: Collection[int]) -> dict[str, Any]:
+    async def _fetch(self, cls: str, nodes: Collection[int]) -> ClassDescription:
         last_error: CoveyError = ResourceNotFound(f"there is no class '{cls}'")
         for node in sorted(nodes, key=lambda number: number != self._node):
             try:
-                description: dict[str, Any] = await (
-                    self._runner.request(DescribeClass(cls))
-                    if node == self._node
-                    else self._bus.call(
-                        SERVICE, "class", node=node, timeout=self._settings.peer_deadline, cls=cls, here=True
-                    )
-                )
-                return description
+                if node == self._node:
+                    description: ClassDescription = await self._runner.request(DescribeClass(cls))
+                    return description
+                peer = call_resources(self._bus, node=node, timeout=self._settings.peer_deadline)
+                return (await peer.class_(cls=cls, here=True)).to_description()
             except CoveyError as error:
                 last_error = error
         raise last_error
 
 
-def _unit_changes(variants: Iterable[Variant]) -> list[str]:
+def _unit_changes(variants: Iterable[Variant], names: NodeNames) -> list[str]:
     """Describe the attributes whose unit depends on the node."""
     nodes_by_unit: dict[str, dict[str, list[int]]] = {}
     for variant in variants:
         for name, unit in units_of(variant.description).items():
             nodes_by_unit.setdefault(name, {}).setdefault(unit, []).extend(variant.nodes)
     return [
-        f"{name} is " + " and ".join(f"in {unit} on {format_nodes(nodes)}" for unit, nodes in units.items())
+        f"{name} is " + " and ".join(f"in {unit} on {names.format(nodes)}" for unit, nodes in units.items())
         for name, units in nodes_by_unit.items()
         if len(units) > 1
     ]

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
+from msgspec import UNSET
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
@@ -17,12 +18,28 @@ from ....bus.rpc.large_results import LargeResults
 from ....bus.rpc.service import Request, verb
 from ....config.expressions.predicate import FieldType
 from ....config.suggestions import closest_match
-from ....controllers.schema.classes import ClassDescription, from_wire
+from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.key_notation import Key, names_resource, to_key_text
 from ....controllers.schema.selection import field_types
 from ....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
 from ...interfaces.cluster_file import Origin
-from ...registry.client import read_all
+from ...interfaces.conditions import (
+    Cleared,
+    ClearedAlert,
+    ConditionDetails,
+    ConditionSummary,
+    Defined,
+    Evaluation,
+    ResponseDefinition,
+    ResponseDetails,
+    ResponseOutcome,
+    ResponseTrial,
+    Undefined,
+)
+from ...interfaces.health import Finding
+from ...interfaces.registry import RegistryEntry
+from ...interfaces.resources import Purged
+from ...registry.client import read_all, read_prefix
 from ...sections.plan import Stored
 from ...sections.service import commit_settings, revision_of
 from ..conditions.condition_sections import ConditionSections, definition_changes
@@ -39,7 +56,6 @@ from ..conditions.response_checks import (
 )
 from ..conditions.responses import Responder
 from ..conditions.transitions import AlertTracker
-from ..model.class_table import format_nodes
 from ..model.condition_definitions import (
     BUILT_IN_CONDITIONS,
     CLEARED_KEY,
@@ -54,10 +70,11 @@ from ..model.condition_definitions import (
     Webhook,
 )
 from ..model.health_classes import HEALTH_CLASSES
+from ..peers import Undecided
 from ..timestamps import current_timestamp
 from .change_router import audit
 from .cluster_queries import ClusterQueries
-from .condition_status import ConditionStatus, find_incompatibilities
+from .condition_status import ConditionStatus, find_incompatibilities, read_definition
 from .findings import class_findings, condition_findings, hidden_class_findings, orphan_findings, webhook_findings
 from .health_queries import HealthQueries
 from .orphans import defined_nodes, delete_all
@@ -80,7 +97,7 @@ class ConditionHandlers:
     _large_results: LargeResults
 
     @verb(Role.OPERATOR)
-    async def condition_define(self, request: Request, *, text: str, file: str = "") -> dict[str, Any]:
+    async def condition_define(self, request: Request, *, text: str, file: str = "") -> Defined:
         """Define the conditions and responses in a file, and return their names as `{conditions, responses}`.
 
         Replaces existing definitions with the same names. Raises InvalidFile with all findings. `warnings` is present
@@ -119,10 +136,10 @@ class ConditionHandlers:
         warnings += await self._find_incompatibilities(parsed.plain("conditions"))
         warnings += exposure_warnings(responses)
         warnings += [message for _, message in await find_unusable_files(self._bus, responses)]
-        return {**names, "warnings": warnings} if warnings else names
+        return Defined(names["conditions"], names["responses"], warnings or UNSET)
 
     @verb(Role.OPERATOR)
-    async def condition_undefine(self, request: Request, *, name: str) -> dict[str, Any]:
+    async def condition_undefine(self, request: Request, *, name: str) -> Undefined:
         """Remove a condition and its history."""
         if (await self._require_definition(name)).get("built_in"):
             hint = "to turn it off, define a condition of that name with `event: 'false'`"
@@ -130,25 +147,21 @@ class ConditionHandlers:
         then = [{"op": "delete", "key": f"{CONDITIONS_PREFIX}{name}"}]
         await self._commit(request, "condition_undefine", then, {"name": name})
         await self._delete_records(name)
-        return {"name": name}
+        return Undefined(name)
 
     @verb()
-    async def condition_ls(self, *, built_in: bool = False) -> list[dict[str, Any]]:
+    async def condition_ls(self, *, built_in: bool = False) -> list[ConditionSummary]:
         """List the conditions with their `fired` and `gone` alerts, whether they are `evaluable`, and any `problems`.
 
         Built-in conditions are listed if they have alerts or failing responses, or if `built_in` is set.
         """
         rows = [report.summary() for report in await self._status.reports(await self._status.definitions())]
         return self._large_results.return_or_store(
-            [
-                row
-                for row in rows
-                if built_in or not row.get("built_in") or row["fired"] or row["gone"] or row["failing"]
-            ]
+            [row for row in rows if built_in or not row.built_in or row.fired or row.gone or row.failing]
         )
 
     @verb()
-    async def condition_show(self, *, name: str) -> dict[str, Any]:
+    async def condition_show(self, *, name: str) -> ConditionDetails:
         """Return a condition with its `problems` and `records`: recent transitions and outcomes per resource."""
         (report,) = await self._status.reports({name: await self._require_definition(name)})
         return self._large_results.return_or_store(report.details())
@@ -156,7 +169,7 @@ class ConditionHandlers:
     @verb(Role.OPERATOR)
     async def condition_clear(
         self, request: Request, *, name: str, key: Key = "", of_node: int | None = None
-    ) -> dict[str, Any]:
+    ) -> Cleared:
         """Acknowledge a condition's alerts whose resources are gone, and return them as `{name, cleared}`.
 
         `key` and `of_node` select among them. No responses run.
@@ -165,7 +178,7 @@ class ConditionHandlers:
         gone = [
             (item, record)
             for item in await self._read_record_items(name)
-            for record in [msgspec.convert(item["value"], Record)]
+            for record in [msgspec.convert(item.value, Record)]
             if record.status(rules_digest) == "gone" and of_node in (None, record.node)
             if key == "" or names_resource(to_key_text(record.cls, key), record.id, record.key)
         ]
@@ -174,73 +187,68 @@ class ConditionHandlers:
             raise NotFound(f"the condition '{name}' has no gone alert for '{key}'", hint)
         for start in range(0, len(gone), MAX_CLEARS_PER_TRANSACTION):
             batch = gone[start : start + MAX_CLEARS_PER_TRANSACTION]
-            compare = [{"key": item["key"], "mod_revision": item["mod_revision"]} for item, _ in batch]
-            then = [{"op": "put", "key": item["key"], "value": _cleared_value(record)} for item, record in batch]
+            compare = [{"key": item.key, "mod_revision": item.mod_revision} for item, _ in batch]
+            then = [{"op": "put", "key": item.key, "value": _cleared_value(record)} for item, record in batch]
             then.append({"op": "put", "key": CLEARED_KEY, "value": {}})
             await self._commit(request, "condition_clear", then, {"name": name, "count": len(batch)}, compare)
-        return {
-            "name": name,
-            "cleared": [{"node": cleared.node, "class": cleared.cls, "key": cleared.key} for _, cleared in gone],
-        }
+        return Cleared(name, [ClearedAlert(record.node, record.cls, record.key) for _, record in gone])
 
     @verb()
-    async def condition_test(
-        self, *, name: str, samples: tuple[dict[str, Any], ...] | None = None
-    ) -> list[dict[str, Any]]:
+    async def condition_test(self, *, name: str, samples: tuple[dict[str, Any], ...] | None = None) -> list[Evaluation]:
         """Evaluate a condition without firing it, and return `{node, key, holds, values}` per resource.
 
         With `samples` from `covey resource watch -o json`, return `{at, what, node, key, values}` per transition.
         """
         condition = msgspec.convert(await self._require_definition(name), Condition)
         classes = sorted(self._cluster.variants.table.variants()) if condition.cls == EVERY_CLASS else [condition.cls]
-        results: list[dict[str, Any]] = []
+        results: list[Evaluation] = []
         for cls in classes:
             default, rules = await self._compile_rules(condition, cls)
             if samples is None:
                 is_health = await self._health.includes(cls)
                 listing = self._health.ls(cls, None, False) if is_health else self._cluster.ls(cls, None, False, False)
-                rows = (await listing)["items"]
-                results += [entry for row in rows for entry in evaluate_rows(rules.get(row["node"], default), [row])]
+                rows = (await listing).items
+                results += [entry for row in rows for entry in evaluate_rows(rules.get(row.node, default), [row])]
                 continue
             decoded = _decode_samples(samples, cls)
             for node in sorted({entry.node for entry in decoded}):
                 results += replay_recording(
                     rules.get(node) or default, [entry for entry in decoded if entry.node == node]
                 )
-        return results if samples is None else sorted(results, key=_time_of)
+        return results if samples is None else sorted(results, key=lambda entry: entry.at or "")
 
     @verb()
-    async def undecided_local(self) -> list[dict[str, Any]]:
+    async def undecided_local(self) -> list[Undecided]:
         """Count this node's resources that a condition lacks values for. Called by other nodes."""
         return [*self._alerts.undecided(), *self._health.monitor.undecided()]
 
     @verb()
-    async def health_alerts_local(self) -> list[dict[str, Any]]:
+    async def health_alerts_local(self) -> list[Record]:
         """Return the records of the alerts that this node keeps about itself. Called by other nodes."""
-        return [msgspec.to_builtins(record) for record in self._health.monitor.local_alerts.records()]
+        return list(self._health.monitor.local_alerts.records())
 
     @verb()
-    async def findings(self) -> list[dict[str, Any]]:
+    async def findings(self) -> list[Finding]:
         """Check conditions, responses, orphans and class versions for `covey doctor`."""
         orphans, table = self._cluster.orphans, self._cluster.variants.table
         definitions, responses = await self._status.definitions(), await self._read_responses()
-        nodes = await defined_nodes(self._bus)
+        nodes = await defined_nodes(self._bus, table.names)
         reports, plugins, unusable = await asyncio.gather(
             self._status.reports(definitions), orphans.plugins(nodes), find_unusable_files(self._bus, responses.values)
         )
         orphaned = await orphans.find(await orphans.stored_classes(), plugins)
         return [
-            *(finding for report in reports for finding in condition_findings(report)),
+            *(finding for report in reports for finding in condition_findings(report, table.names)),
             *webhook_findings(unusable),
             *hidden_class_findings(self._health.monitor.classes.available()),
-            *orphan_findings({orphan: await orphans.count(orphan.cls, orphan.node) for orphan in orphaned}),
+            *orphan_findings(
+                {orphan: await orphans.count(orphan.cls, orphan.node) for orphan in orphaned}, table.names
+            ),
             *class_findings([text for cls in table.variants() if (text := table.difference(cls))]),
         ]
 
     @verb(Role.ADMIN)
-    async def purge(
-        self, request: Request, *, name: str, skip_offline: bool = False, plan: bool = False
-    ) -> dict[str, Any]:
+    async def purge(self, request: Request, *, name: str, skip_offline: bool = False, plan: bool = False) -> Purged:
         """Delete the orphaned resources and alerts of a plugin or class. With `plan`, only count them.
 
         Returns `{name, classes, resources, alerts, skipped: nodes, conditions}`; those conditions stay defined. Raises
@@ -248,21 +256,21 @@ class ConditionHandlers:
         """
         result = await self._cluster.orphans.purge(name, skip_offline, plan)
         if not plan:
-            await audit(self._bus, request.source, request.uid, "plugin_purge", "done", result)
+            await audit(self._bus, request.source, request.uid, "plugin_purge", "done", msgspec.structs.asdict(result))
         return result
 
     @verb(Role.ADMIN)
-    async def response_test(self, *, name: str) -> dict[str, Any]:
+    async def response_test(self, *, name: str) -> ResponseTrial:
         """Run a response once with test data, ignoring its time window. Returns `{name, ended, failed}`."""
-        response = decode_response((await self._require_response(name))["value"])
+        response = decode_response(await self._require_response(name))
         condition = Condition(cls="Host", event="", severity="info", summary="a test of the response")
         transition = Transition(0, "fired", current_timestamp(), {"Test": True})
         record = Record("test", "", "Host", "test", {"Name": "test"}, self._responder.node.number)
         try:
             outcome = await self._responder.run_response(Attempt("", name, response, condition, record, transition))
         except CoveyError as error:
-            return {"name": name, "ended": error.message, "failed": True}
-        return {"name": name, "ended": outcome, "failed": False}
+            return ResponseTrial(name, error.message, failed=True)
+        return ResponseTrial(name, outcome, failed=False)
 
     @verb(Role.COMPONENT)
     async def check_webhooks(self, *, webhooks: dict[str, Webhook]) -> dict[str, str]:
@@ -270,48 +278,40 @@ class ConditionHandlers:
         return await asyncio.to_thread(check_local_files, webhooks)
 
     @verb(Role.OPERATOR)
-    async def response_undefine(self, request: Request, *, name: str) -> dict[str, Any]:
+    async def response_undefine(self, request: Request, *, name: str) -> Undefined:
         """Remove a response. Fails if a condition uses it."""
         compare = [{"key": DEFINITIONS_GUARD_KEY, "mod_revision": await revision_of(self._bus, DEFINITIONS_GUARD_KEY)}]
-        _require_role(request, (await self._require_response(name))["value"], None)
-        users = [_name_of(item, CONDITIONS_PREFIX) for item in await self._conditions_using(name)]
+        _require_role(request, await self._require_response(name), None)
+        users = [item.key.removeprefix(CONDITIONS_PREFIX) for item in await self._conditions_using(name)]
         if users:
             raise Refused(
                 f"the response '{name}' is used by {', '.join(users)}", "remove it from those conditions first"
             )
         then = [{"op": "delete", "key": f"{RESPONSES_PREFIX}{name}"}]
         await self._commit(request, "response_undefine", then, {"name": name}, compare, "a condition")
-        return {"name": name}
+        return Undefined(name)
 
     @verb(Role.OPERATOR)
-    async def response_ls(self) -> list[dict[str, Any]]:
+    async def response_ls(self) -> list[ResponseDefinition]:
         """List the response definitions, each with its `name`."""
-        return [_with_name(item, RESPONSES_PREFIX) for item in await read_all(self._bus, RESPONSES_PREFIX)]
+        responses = (await self._read_responses()).values
+        return [read_definition(name, stored, ResponseDefinition) for name, stored in responses.items()]
 
     @verb(Role.OPERATOR)
-    async def response_show(self, *, name: str) -> dict[str, Any]:
+    async def response_show(self, *, name: str) -> ResponseDetails:
         """Return a response, the `conditions` that use or inherit it, and its `last` outcomes, newest first."""
-        item = await self._require_response(name)
+        definition = read_definition(name, await self._require_response(name), ResponseDefinition)
         last = [
-            {
-                "at": entry.at,
-                "condition": record.condition,
-                "what": entry.status,
-                "node": record.node,
-                "key": record.key,
-            }
-            | {"outcome": entry.outcomes.get(name) or _pending_outcome(record, entry, name)}
+            ResponseOutcome(
+                entry.at, record.condition, entry.status, record.node, record.key, _outcome(record, entry, name)
+            )
             for record in await self._read_records()
             for entry in record.last
             if name in entry.due or name in entry.outcomes
         ]
         users = [user for user, each in (await self._status.definitions()).items() if name in each.get("responses", ())]
-        last = [entry for entry in last if entry["condition"] in users]
-        return {
-            **_with_name(item, RESPONSES_PREFIX),
-            "conditions": users,
-            "last": sorted(last, key=_time_of, reverse=True)[:10],
-        }
+        last = sorted((entry for entry in last if entry.condition in users), key=lambda entry: entry.at, reverse=True)
+        return ResponseDetails(**msgspec.structs.asdict(definition), conditions=users, last=last[:10])
 
     def sections(self) -> ConditionSections:
         """Return the owner of the conditions and responses in a cluster file."""
@@ -322,7 +322,7 @@ class ConditionHandlers:
     async def _find_incompatibilities(self, conditions: Mapping[str, Any]) -> list[str]:
         """Return a warning for each version of a class that a condition does not fit."""
         return [
-            f"the condition {name} is not evaluable on {format_nodes(problem.nodes)}: {problem.reason}"
+            f"the condition {name} is not evaluable on {self._cluster.names.format(problem.nodes)}: {problem.reason}"
             for name, value in conditions.items()
             for problem in find_incompatibilities(
                 msgspec.convert(value, Condition), await self._cluster.variants.fetch_variants(value["class"])
@@ -335,7 +335,7 @@ class ConditionHandlers:
         # over the records of the one that replaced it.
         built_in, items = BUILT_IN_CONDITIONS.get(name), await self._read_record_items(name)
         await delete_all(
-            self._bus, [item for item in items if not built_in or not built_in.covers(item["value"]["class"])]
+            self._bus, [item for item in items if not built_in or not built_in.covers(item.value["class"])]
         )
 
     async def _class_attributes(self, classes: Iterable[str]) -> dict[str, list[Mapping[str, FieldType]]]:
@@ -351,9 +351,7 @@ class ConditionHandlers:
         """Return the variants of a class, or raise the error that prevents describing it."""
         if await self._health.includes(cls):
             return [(self._health.descriptions[cls], [])]
-        return [*await self._cluster.variants.fetch_variants(cls)] or [
-            (from_wire(await self._cluster.variants.describe(cls)), [])
-        ]
+        return [*await self._cluster.variants.fetch_variants(cls)] or [(await self._cluster.variants.describe(cls), [])]
 
     async def _describe(self, cls: str) -> list[ClassDescription]:
         return [description for description, _ in await self._descriptions(cls)]
@@ -376,22 +374,21 @@ class ConditionHandlers:
     async def _require_definition(self, name: str) -> dict[str, Any]:
         return _require_named("condition", await self._status.definitions(), name)
 
-    async def _read_record_items(self, name: str) -> list[dict[str, Any]]:
-        return [item for item in await read_all(self._bus, RECORDS_PREFIX) if item["value"]["condition"] == name]
+    async def _read_record_items(self, name: str) -> list[RegistryEntry]:
+        return [item for item in await read_prefix(self._bus, RECORDS_PREFIX) if item.value["condition"] == name]
 
     async def _read_records(self) -> list[Record]:
-        return [msgspec.convert(item["value"], Record) for item in await read_all(self._bus, RECORDS_PREFIX)]
+        return [msgspec.convert(item.value, Record) for item in await read_prefix(self._bus, RECORDS_PREFIX)]
 
-    async def _conditions_using(self, response: str) -> list[dict[str, Any]]:
-        items = await read_all(self._bus, CONDITIONS_PREFIX)
-        return [item for item in items if response in item["value"].get("responses", ())]
+    async def _conditions_using(self, response: str) -> list[RegistryEntry]:
+        items = await read_prefix(self._bus, CONDITIONS_PREFIX)
+        return [item for item in items if response in item.value.get("responses", ())]
 
     async def _read_responses(self) -> Stored:
         return Stored(RESPONSES_PREFIX, await read_all(self._bus, RESPONSES_PREFIX))
 
     async def _require_response(self, name: str) -> dict[str, Any]:
-        items = await read_all(self._bus, RESPONSES_PREFIX)
-        return _require_named("response", {_name_of(item, RESPONSES_PREFIX): item for item in items}, name)
+        return _require_named("response", (await self._read_responses()).values, name)
 
     async def _commit(
         self,
@@ -445,20 +442,8 @@ def _cleared_value(record: Record) -> Any:
     return msgspec.to_builtins(record.with_transition(record.rules_digest, cleared))
 
 
-def _pending_outcome(record: Record, transition: Transition, name: str) -> str:
+def _outcome(record: Record, transition: Transition, name: str) -> str:
+    if outcome := transition.outcomes.get(name):
+        return outcome
     failure = record.failures.get(name)
     return f"retrying: {failure.reason}" if failure and failure.number == transition.number else "due"
-
-
-def _name_of(item: dict[str, Any], prefix: str) -> str:
-    name: str = item["key"].removeprefix(prefix)
-    return name
-
-
-def _with_name(item: dict[str, Any], prefix: str) -> dict[str, Any]:
-    return {"name": _name_of(item, prefix), **item["value"]}
-
-
-def _time_of(entry: dict[str, Any]) -> str:
-    at: str = entry["at"]
-    return at

@@ -8,15 +8,28 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Literal
+from typing import Any, TypeVar
 
 import msgspec
+from msgspec import UNSET
 
 from ....bus.rpc.client import Client
 from ....errors import BadExpression, CoveyError, NoVerb
-from ...registry.client import read_all
+from ...interfaces.conditions import (
+    Alert,
+    AlertHistory,
+    AlertTransition,
+    ConditionDefinition,
+    ConditionDetails,
+    ConditionState,
+    ConditionSummary,
+    FailingResponse,
+    Failure,
+    Problem,
+    ResponseDefinition,
+)
+from ...registry.client import read_prefix
 from ..conditions.evaluation import Rule
-from ..messages import SERVICE
 from ..model.condition_definitions import (
     CLUSTER_RECORDS_PREFIX,
     CONDITIONS_PREFIX,
@@ -25,29 +38,21 @@ from ..model.condition_definitions import (
     RECORDS_PREFIX,
     UNRESOLVED,
     Condition,
-    Failure,
     Record,
     Status,
+    Transition,
     built_in_conditions,
 )
+from ..peers import Undecided, call_peer
 from ..settings import Settings
 from .class_variants import ClassVariants, Variant
 from .health_queries import HealthQueries
 from .orphans import Orphan, Orphans, defined_nodes
 
-Kind = Literal["definition", "expression", "old_release", "no_class", "orphaned", "offline", "unreadable", "unknown"]
+Definition = TypeVar("Definition", ConditionDefinition, ResponseDefinition)
 
-SUSPENDING: tuple[Kind, ...] = ("definition", "expression", "old_release")
+SUSPENDING = ("definition", "expression", "old_release")
 """Problems under which an alert no longer counts as fired. Under the others it stays, marked as stale."""
-
-
-class Problem(msgspec.Struct, frozen=True):
-    """Why a condition is not evaluated on some nodes, or on none if `nodes` is empty."""
-
-    kind: Kind
-    nodes: list[int]
-    reason: str
-    hint: str = ""
 
 
 class ConditionReport(msgspec.Struct, frozen=True):
@@ -63,27 +68,29 @@ class ConditionReport(msgspec.Struct, frozen=True):
     undecided: set[str] = set()
     """The ids of the resources that lack the values to be evaluated."""
 
-    def summary(self) -> dict[str, Any]:
+    def summary(self) -> ConditionSummary:
         """Return a row of `condition ls`."""
-        return {**self._common_fields(), "fired": self._alerts_in_state("fired"), "gone": self._alerts_in_state("gone")}
+        fields = msgspec.structs.asdict(self._describe())
+        return ConditionSummary(**fields, fired=self._alerts_in_state("fired"), gone=self._alerts_in_state("gone"))
 
-    def details(self) -> dict[str, Any]:
+    def details(self) -> ConditionDetails:
         """Return the result of `condition show`."""
-        return {**self._common_fields(), "records": [self._format_record(record) for record in self.records]}
+        fields = msgspec.structs.asdict(self._describe())
+        return ConditionDetails(**fields, records=[self._format_record(record) for record in self.records])
 
     def state(self, record: Record) -> Status:
         """Return the state of an alert."""
         status = record.status(self.condition.rules_digest if self.condition else record.rules_digest)
         return "not_evaluable" if status == "fired" and self._has_problem(record, SUSPENDING) else status
 
-    def failing(self) -> list[dict[str, Any]]:
-        """Return `{response, node, alerts, since, reason}` for each response and node whose last attempt failed."""
+    def failing(self) -> list[FailingResponse]:
+        """Return an entry for each response and node whose last attempt failed."""
         groups: dict[tuple[str, int], list[Failure]] = {}
         for record in self.records:
             for name, failure in self._failures(record).items():
                 groups.setdefault((name, failure.node), []).append(failure)
         return [
-            {"response": name, "node": node, "alerts": len(failures), "since": first.since, "reason": first.reason}
+            FailingResponse(name, node, len(failures), first.since, first.reason)
             for (name, node), failures in sorted(groups.items())
             for first in [min(failures, key=lambda failure: failure.since)]
         ]
@@ -91,46 +98,53 @@ class ConditionReport(msgspec.Struct, frozen=True):
     def _failures(self, record: Record) -> dict[str, Failure]:
         return record.current_failures(self.condition) if self.condition else {}
 
-    def _common_fields(self) -> dict[str, Any]:
-        # A null value in a resource that was read is not a fault: the attribute may not apply to it.
-        evaluable = all(problem.kind == "unknown" for problem in self.problems)
-        problems = msgspec.to_builtins(self.problems)
-        pending = sum(len(transition.due) for record in self.records for transition in record.last)
-        delivery = {"pending": pending, "failing": self.failing()}
-        return {"name": self.name, **self.definition, "evaluable": evaluable, "problems": problems, **delivery}
+    def _describe(self) -> ConditionState:
+        return ConditionState(
+            **msgspec.structs.asdict(read_definition(self.name, self.definition, ConditionDefinition)),
+            # A null value in a resource that was read is not a fault: the attribute may not apply to it.
+            evaluable=all(problem.kind == "unknown" for problem in self.problems),
+            problems=self.problems,
+            pending=sum(len(transition.due) for record in self.records for transition in record.last),
+            failing=self.failing(),
+        )
 
-    def _alerts_in_state(self, state: Status) -> list[dict[str, Any]]:
+    def _alerts_in_state(self, state: Status) -> list[Alert]:
         return [
-            {"node": record.node, "key": record.key, "since": record.last[-1].at}
-            | ({"class": record.cls} if self.definition["class"] == EVERY_CLASS else {})
-            | self._staleness_fields(record)
+            Alert(
+                record.node,
+                record.key,
+                record.last[-1].at,
+                cls=record.cls if self.definition["class"] == EVERY_CLASS else UNSET,
+                orphaned=self._is_orphaned(record) or UNSET,
+                stale=self._is_stale(record) or UNSET,
+            )
             for record in self.records
             if self.state(record) == state
         ]
 
-    def _format_record(self, record: Record) -> dict[str, Any]:
-        last = [
-            msgspec.to_builtins(msgspec.structs.replace(transition, extended_status="")) | {"what": transition.status}
-            for transition in record.last
-        ]
-        return {
-            **msgspec.to_builtins(record),
-            "state": self.state(record),
-            "last": last,
-            "failures": msgspec.to_builtins(self._failures(record)),
-            **self._staleness_fields(record),
-        }
-
-    def _staleness_fields(self, record: Record) -> dict[str, bool]:
-        if self.state(record) not in UNRESOLVED:
-            return {}
-        if (record.cls, record.node) in self.orphaned:
-            return {"orphaned": True, "stale": True}
-        return (
-            {"stale": True} if record.id in self.undecided or self._has_problem(record, ("no_class", "offline")) else {}
+    def _format_record(self, record: Record) -> AlertHistory:
+        return AlertHistory(
+            record.condition,
+            record.rules_digest,
+            record.cls,
+            record.id,
+            record.key,
+            record.node,
+            state=self.state(record),
+            last=[_format_transition(transition) for transition in record.last],
+            failures=self._failures(record),
+            orphaned=self._is_orphaned(record) or UNSET,
+            stale=self._is_stale(record) or UNSET,
         )
 
-    def _has_problem(self, record: Record, kinds: Collection[Kind]) -> bool:
+    def _is_orphaned(self, record: Record) -> bool:
+        return self.state(record) in UNRESOLVED and (record.cls, record.node) in self.orphaned
+
+    def _is_stale(self, record: Record) -> bool:
+        is_unevaluated = record.id in self.undecided or self._has_problem(record, ("no_class", "offline"))
+        return self._is_orphaned(record) or (is_unevaluated and self.state(record) in UNRESOLVED)
+
+    def _has_problem(self, record: Record, kinds: Collection[str]) -> bool:
         return any(
             problem.kind in kinds and record.node in (problem.nodes or [record.node]) for problem in self.problems
         )
@@ -140,7 +154,7 @@ class _NodeReports(msgspec.Struct):
     """What the nodes reported. `undecided` has an entry for each node that evaluates conditions and responded."""
 
     nodes: list[int]
-    undecided: dict[int, list[dict[str, Any]]] = {}
+    undecided: dict[int, list[Undecided]] = {}
     old_release_nodes: set[int] = set()
     orphans: list[Orphan] = []
     local_records: list[Record] = []
@@ -160,8 +174,8 @@ class ConditionStatus:
 
     async def definitions(self) -> dict[str, dict[str, Any]]:
         """Return the stored and the built-in definitions by name."""
-        items = await read_all(self._bus, CONDITIONS_PREFIX)
-        stored = {item["key"].removeprefix(CONDITIONS_PREFIX): item["value"] for item in items}
+        items = await read_prefix(self._bus, CONDITIONS_PREFIX)
+        stored = {item.key.removeprefix(CONDITIONS_PREFIX): item.value for item in items}
         built_in = {
             name: {**msgspec.to_builtins(condition), "built_in": True}
             for name, condition in built_in_conditions(stored.get(NODE_DOWN)).items()
@@ -171,7 +185,7 @@ class ConditionStatus:
 
     async def reports(self, definitions: Mapping[str, dict[str, Any]]) -> list[ConditionReport]:
         """Return a report for each definition. Alerts of undefined nodes are omitted."""
-        cluster = _NodeReports(await defined_nodes(self._bus))
+        cluster = _NodeReports(await defined_nodes(self._bus, self._variants.table.names))
         fetching = asyncio.gather(*(self._fetch_undecided(node, cluster) for node in cluster.nodes))
         fetching_records = asyncio.gather(*(self._fetch_local_records(node, cluster) for node in cluster.nodes))
         plugins, *_ = await asyncio.gather(self._orphans.plugins(cluster.nodes), fetching, fetching_records)
@@ -201,23 +215,23 @@ class ConditionStatus:
                 *absences[condition.cls],
                 *_undecided_problems(name, cluster),
             ]
-            entries = [entry for group in cluster.undecided.values() for entry in group if entry["condition"] == name]
-            undecided = {identity for entry in entries for identity in entry["ids"]}
+            entries = [entry for group in cluster.undecided.values() for entry in group if entry.condition == name]
+            undecided = {identity for entry in entries for identity in entry.ids}
             reports.append(ConditionReport(name, definition, condition, records[name], problems, orphaned, undecided))
         return reports
 
     async def _read_records(self, conditions: Collection[str], nodes: Collection[int]) -> dict[str, list[Record]]:
         records: dict[str, list[Record]] = {name: [] for name in conditions}
-        for item in await read_all(self._bus, RECORDS_PREFIX):
-            is_current = item["value"]["node"] in nodes or item["key"].startswith(CLUSTER_RECORDS_PREFIX)
-            if is_current and item["value"]["condition"] in records:
-                records[item["value"]["condition"]].append(msgspec.convert(item["value"], Record))
+        for item in await read_prefix(self._bus, RECORDS_PREFIX):
+            is_current = item.value["node"] in nodes or item.key.startswith(CLUSTER_RECORDS_PREFIX)
+            if is_current and item.value["condition"] in records:
+                records[item.value["condition"]].append(msgspec.convert(item.value, Record))
         return records
 
     async def _fetch_undecided(self, node: int, cluster: _NodeReports) -> None:
         try:
-            timeout = self._settings.peer_deadline
-            cluster.undecided[node] = await self._bus.call(SERVICE, "undecided_local", node=node, timeout=timeout)
+            peer = call_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
+            cluster.undecided[node] = await peer.undecided_local()
         except NoVerb:
             cluster.undecided[node] = []
             cluster.old_release_nodes.add(node)
@@ -225,10 +239,9 @@ class ConditionStatus:
             pass  # `_find_absences` reports it if it matters.
 
     async def _fetch_local_records(self, node: int, cluster: _NodeReports) -> None:
-        with suppress(CoveyError, msgspec.ValidationError):  # `node-down` reports a node that does not respond.
-            timeout = self._settings.peer_deadline
-            records = await self._bus.call(SERVICE, "health_alerts_local", node=node, timeout=timeout)
-            cluster.local_records += msgspec.convert(records, list[Record])
+        with suppress(CoveyError):  # `node-down` reports a node that does not respond.
+            peer = call_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
+            cluster.local_records.extend(await peer.health_alerts_local())
 
     async def _find_absences(self, cls: str, cluster: _NodeReports) -> list[Problem]:
         """Find the nodes that have resources of a class but do not evaluate it."""
@@ -259,6 +272,30 @@ class ConditionStatus:
         return problems
 
 
+def read_definition(name: str, stored: Mapping[str, Any], kind: type[Definition]) -> Definition:
+    """Return a stored condition or response, without the settings that a newer release has given another type."""
+    required = {"name": name, "class": str(stored.get("class", ""))}
+    readable = {}
+    for setting, value in stored.items():
+        with suppress(msgspec.ValidationError):
+            msgspec.convert(required | {setting: value}, kind)
+            readable[setting] = value
+    return msgspec.convert(readable | required, kind)
+
+
+def _format_transition(transition: Transition) -> AlertTransition:
+    return AlertTransition(
+        transition.number,
+        transition.status,
+        transition.at,
+        values=transition.values or UNSET,
+        due=list(transition.due) or UNSET,
+        outcomes=transition.outcomes or UNSET,
+        tries=transition.tries or UNSET,
+        reason=transition.reason or UNSET,
+    )
+
+
 def find_incompatibilities(condition: Condition, variants: Collection[Variant]) -> Iterator[Problem]:
     """Yield a problem for each variant of its class that a condition does not compile for."""
     return _find_incompatibilities(condition, variants, _NodeReports([]))
@@ -287,10 +324,10 @@ def _find_incompatibilities(
 def _undecided_problems(name: str, cluster: _NodeReports) -> Iterator[Problem]:
     for node, entries in sorted(cluster.undecided.items()):
         for entry in entries:
-            if entry["condition"] != name:
+            if entry.condition != name:
                 continue
-            reason = f"no value of {', '.join(entry['names'])} for {entry['count']} of its resources"
-            if entry["unreadable"]:
-                yield Problem("unreadable", [node], f"{reason}: {entry['reason']}", "see `covey plugin ls` there")
+            reason = f"no value of {', '.join(entry.names)} for {entry.count} of its resources"
+            if entry.unreadable:
+                yield Problem("unreadable", [node], f"{reason}: {entry.reason}", "see `covey plugin ls` there")
             else:
                 yield Problem("unknown", [node], reason, f"`covey condition test {name}` lists them")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from ....bus.rpc.client import Client
 from ....controllers.schema.key_notation import UNIT_CLASS, names_resource
 from ....errors import NoQuorum
-from ...registry.client import NODES_PREFIX, read_all
+from ...interfaces.registry import call_registry
+from ...registry.client import NODES_PREFIX, read_prefix
 from ..messages import ChangeRequest
 from .cluster_queries import ClusterQueries
 from .failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX, is_among_units, managed_resources, needs_check
@@ -19,7 +20,7 @@ async def check_against_failover(bus: Client, cluster: ClusterQueries, change: C
     if not needs_check(change):
         return
     try:
-        items = await read_all(bus, (DEFINITIONS_PREFIX, STATES_PREFIX))
+        items = await read_prefix(bus, (DEFINITIONS_PREFIX, STATES_PREFIX))
     except NoQuorum as error:
         message = f"cannot check whether failover manages this resource: {error.message}"
         raise NoQuorum(message, "nothing was done; see `covey registry status`") from None
@@ -30,11 +31,11 @@ async def check_against_failover(bus: Client, cluster: ClusterQueries, change: C
     # An action on a systemd unit also affects it under its aliases, and the units that it groups.
     if change.cls == UNIT_CLASS:
         row = await cluster.show(change.cls, change.id, node, fresh=True)
-        attributes = row["attributes"]
+        attributes = row.attributes
         units = [attributes["Name"], *(attributes.get("Aliases") or ()), *(attributes.get("Umbrella") or ())]
     else:
         row, units = await cluster.find_existing(change.cls, change.id, node), []
-    node_name = (await bus.call("registry", "get", key=f"{NODES_PREFIX}{node}"))["value"]["name"]
+    node_name = (await call_registry(bus).get(key=f"{NODES_PREFIX}{node}")).value["name"]
     for resource in candidates:
-        if names_resource(resource.key, row["id"], row["key"]) or is_among_units(resource.key, units):
+        if names_resource(resource.key, row.id, row.key) or is_among_units(resource.key, units):
             resource.check(change, node_name)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ....errors import ResourceManaged
+from ...interfaces.registry import RegistryEntry
 from ..messages import ChangeRequest
 
 DEFINITIONS_PREFIX = "/failover/services/"
@@ -75,13 +76,13 @@ def needs_check(change: ChangeRequest) -> bool:
     return not change.force and (may_start_or_stop or change.what == "undefine")
 
 
-def managed_resources(cls: str, items: Iterable[Mapping[str, Any]]) -> list[ManagedResource]:
+def managed_resources(cls: str, items: Iterable[RegistryEntry]) -> list[ManagedResource]:
     """Return the resources of a class that failover starts and stops, given the items under both prefixes.
 
     A state lists the resources that may still be active after the definition was changed or removed. Resources that are
     only checked are stored apart from `resources`, so they are not included.
     """
-    values = {item["key"]: item["value"] for item in items}
+    values = {item.key: item.value for item in items}
     resources = []
     for path, value in values.items():
         service = path.removeprefix(DEFINITIONS_PREFIX).removeprefix(STATES_PREFIX)

@@ -14,8 +14,8 @@ from typing import Any
 from ....bus.rpc.client import Client
 from ....controllers.schema.classes import NUMERIC, ClassDescription, resource_id, resource_path
 from ....controllers.schema.key_notation import ID_PATTERN, names_resource
-from ...registry.client import PAGE_SIZE, READ_TIMEOUT_SECONDS, read_all
-from ...registry.messages import Consistency
+from ...interfaces.registry import Consistency, RegistryEntry, call_registry
+from ...registry.client import PAGE_SIZE, READ_TIMEOUT_SECONDS, read_prefix
 from ..messages import PREFIX
 from .class_variants import ClassVariants
 from .orphans import node_prefix
@@ -26,25 +26,24 @@ ROWS_PER_READ = 20
 
 async def read_candidates(
     bus: Client, variants: ClassVariants, cls: str, text: str, nodes: list[int], consistency: Consistency
-) -> list[dict[str, Any]]:
+) -> list[RegistryEntry]:
     """Return stored resources of a class, among them all those on `nodes` that `text` names.
 
     Unless one of these exists now, the whole class is returned: a gone resource may have the key of an older class
     version, and the error for an unknown key lists the others.
     """
     prefix, limit = f"{PREFIX}{cls}/", min(ROWS_PER_READ * max(len(nodes), 1), PAGE_SIZE)
-    first_page = await bus.call(
-        "registry", "ls", timeout=READ_TIMEOUT_SECONDS, prefix=prefix, consistency=consistency, limit=limit
-    )
-    if not first_page["more"]:
-        return list(first_page["items"])
+    registry = call_registry(bus, timeout=READ_TIMEOUT_SECONDS)
+    first_page = await registry.ls(prefix=prefix, consistency=consistency, limit=limit)
+    if not first_page.more:
+        return first_page.items
     described = {node: variant.description for variant in await variants.fetch_variants(cls) for node in variant.nodes}
     prefixes = [candidate for node in nodes for candidate in _prefixes_to_read(cls, text, node, described.get(node))]
-    listings = await asyncio.gather(*(read_all(bus, candidate, consistency) for candidate in prefixes))
+    listings = await asyncio.gather(*(read_prefix(bus, candidate, consistency) for candidate in prefixes))
     items = [item for listing in listings for item in listing]
-    if any(_is_existing_match(item["value"], text) for item in items):
+    if any(_is_existing_match(item.value, text) for item in items):
         return items
-    return await read_all(bus, prefix, consistency)
+    return await read_prefix(bus, prefix, consistency)
 
 
 def possible_keys(description: ClassDescription, text: str) -> list[dict[str, Any]] | None:

@@ -9,19 +9,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from msgspec import UNSET
 
 from ....bus.rpc.client import Client
 from ....controllers.api.base import GROUP
+from ....controllers.schema.queries import Row
 from ....errors import CoveyError, NotFound, Refused
-from ...registry.client import NODES_PREFIX, read_all
-from ..messages import PREFIX, SERVICE
-from ..model.class_table import format_nodes
+from ...interfaces.dcm import call_dcm
+from ...interfaces.plugins import PluginRow
+from ...interfaces.registry import Operation, RegistryEntry, call_registry
+from ...interfaces.resources import Purged, call_resources
+from ...registry.client import NODES_PREFIX, read_prefix
+from ..messages import PREFIX
 from ..model.condition_definitions import CONDITIONS_PREFIX, RECORDS_PREFIX
+from ..model.node_names import NodeNames
 from ..settings import Settings
 
-Plugins = Sequence[Mapping[str, Any]]
-"""A node's controllers, as rows of `covey plugin ls`."""
+Plugins = Sequence[PluginRow]
+"""A node's controllers."""
 
 MAX_DELETES_PER_TRANSACTION = 1000
 """Keys per transaction."""
@@ -52,7 +59,8 @@ class Orphan(NamedTuple):
 class Orphans:
     """Compares the stored resources with the plugins of their nodes."""
 
-    def __init__(self, bus: Client, settings: Settings) -> None:
+    def __init__(self, bus: Client, names: NodeNames, settings: Settings) -> None:
+        self._names = names
         self._bus = bus
         self._settings = settings
 
@@ -62,8 +70,8 @@ class Orphans:
 
         async def fetch(node: int) -> None:
             with suppress(CoveyError):
-                rows = await self._bus.call("dcm", "plugins", node=node, timeout=self._settings.peer_deadline)
-                plugins[node] = [row for row in rows if row["group"] == GROUP]
+                rows = await call_dcm(self._bus, node=node, timeout=self._settings.peer_deadline).plugins()
+                plugins[node] = [row for row in rows if row.group == GROUP]
 
         await asyncio.gather(*map(fetch, nodes))
         return plugins
@@ -72,48 +80,49 @@ class Orphans:
         """Return the orphans of some classes on the nodes in `plugins`."""
         orphans = []
         for cls in sorted(classes):
-            nodes = [node for node, rows in sorted(plugins.items()) if not any(cls in row["classes"] for row in rows)]
+            nodes = [node for node, rows in sorted(plugins.items()) if not any(cls in row.classes for row in rows)]
             stored = await asyncio.gather(*(representative_item(self._bus, cls, node) for node in nodes))
             for node, item in zip(nodes, stored, strict=True):
-                plugin = item["value"].get("controller", "") if item else ""
+                plugin = item.value.get("controller", "") if item else ""
                 if item and not any(_may_provide(row, plugin) for row in plugins[node]):
-                    orphans.append(Orphan(cls, node, plugin, any(row["name"] == plugin for row in plugins[node])))
+                    orphans.append(Orphan(cls, node, plugin, any(row.name == plugin for row in plugins[node])))
         return orphans
 
     async def stored_classes(self) -> list[str]:
         """Return the classes that have stored resources, reading one key of each."""
         classes: list[str] = []
         while item := await first_item(self._bus, PREFIX, f"{PREFIX}{classes[-1]}/~" if classes else ""):
-            classes.append(item["key"].removeprefix(PREFIX).partition("/")[0])
+            classes.append(item.key.removeprefix(PREFIX).partition("/")[0])
         return classes
 
     async def count(self, cls: str, node: int) -> int:
         """Count a node's stored resources of a class, except those that are gone."""
-        items = await read_all(self._bus, node_prefix(cls, node), "stale")
-        return sum(not item["value"].get("gone") for item in items)
+        items = await read_prefix(self._bus, node_prefix(cls, node), "stale")
+        return sum(not item.value.get("gone") for item in items)
 
-    async def annotate_rows(self, cls: str, rows: Iterable[dict[str, Any]], nodes: Collection[int]) -> list[str]:
+    async def annotate_rows(self, cls: str, rows: Iterable[Row], nodes: Collection[int]) -> list[str]:
         """Set `orphaned` in the rows of those `nodes` where the class is orphaned, and return warnings."""
         orphans = {orphan.node: orphan for orphan in await self.find([cls], await self.plugins(nodes))}
         for row in rows:
-            if row["node"] in orphans:
-                row["orphaned"] = True
-        return [f"node {node}: orphaned resources: {orphan.reason}; {orphan.hint}" for node, orphan in orphans.items()]
-
-    async def purge(self, name: str, skip_offline: bool, plan: bool) -> dict[str, Any]:
-        """Delete the resources and alerts of a plugin, or of a class, that no node has any more."""
-        nodes = await defined_nodes(self._bus)
-        plugins = await self.plugins(nodes)
-        installed_on = [
-            node for node, rows in plugins.items() if any(name in (row["name"], *row["classes"]) for row in rows)
+            if row.node in orphans:
+                row.orphaned = True
+        return [
+            f"node {self._names[node]}: orphaned resources: {orphan.reason}; {orphan.hint}"
+            for node, orphan in orphans.items()
         ]
+
+    async def purge(self, name: str, skip_offline: bool, plan: bool) -> Purged:
+        """Delete the resources and alerts of a plugin, or of a class, that no node has any more."""
+        nodes = await defined_nodes(self._bus, self._names)
+        plugins = await self.plugins(nodes)
+        installed_on = [node for node, rows in plugins.items() if any(name in (row.name, *row.classes) for row in rows)]
         if installed_on:
             hint = "uninstall it there and run `covey reload`; a blocked or disabled plugin is still installed"
-            raise Refused(f"'{name}' is still installed on {format_nodes(installed_on)}", hint)
+            raise Refused(f"'{name}' is still installed on {self._names.format(installed_on)}", hint)
         offline = [node for node in nodes if node not in plugins]
         if offline and not skip_offline:
             hint = "start them, undefine them, or pass --skip-offline to keep their resources and purge the others"
-            raise Refused(f"'{name}' may still be installed on unreachable {format_nodes(offline)}", hint)
+            raise Refused(f"'{name}' may still be installed on unreachable {self._names.format(offline)}", hint)
         orphans = await self.find(await self.stored_classes(), plugins)
         classes = {orphan.cls for orphan in orphans if name in (orphan.plugin, orphan.cls)}
         selected = [
@@ -126,48 +135,38 @@ class Orphans:
             hint = f"orphaned classes, which can be purged by name: {others}" if others else "nothing is orphaned"
             raise NotFound(f"'{name}' has no orphaned resources", hint)
         locations = {(orphan.cls, orphan.node) for orphan in selected}
-        records = await read_all(self._bus, RECORDS_PREFIX)
-        alerts = [item for item in records if (item["value"]["class"], item["value"]["node"]) in locations]
+        records = await read_prefix(self._bus, RECORDS_PREFIX)
+        alerts = [item for item in records if (item.value["class"], item.value["node"]) in locations]
         resources = [
-            item for cls, node in sorted(locations) for item in await read_all(self._bus, node_prefix(cls, node))
+            item for cls, node in sorted(locations) for item in await read_prefix(self._bus, node_prefix(cls, node))
         ]
         if not plan:
             # Alerts go first: after an interruption, the remaining resources still identify the plugin.
             await delete_all(self._bus, [*alerts, *resources])
             await asyncio.gather(*(self._refresh(node) for node in {orphan.node for orphan in selected}))
-        conditions = await read_all(self._bus, CONDITIONS_PREFIX)
-        return {
-            "name": name,
-            "classes": sorted(classes),
-            "resources": len(resources),
-            "alerts": len(alerts),
-            "skipped": offline,
-            "conditions": [
-                item["key"].removeprefix(CONDITIONS_PREFIX) for item in conditions if item["value"]["class"] in classes
-            ],
-        }
+        conditions = await read_prefix(self._bus, CONDITIONS_PREFIX)
+        affected = [item.key.removeprefix(CONDITIONS_PREFIX) for item in conditions if item.value["class"] in classes]
+        return Purged(name, sorted(classes), len(resources), len(alerts), skipped=offline, conditions=affected)
 
     async def _refresh(self, node: int) -> None:
         """Make a node drop its copy of the deleted keys. One that is offline reads them again when it joins."""
         with suppress(CoveyError):
-            await self._bus.call(SERVICE, "refresh", node=node, timeout=self._settings.peer_deadline, wait=0.01)
+            await call_resources(self._bus, node=node, timeout=self._settings.peer_deadline).refresh(wait=0.01)
 
 
-async def first_item(bus: Client, prefix: str, after: str = "") -> dict[str, Any] | None:
+async def first_item(bus: Client, prefix: str, after: str = "") -> RegistryEntry | None:
     """Return the first registry item under a prefix. The read may be stale."""
-    listed = await bus.call("registry", "ls", prefix=prefix, after=after, limit=1, consistency="stale")
-    return next(iter(listed["items"]), None)
+    listed = await call_registry(bus).ls(prefix=prefix, after=after, limit=1, consistency="stale")
+    return next(iter(listed.items), None)
 
 
-async def representative_item(bus: Client, cls: str, node: int) -> dict[str, Any] | None:
+async def representative_item(bus: Client, cls: str, node: int) -> RegistryEntry | None:
     """Return a stored resource with the node's latest controller and class version. Gone ones may have older ones."""
     item = await first_item(bus, node_prefix(cls, node))
-    if item is None or not item["value"].get("gone"):
+    if item is None or not item.value.get("gone"):
         return item
-    items = await read_all(bus, node_prefix(cls, node), "stale")
-    return max(
-        items, key=lambda candidate: (not candidate["value"].get("gone"), candidate["mod_revision"]), default=None
-    )
+    items = await read_prefix(bus, node_prefix(cls, node), "stale")
+    return max(items, key=lambda candidate: (not candidate.value.get("gone"), candidate.mod_revision), default=None)
 
 
 def node_prefix(cls: str, node: int) -> str:
@@ -175,25 +174,25 @@ def node_prefix(cls: str, node: int) -> str:
     return f"{PREFIX}{cls}/{node}-"
 
 
-async def defined_nodes(bus: Client) -> list[int]:
-    """Return the numbers of the cluster's nodes."""
-    return sorted(int(item["key"].removeprefix(NODES_PREFIX)) for item in await read_all(bus, NODES_PREFIX))
+async def defined_nodes(bus: Client, names: NodeNames) -> list[int]:
+    """Return the numbers of the cluster's nodes, and note their names."""
+    return names.learn(item.value for item in await read_prefix(bus, NODES_PREFIX))
 
 
-async def delete_all(bus: Client, items: Sequence[Mapping[str, Any]]) -> None:
+async def delete_all(bus: Client, items: Sequence[RegistryEntry]) -> None:
     """Delete registry items in order, in as many transactions as it takes."""
     for start in range(0, len(items), MAX_DELETES_PER_TRANSACTION):
-        then = [{"op": "delete", "key": item["key"]} for item in items[start : start + MAX_DELETES_PER_TRANSACTION]]
-        await bus.call("registry", "txn", then=then)
+        then = tuple(Operation("delete", item.key) for item in items[start : start + MAX_DELETES_PER_TRANSACTION])
+        await call_registry(bus).txn(then=then)
 
 
-def _may_provide(row: Mapping[str, Any], plugin: str) -> bool:
+def _may_provide(row: PluginRow, plugin: str) -> bool:
     """Whether a controller that does not report a class could still be its owner. `plugin` is the owner, if known."""
-    if row["state"] == "failed" and row["name"] == plugin:  # It may have described only some of its classes.
+    if row.state == "failed" and row.name == plugin:  # It may have described only some of its classes.
         return True
-    is_idle = row.get("idle", row["reason"].startswith("nothing to do"))  # Released nodes do not have the field.
-    if row["classes"] or row["state"] in ("running", "shadowed") or is_idle:
+    is_idle = row.reason.startswith("nothing to do") if row.idle is UNSET else row.idle  # Older nodes omit the field.
+    if row.classes or row.state in ("running", "shadowed") or is_idle:
         return False
     if plugin:
-        return bool(row["name"] == plugin)
-    return bool(row["state"] != "blocked" or row["package"] != "covey")
+        return row.name == plugin
+    return row.state != "blocked" or row.package != "covey"

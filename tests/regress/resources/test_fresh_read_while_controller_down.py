@@ -44,4 +44,4 @@ def test_a_fresh_read_of_an_exited_controller_waits_without_spinning() -> None:
     machine.step(1.0, Asked(1, messages.ReadLocal("Disk", fresh=True, wait=0.5)))
     assert machine.deadline is not None and machine.deadline > 1.0
     (reply,) = [effect for effect in machine.step(1.5) if isinstance(effect, Reply)]
-    assert reply.result[0]["reason"] == "killed"
+    assert reply.result[0].reason == "killed"

@@ -9,7 +9,16 @@ import pytest
 from covey.errors import Unreachable
 
 RESULT = {"Took": 90.0, "Freed": 2**21, "Files": 3}
-RUN = {"class": "Disk", "key": {"Name": "a"}, "node": 2, "action": "Trim", "result": RESULT, "warnings": []}
+RUN = {
+    "class": "Disk",
+    "id": "2-aa",
+    "key": {"Name": "a"},
+    "node": 2,
+    "action": "Trim",
+    "result": RESULT,
+    "warnings": [],
+}
+CLASS = {"name": "Disk", "version": 1, "controller": "disk", "key": ["Name"], "attributes": []}
 FIELDS = [
     {"name": "Took", "type": "duration"},
     {"name": "Freed", "type": "uint64", "unit": "By"},
@@ -24,12 +33,16 @@ def test_results_have_units_in_text_only(covey: Any, bus: Any, command: str) -> 
         ("resources", "run"): lambda **_: dict(RUN),
         ("resources", "action_wait"): lambda **_: {
             **RUN,
+            "run": "5f1c",
             "state": "done",
-            "ended": "now",
+            "who": "client-1@1",
+            "uid": 0,
+            **dict.fromkeys(("submitted", "started", "ended"), "2026-03-01T12:00:00Z"),
+            "progress": None,
             "error": None,
             "reports": [],
         },
-        ("resources", "class"): {"actions": [{"name": "Trim", "result": FIELDS}]},
+        ("resources", "class"): {**CLASS, "actions": [{"name": "Trim", "result": FIELDS}]},
     }
 
     def printed_fields() -> list[str]:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from covey.cli.core.output import Table
 from covey.errors import BadExpression, NotFound, NoVerb, Unreachable
+from support.status import node_status
 
 TALLY = {
     "protocol": 7,
@@ -31,11 +32,17 @@ ROWS = [
     },
     {"class": "Disk", "id": "2-bb", "key": {"Name": "b"}, "node": 2, "attributes": {"Name": "b"}, "age_s": None},
 ]
+NAMED_ROWS = [{**ROWS[0], "node_name": "n1"}, {**ROWS[1], "node_name": "n2"}]
 CLASS = {
     "name": "Disk",
     "version": 1,
+    "controller": "disk",
+    "key": ["Name"],
     "nodes": [1],
-    "attributes": [{"name": "Name", "type": "string", "key": True}, {"name": "Size", "type": "uint64", "unit": "By"}],
+    "attributes": [
+        {"name": "Name", "type": "string", "kind": "persistent"},
+        {"name": "Size", "type": "uint64", "unit": "By", "kind": "dynamic"},
+    ],
     "actions": [
         {
             "name": "Format",
@@ -70,10 +77,11 @@ GRAPHS = {
 @pytest.fixture
 def cluster(bus: Any) -> Any:
     bus.responses |= {
-        ("dcm", "node_ls"): [{"number": 2, "name": "n2", "state": "online"}],
+        ("dcm", "node_ls"): [node_status(2)],
         ("resources", "classes"): {
             "items": [{"class": "Disk", "version": 1, "controller": "disk", "nodes": [1, 2]}],
             "warnings": ["node 3 has another Disk"],
+            "told": [1, 2],
         },
         ("resources", "class"): CLASS,
         ("resources", "ls"): {"items": ROWS, "warnings": []},
@@ -96,17 +104,18 @@ def cluster(bus: Any) -> Any:
 @pytest.mark.parametrize(
     ("words", "expected_lines", "data"),
     [
-        ("resource classes", ["Disk   1        disk        1, 2"], [{"class": "Disk"}]),
+        ("resource classes", ["Disk   1        disk        n1, n2"], [{"nodes": [1, 2], "node_names": ["n1", "n2"]}]),
         (
             "resource class Disk",
             [
-                "Size       uint64  -    By",
-                "Format  1m30s     Blocks: list of uint32 in By, Fast: bool = no  Empty it.",
+                "nodes       n1",
+                "Size       uint64  dynamic     By",
+                "Format  Blocks: list of uint32 in By, Fast: bool = no  1m30s     Empty it.",
             ],
             CLASS,
         ),
-        ("resource ls Disk", ["node  Name  Size  age", "1     a     5 B   2s", "2     b     -     -"], ROWS),
-        ("resource show Disk a", ["key    Name=a", "Size  5 B"], ROWS[0]),
+        ("resource ls Disk", ["node  Name  Size  age", "n1    a     5 B   2s", "n2    b     -     -"], NAMED_ROWS),
+        ("resource show Disk a", ["node   n1", "key    Name=a", "Size  5 B"], NAMED_ROWS[0]),
         ("resource refresh", ["disk        done     slow"], [{"name": "disk"}]),
         ("group ls", ["g     2        3     9"], [{"name": "g"}]),
         ("group show g", ["view   3", "1     registry"], GROUP),
@@ -144,6 +153,19 @@ def covers(actual: Any, expected: Any) -> bool:
     return bool(actual == expected)
 
 
+def last_call(bus: Any, verb: str) -> int:
+    return max(index for index, call in enumerate(bus.calls) if call[1] == verb)
+
+
+def class_with(kinds: dict[str, str]) -> dict[str, Any]:
+    return {**CLASS, "attributes": [{"name": name, "type": "string", "kind": kind} for name, kind in kinds.items()]}
+
+
+def test_a_listing_shows_numbers_if_the_names_are_unavailable(covey, cluster) -> None:
+    cluster.responses["dcm", "node_ls"] = Unreachable("the DCM is restarting")
+    assert [line.split()[0] for line in covey("resource", "ls", "Disk").stdout.splitlines()] == ["node", "n1", "2"]
+
+
 def test_listing_warnings_appear_in_text_and_json(covey, cluster) -> None:
     assert "warning: node 3 has another Disk" in covey("resource", "classes").stderr
     assert json.loads(covey("resource", "classes", "-o", "json").stdout)["warnings"] == ["node 3 has another Disk"]
@@ -151,14 +173,14 @@ def test_listing_warnings_appear_in_text_and_json(covey, cluster) -> None:
 
 def test_node_option_selects_resources_of_one_node(covey, cluster) -> None:
     assert covey("resource", "ls", "Disk", "--node", "n2", "--fresh").exit_code == 0
-    assert cluster.calls[-2] == ("resources", "ls", {"cls": "Disk", "of_node": 2, "fresh": True})
+    assert ("resources", "ls", {"cls": "Disk", "of_node": 2, "fresh": True, "select": ""}) in cluster.calls
     assert covey("resource", "show", "Disk", "a", "--node", "2").exit_code == 0
     assert cluster.calls[-2][2]["of_node"] == 2
 
 
 def test_a_fresh_listing_waits_as_long_as_its_reads_may_take(covey, cluster) -> None:
     covey("resource", "ls", "Disk", "--fresh")
-    assert cluster.options[-2]["timeout"] == 70.0
+    assert cluster.options[last_call(cluster, "ls")]["timeout"] == 70.0
     covey("resource", "show", "Disk", "a", "--fresh", "--timeout", "3s")
     assert cluster.options[-2]["timeout"] <= 3.0
 
@@ -169,20 +191,18 @@ def test_an_unreadable_value_is_shown_as_unknown(covey, cluster) -> None:
     cluster.responses["resources", "class"] = NotFound("no node answers")
     cluster.responses["resources", "ls"] = {"items": [row], "warnings": []}
     cluster.responses["resources", "show"] = {**row, "warnings": []}
-    assert "1     a     unknown  2s" in covey("resource", "ls", "Disk").stdout
+    assert "n1    a     unknown  2s" in covey("resource", "ls", "Disk").stdout
     text = covey("resource", "show", "Disk", "a").stdout
     assert "Size  unknown (was 5, 2m5s ago)" in text and "unreadable since  2026-03-01T12:00:00Z" in text
 
 
 def test_only_dynamic_attributes_are_unknown(covey, cluster) -> None:
     kinds = {"Name": "persistent", "Model": "persistent", "Size": "dynamic"}
-    cluster.responses["resources", "class"] = {
-        "attributes": [{"name": name, "kind": kind} for name, kind in kinds.items()]
-    }
+    cluster.responses["resources", "class"] = class_with(kinds)
     read = {**ROWS[0], "attributes": {"Name": "a", "Model": "x", "Size": 5}}
     down = {**read, "node": 2, "attributes": {"Name": "a", "Model": None}, "unreadable": True, "age_s": None}
     cluster.responses["resources", "ls"] = {"items": [read, down], "warnings": []}
-    assert covey("resource", "ls", "Disk").stdout.splitlines()[-1].split() == ["2", "a", "-", "unknown", "-"]
+    assert covey("resource", "ls", "Disk").stdout.splitlines()[-1].split() == ["n2", "a", "-", "unknown", "-"]
 
 
 def test_a_null_that_was_read_is_not_called_unknown(covey, cluster) -> None:
@@ -190,7 +210,7 @@ def test_a_null_that_was_read_is_not_called_unknown(covey, cluster) -> None:
     cluster.responses["resources", "class"] = NotFound("no node answers")
     cluster.responses["resources", "ls"] = {"items": [row], "warnings": []}
     cluster.responses["resources", "show"] = {**row, "warnings": []}
-    assert "1     a     -     2s" in covey("resource", "ls", "Disk").stdout
+    assert "n1    a     -     2s" in covey("resource", "ls", "Disk").stdout
     assert "Size  - (was 5, 2m5s ago)" in covey("resource", "show", "Disk", "a").stdout
 
 
@@ -215,14 +235,14 @@ def test_columns_are_chosen_and_checked(covey, cluster) -> None:
 
 def test_undescribed_class_is_listed_without_units(covey, cluster) -> None:
     cluster.responses["resources", "class"] = NotFound("no node answers")
-    assert "1     a     5     2s" in covey("resource", "ls", "Disk").stdout
+    assert "n1    a     5     2s" in covey("resource", "ls", "Disk").stdout
 
 
 def test_column_priority_alternates_persistent_and_dynamic_attributes(covey, cluster, monkeypatch) -> None:
     tables: list[Table] = []
     monkeypatch.setattr("covey.cli.core.output.print_blocks", tables.extend)
     names = [("Model", "persistent"), ("Maker", "persistent"), ("Load", "dynamic"), ("Heat", "dynamic")]
-    cluster.responses["resources", "class"] = {"attributes": [{"name": name, "kind": kind} for name, kind in names]}
+    cluster.responses["resources", "class"] = class_with(dict(names))
     attributes = {"Name": "a", **{name: 1 for name, _ in names}}
     cluster.responses["resources", "ls"] = {"items": [{**ROWS[0], "attributes": attributes}], "warnings": []}
     assert covey("resource", "ls", "Disk").exit_code == 0
@@ -247,18 +267,18 @@ def test_resource_watch_retries_and_reports_missed_changes(covey, cluster) -> No
     cluster.responses["resources", "watch"] = {"from": 1, "to": 1, "events": []}
     cluster.responses["resources", "watch_local"] = lambda **_: batches.pop(0)
     result = covey("resource", "watch", "Disk", "-s", "Used > 1", "--count", "1", "-o", "table")
-    assert result.stdout == "changed  Disk/Name=a@1  Used=2\n"
+    assert result.stdout == "changed  Disk/Name=a@n1  Used=2\n"
     assert "node 1 is restarting; retrying" in result.stderr and "2 changes were missed" in result.stderr
     requests = [arguments for _, verb, arguments in cluster.calls if verb == "watch_local"]
     assert [(arguments.get("token"), arguments.get("since")) for arguments in requests] == [
-        (None, None),
+        ("", 0),
         ("t", 4),
         ("t", 4),
     ]
     assert {arguments["select"] for arguments in requests} == {"Used > 1"}
     batches.append({"token": "u", "to": 9, "missed": 0, "events": [event]})
     line = json.loads(covey("resource", "watch", "Disk", "--count", "1").stdout)
-    assert line.pop("at").endswith("Z") and line == event
+    assert line.pop("at").endswith("Z") and line == {**event, "node_name": "n1"}
 
 
 def test_set_define_and_undefine_send_values_as_typed(covey, cluster) -> None:
@@ -275,34 +295,32 @@ def test_set_define_and_undefine_send_values_as_typed(covey, cluster) -> None:
     assert cluster.calls[-1][2] == {"cls": "Disk", "values": {"Name": "a"}, "as_text": True, "of_node": None}
     result = covey("resource", "undefine", "Disk", "a")
     assert (result.exit_code, cluster.calls[-1][1]) == (2, "define"), "undefine requires confirmation"
-    assert covey("resource", "undefine", "Disk", "a", "--yes").stdout == "Disk Name=a on node 1: removed\n"
+    assert covey("resource", "undefine", "Disk", "a", "--yes").stdout == "Disk Name=a on node n1: removed\n"
     for words in (["Size"], ["=5"], ["Size=5", "Size=6"]):
         assert covey("resource", "set", "Disk", "a", *words).exit_code == 2
 
 
 def test_an_action_is_waited_for_until_its_own_deadline(covey, cluster) -> None:
-    cluster.responses["resources", "class"] = {"actions": [{"name": "Format", "deadline": 3600.0}]}
+    cluster.responses["resources", "class"] = {**CLASS, "actions": [{"name": "Format", "deadline": 3600.0}]}
     cluster.responses["resources", "deadline"] = NoVerb("an older daemon")
-    response = {"class": "Disk", "key": {"Name": "a"}, "node": 1, "action": "Format", "result": {"Blocks": 7}}
+    response = {**ROWS[0], "action": "Format", "result": {"Blocks": 7}}
     cluster.responses["resources", "run"] = lambda **_: {**response, "warnings": []}
     text = covey("resource", "run", "Disk", "a", "Format", "Fast=true").stdout
-    assert text == "Format of Disk Name=a on node 1: done\nBlocks  7\n"
-
-    def last_run() -> int:
-        return max(index for index, call in enumerate(cluster.calls) if call[1] == "run")
-
-    assert cluster.calls[last_run()][2]["arguments"] == {"Fast": "true"}
-    assert 3600 < cluster.options[last_run()]["timeout"] < 7200, "without `deadline`, the class's deadline applies"
+    assert text == "Format of Disk Name=a on node n1: done\nBlocks  7\n"
+    assert cluster.calls[last_call(cluster, "run")][2]["arguments"] == {"Fast": "true"}
+    assert 3600 < cluster.options[last_call(cluster, "run")]["timeout"] < 7200, (
+        "without `deadline`, the class's deadline applies"
+    )
     cluster.responses["resources", "deadline"] = 7200.0
     assert covey("resource", "run", "Disk", "a", "Format").exit_code == 0
-    assert cluster.options[last_run()]["timeout"] > 7200
+    assert cluster.options[last_call(cluster, "run")]["timeout"] > 7200
     assert covey("resource", "run", "Disk", "a", "Format", "--timeout", "5s").exit_code == 0
-    assert cluster.options[last_run()]["timeout"] == 5.0
+    assert cluster.options[last_call(cluster, "run")]["timeout"] == 5.0
 
 
 def test_selection_is_forwarded_and_a_bad_one_is_a_usage_error(covey, cluster) -> None:
     assert covey("resource", "ls", "Disk", "-s", "Size > 3").exit_code == 0
-    assert cluster.calls[-2][2]["select"] == "Size > 3"
+    assert cluster.calls[last_call(cluster, "ls")][2]["select"] == "Size > 3"
     cluster.responses["resources", "watch"] = BadExpression("there is no attribute 'Siz'")
     result = covey("resource", "watch", "Disk", "-s", "Siz > 3", "-o", "json")
     assert (result.exit_code, cluster.calls[-1][2]["select"]) == (2, "Siz > 3")

@@ -31,7 +31,7 @@ async def test_a_drain_waits_and_refuses_new_work_only_while_it_can_succeed() ->
     operations, release = Operations("jobs"), threading.Event()
     first = start(operations, lambda _: release.wait(60))
     await wait_until(operations.running)
-    assert [operation["id"] for operation in await operations.drain(0, 60)] == ["run-a"]
+    assert [operation.id for operation in await operations.drain(0, 60)] == ["run-a"]
     assert await start(operations, lambda _: "accepted", "b") == "accepted"
     draining = asyncio.ensure_future(operations.drain(60, 60))
     with pytest.raises(covey.Retry, match="about to stop"):

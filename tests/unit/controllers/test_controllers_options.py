@@ -81,7 +81,7 @@ async def test_actions_of_generated_classes_are_served() -> None:
     service = ControllerService("slots", lambda: 1, bound=bound, controller=controller, executor=executor)
     request = Request("test", 1, Role.COMPONENT)
     response = await service.action(request, cls="Slot", key={"Number": 0}, name="Take", arguments={"Who": "me"})
-    assert response["result"] == {"Was": "Take 0 me on n1"}
+    assert response.result == {"Was": "Take 0 me on n1"}
 
 
 class SlotsWithFileAndDescribe(Slots):
@@ -132,9 +132,9 @@ async def test_unsupported_host_is_not_a_failure() -> None:
     )
     response, status = await service.discover(Request("test", 1, Role.COMPONENT)), await service.status()
 
-    assert response["found"] == []
-    assert [finding["message"] for finding in response["findings"]] == ["this machine has no slots"]
-    assert (status["state"], status["reason"]) == ("running", "")
+    assert response.found == []
+    assert [finding["message"] for finding in response.findings] == ["this machine has no slots"]
+    assert (status.state, status.reason) == ("running", "")
 
 
 YAML = r"""node: {name: n1, adapters: [127.1.0.1/16]}

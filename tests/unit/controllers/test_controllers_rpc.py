@@ -102,15 +102,16 @@ async def service(tmp_path: Path, gpu: Gpu, deadline: str) -> AsyncIterator[Cont
 async def test_classes_are_served_without_the_file(service: ControllerService) -> None:
     (cls,) = await service.classes()
     assert from_wire(msgspec.json.decode(msgspec.json.encode(cls))).name == "Gpu"
-    assert await service.status() == {"name": "gpu", "state": "running", "reason": "", "why": "", "classes": ["Gpu"]}
+    status = msgspec.to_builtins(await service.status())
+    assert status == {"name": "gpu", "state": "running", "reason": "", "why": "", "classes": ["Gpu"]}
 
 
 async def test_discover_returns_the_resources(service: ControllerService, gpu: Gpu) -> None:
     gpu.found = (Found("Gpu", key={"Index": index}, Model="x", Limit=200, Pin=1234) for index in (0, 1))
     response = await service.discover(REQUEST)
-    assert response["findings"] == []
+    assert response.findings == []
     attributes = {"Model": "x", "Limit": 200.0, "Pin": "<redacted>"}
-    assert response["found"] == [
+    assert response.found == [
         {"class": "Gpu", "id": resource_id(3, {"Index": index}), "key": {"Index": index}, "attributes": attributes}
         for index in (0, 1)
     ]
@@ -126,11 +127,11 @@ async def test_discover_reports_invalid_values_and_keeps_the_rest(service: Contr
         {"class": "Gpu"},
     ]
     response = await service.discover(REQUEST)
-    assert [(resource["key"], resource["attributes"]) for resource in response["found"]] == [
+    assert [(resource["key"], resource["attributes"]) for resource in response.found] == [
         ({"Index": 0}, {"Model": "good"}),
         ({"Index": 1}, {}),
     ]
-    assert [finding["code"] for finding in response["findings"]] == [
+    assert [finding["code"] for finding in response.findings] == [
         "plugin.undeclared_attribute",
         "plugin.bad_value",
         "plugin.bad_value",
@@ -138,7 +139,7 @@ async def test_discover_reports_invalid_values_and_keeps_the_rest(service: Contr
         "plugin.unknown_class",
         "plugin.bad_value",
     ]
-    assert "did you mean 'Model'?" in response["findings"][0]["hint"]
+    assert "did you mean 'Model'?" in response.findings[0]["hint"]
 
 
 async def test_failed_discovery_is_remembered_until_one_succeeds(service: ControllerService, gpu: Gpu) -> None:
@@ -146,19 +147,19 @@ async def test_failed_discovery_is_remembered_until_one_succeeds(service: Contro
     with pytest.raises(PluginError, match="discover: RuntimeError: no driver"):
         await service.discover(REQUEST)
     status = await service.status()
-    assert (status["state"], status["reason"].partition(" (")[0]) == ("failed", "discover: RuntimeError: no driver")
-    assert f"({THIS_FILE.name}:" in status["reason"]
-    assert "in discover" in status["why"] and inspect.getfile(Executor) not in status["why"]
+    assert (status.state, status.reason.partition(" (")[0]) == ("failed", "discover: RuntimeError: no driver")
+    assert f"({THIS_FILE.name}:" in status.reason
+    assert "in discover" in status.why and inspect.getfile(Executor) not in status.why
     gpu.found = Retry("busy")
     with pytest.raises(Retry):
         await service.discover(REQUEST)
-    assert (await service.status())["reason"] == "discover: busy"
+    assert (await service.status()).reason == "discover: busy"
     gpu.found = 3
     with pytest.raises(PluginError, match="discover: returned 3, not resources"):
         await service.discover(REQUEST)
     gpu.found = []
     await service.discover(REQUEST)
-    assert (await service.status())["state"] == "running"
+    assert (await service.status()).state == "running"
 
 
 async def test_read_returns_the_attributes(service: ControllerService, gpu: Gpu) -> None:
@@ -166,13 +167,13 @@ async def test_read_returns_the_attributes(service: ControllerService, gpu: Gpu)
     await service.discover(REQUEST)
     gpu.response = {"Temp": 41, "Seen": None, "Tmep": 3, "Pin": 8}
     response = await service.read(REQUEST, cls="Gpu", key={"Index": 0})
-    assert response["attributes"] == {"Temp": 41.0, "Seen": None, "Pin": "<redacted>"}
-    assert [finding["attribute"] for finding in response["findings"]] == ["Tmep"]
+    assert response.attributes == {"Temp": 41.0, "Seen": None, "Pin": "<redacted>"}
+    assert [finding["attribute"] for finding in response.findings] == ["Tmep"]
     (resource,) = gpu.calls
     assert (resource.class_name, resource.key, resource.id) == ("Gpu", {"Index": 0}, resource_id(3, {"Index": 0}))
     assert resource.attributes == {"Model": "x", "Pin": 7}, "the controller receives its secrets unredacted"
     gpu.response = None
-    assert (await service.read(REQUEST, cls="Gpu", key={"Index": 5}))["attributes"] == {}
+    assert (await service.read(REQUEST, cls="Gpu", key={"Index": 5})).attributes == {}
     assert gpu.calls[-1].attributes == {}
 
 
@@ -192,7 +193,7 @@ async def test_read_errors_reach_the_caller(
     gpu.response = error
     with pytest.raises(expected):
         await service.read(REQUEST, cls="Gpu", key={"Index": 0})
-    assert (await service.status())["state"] == "running", "a failed read does not fail the controller"
+    assert (await service.status()).state == "running", "a failed read does not fail the controller"
 
 
 async def test_caller_input_is_validated_against_the_class(service: ControllerService, gpu: Gpu) -> None:
@@ -212,7 +213,7 @@ async def test_caller_input_is_validated_against_the_class(service: ControllerSe
 async def test_set_changes_writable_attributes(service: ControllerService, gpu: Gpu) -> None:
     gpu.response = {"Limit": 180}
     response = await service.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
-    assert response == {"attributes": {"Limit": 180.0}, "findings": []}
+    assert msgspec.to_builtins(response) == {"attributes": {"Limit": 180.0}, "findings": []}
     assert gpu.calls[0][1] == {"Limit": 180.0}
 
 
@@ -221,7 +222,7 @@ async def test_define_and_undefine_reach_the_controller(service: ControllerServi
     gpu.define = lambda resource, values: calls.append((resource, values))  # type: ignore[method-assign]
     gpu.undefine = calls.append  # type: ignore[method-assign]
     response = await service.define(REQUEST, cls="Gpu", key={"Index": 7}, values={"Limit": 20})
-    assert response == {"attributes": {}, "findings": []}
+    assert msgspec.to_builtins(response) == {"attributes": {}, "findings": []}
     ((resource, values),) = calls
     assert (resource.key, resource.id, values) == ({"Index": 7}, resource_id(3, {"Index": 7}), {"Limit": 20.0})
     await service.read(REQUEST, cls="Gpu", key={"Index": 7})
@@ -242,10 +243,10 @@ async def test_set_without_an_implementation_is_unsupported(service: ControllerS
 async def test_actions_run_and_return_their_results(service: ControllerService, gpu: Gpu) -> None:
     gpu.response = {"Took": 2, "Tok": 1}
     response = await service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Hard": True})
-    assert response["result"] == {"Took": 2.0}
-    assert [finding["code"] for finding in response["findings"]] == ["plugin.undeclared_attribute"]
+    assert response.result == {"Took": 2.0}
+    assert [finding["code"] for finding in response.findings] == ["plugin.undeclared_attribute"]
     gpu.response = {"Took": 2}
-    assert (await service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset"))["findings"] == []
+    assert (await service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset")).findings == []
     assert [hard for _, hard in gpu.calls] == [True, False]
 
 
@@ -266,7 +267,7 @@ async def test_response_arrives_before_the_callers_timeout(service: ControllerSe
 async def test_unloaded_controller_reports_the_reason_from_every_method() -> None:
     service = ControllerService("gpu", lambda: 3, reason="import: libfoo.so not found (gpu.py:3)", detail="traceback")
     status = await service.status()
-    assert (status["state"], status["reason"], status["why"]) == ("failed", service.reason, "traceback")
+    assert (status.state, status.reason, status.why) == ("failed", service.reason, "traceback")
     for call in (service.classes(), service.discover(REQUEST), service.read(REQUEST, cls="Gpu", key={})):
         with pytest.raises(PluginError, match=r"^import: libfoo.so not found") as caught:
             await call

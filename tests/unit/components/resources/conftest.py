@@ -5,12 +5,14 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import msgspec
 import pytest
 from covey.bus.machine import Address, Asked, Effect, Notify, Received, Reply, Send
 from covey.components.resources import messages
 from covey.components.resources.machine import ResourcesMachine
 from covey.components.resources.settings import Settings
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id, to_wire
+from covey.errors import CoveyError
 
 TIMESTAMP = "2026-03-01T12:00:00Z"
 
@@ -38,6 +40,11 @@ def disk_class(**changes: Any) -> ClassDescription:
 def format_time(now: float) -> str:
     """Return the wall clock at a time on the rig's clock."""
     return (datetime(2026, 3, 1, tzinfo=UTC) + timedelta(seconds=now)).isoformat()
+
+
+def as_received(result: Any) -> Any:
+    """Return a reply as a caller on the bus gets it: an error, or plain data."""
+    return result if isinstance(result, CoveyError) else msgspec.msgpack.decode(msgspec.msgpack.encode(result))
 
 
 class Registry:
@@ -95,7 +102,7 @@ class Rig:
         for effect in effects:
             if isinstance(effect, Reply):
                 assert effect.request not in self.replies, "each request gets one reply"
-                self.replies[effect.request] = effect.result
+                self.replies[effect.request] = as_received(effect.result)
             elif isinstance(effect, Notify):
                 self.notifications.append((effect.what, effect.body))
             elif isinstance(effect, Send):

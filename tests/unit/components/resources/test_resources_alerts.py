@@ -351,4 +351,4 @@ def test_now_uses_the_time_of_the_recording_during_a_replay(rig: Any) -> None:
     rule = Rule(Condition(cls="Disk", event="NotAfter < now() + 14d"), expiring_class(rig))
     values = {"NotAfter": "2026-03-20T00:00:00Z"}
     samples = [Sample(START + timedelta(days=days), "changed", 1, "1-a", {"Slot": 0}, values) for days in (0, 10)]
-    assert [(entry["at"][:10], entry["what"]) for entry in replay_recording(rule, samples)] == [("2026-03-06", "fired")]
+    assert [(entry.at[:10], entry.what) for entry in replay_recording(rule, samples)] == [("2026-03-06", "fired")]

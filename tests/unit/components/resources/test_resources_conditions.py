@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.components.interfaces.conditions import ConditionDefinition
 from covey.components.resources import messages
 from covey.components.resources.conditions.alert_store import MAX_WRITES_IN_FLIGHT
 from covey.components.resources.conditions.dry_run import Sample, evaluate_rows, replay_recording
@@ -18,6 +19,8 @@ from covey.components.resources.model.condition_definitions import (
     Record,
     Response,
 )
+from covey.components.resources.rpc.condition_status import read_definition
+from covey.controllers.schema.queries import Row
 from covey.errors import BadExpression
 
 FULL = Condition(cls="Disk", event="Used > 90", rearm="Used < 80", responses=("mail",))
@@ -269,22 +272,28 @@ def recorded_samples(*used: float, every: float = 30.0) -> list[Sample]:
 
 def test_a_replay_returns_the_transitions_with_their_times(rig: Any) -> None:
     transitions = replay_recording(make_rule(rig), reversed(recorded_samples(50, 95, 85, 95, 70)))
-    assert [(entry["at"][11:19], entry["what"]) for entry in transitions] == [
+    assert [(entry.at[11:19], entry.what) for entry in transitions] == [
         ("00:00:30", "fired"),
         ("00:02:00", "rearmed"),
     ]
     delayed = replay_recording(make_rule(rig, duration=60.0), recorded_samples(95, 96, 10, 95, 10, every=50.0))
-    assert [(entry["at"][11:19], entry["what"]) for entry in delayed] == [
+    assert [(entry.at[11:19], entry.what) for entry in delayed] == [
         ("00:01:00", "fired"),
         ("00:01:40", "rearmed"),
     ]
     gone = [*recorded_samples(95), msgspec.structs.replace(recorded_samples(1, 1)[1], type="gone")]
-    assert [entry["what"] for entry in replay_recording(make_rule(rig), gone)] == ["fired", "gone"]
+    assert [entry.what for entry in replay_recording(make_rule(rig), gone)] == ["fired", "gone"]
 
 
 def test_a_dry_run_evaluates_the_current_rows(rig: Any) -> None:
-    rows = [{"node": 1, "key": {"Slot": slot}, "attributes": {"Used": used}} for slot, used in ((0, 95), (1, None))]
-    assert [entry["holds"] for entry in evaluate_rows(make_rule(rig), rows)] == [True, None]
+    rows = [Row("Disk", f"1-{slot}", {"Slot": slot}, 1, {"Used": used}, 0.0) for slot, used in ((0, 95), (1, None))]
+    assert [entry.holds for entry in evaluate_rows(make_rule(rig), rows)] == [True, None]
     assert evaluate_rows(make_rule(rig, select="Slot > 1"), rows) == []
     with pytest.raises(BadExpression):
         make_rule(rig, event="Sped > 1")
+
+
+def test_a_definition_of_a_newer_release_is_shown_without_the_settings_that_have_another_type() -> None:
+    stored = {"class": "Disk", "event": "Used > 90", "for": {"at_least": 5}, "severity": "fatal", "group_by": "Model"}
+    shown = msgspec.to_builtins(read_definition("full", stored, ConditionDefinition))
+    assert shown == {"name": "full", "class": "Disk", "event": "Used > 90", "severity": "fatal"}

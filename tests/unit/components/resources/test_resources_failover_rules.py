@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from covey.components.failover import messages as failover
 from covey.components.failover.definition import ServiceEntry
+from covey.components.interfaces.registry import RegistryEntry
 from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.rpc.failover_rules import (
     DEFINITIONS_PREFIX,
@@ -25,17 +26,17 @@ READ_ONLY = {"Monitor", "Validate"}
 OTHER = {"Reload", "Backup"}
 
 
-def item(key: str, value: msgspec.Struct) -> dict[str, Any]:
-    return {"key": key, "value": json.loads(msgspec.json.encode(value))}
+def item(key: str, value: msgspec.Struct) -> RegistryEntry:
+    return RegistryEntry(key, json.loads(msgspec.json.encode(value)), 1)
 
 
-def stored_items(entries: list[dict[str, Any]], **state: Any) -> list[dict[str, Any]]:
+def stored_items(entries: list[dict[str, Any]], **state: Any) -> list[RegistryEntry]:
     """Return the items as failover itself writes them."""
     definition = ServiceEntry.model_validate({"resources": entries}).definition()
     return [item(f"{failover.SERVICES}db", definition), item(f"{failover.STATES}db", failover.State(**state))]
 
 
-def allowed_changes(items: list[dict[str, Any]], node_name: str) -> set[str]:
+def allowed_changes(items: list[RegistryEntry], node_name: str) -> set[str]:
     changes = {action: ChangeRequest("run", "Database", action=action) for action in LIFECYCLE | READ_ONLY | OTHER}
     changes["undefine"] = ChangeRequest("undefine", "Database")
     allowed = set()

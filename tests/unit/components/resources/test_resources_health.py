@@ -143,7 +143,7 @@ def test_an_alert_stays_while_its_source_fails_and_resolves_when_its_row_disappe
     node.read("ClusterNode", nodes("offline"))
     node.read("ClusterNode", Listing.failed("no quorum"))
     (row,) = node.machine.tables["ClusterNode"].rows(node.now)
-    assert (row["unreadable"], row["attributes"]["State"], row["node"]) == (True, None, 2)
+    assert (row.unreadable, row.attributes["State"], row.node) == (True, None, 2)
     assert node.history("node-down", "n2") == ["fired"]
     node.read("ClusterNode", Listing([]))
     assert node.history("node-down", "n2") == ["fired", "rearmed"]

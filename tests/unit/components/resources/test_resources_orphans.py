@@ -6,8 +6,11 @@ import asyncio
 from typing import Any
 
 import pytest
+from covey.components.interfaces.plugins import PluginRow
+from covey.components.resources.model.node_names import NodeNames
 from covey.components.resources.rpc.orphans import Orphan, Orphans
 from covey.components.resources.settings import Settings
+from msgspec.structs import replace
 
 
 class Registry:
@@ -20,16 +23,17 @@ class Registry:
         ]
 
     async def call(self, service: str, verb: str, *, prefix: str, limit: int, **_: Any) -> dict[str, Any]:
-        return {"items": [item for item in self.items if item["key"].startswith(prefix)][:limit], "more": False}
+        items = [item for item in self.items if item["key"].startswith(prefix)][:limit]
+        return {"items": items, "revision": len(self.items), "consistency": "stale", "more": False}
 
 
-def plugin(name: str, state: str, *classes: str, package: str = "other") -> dict[str, Any]:
-    return {"name": name, "state": state, "classes": classes, "package": package, "reason": ""}
+def plugin(name: str, state: str, *classes: str, package: str = "other") -> PluginRow:
+    return PluginRow(name, "covey.controllers", package, "1", state, list(classes), reason="")
 
 
-def find_orphans(plugins: list[dict[str, Any]], *values: dict[str, Any]) -> list[Orphan]:
+def find_orphans(plugins: list[PluginRow], *values: dict[str, Any]) -> list[Orphan]:
     bus: Any = Registry(*values)
-    return asyncio.run(Orphans(bus, Settings()).find(["Gpu"], {1: plugins, 2: []}))
+    return asyncio.run(Orphans(bus, NodeNames(), Settings()).find(["Gpu"], {1: plugins, 2: []}))
 
 
 @pytest.mark.parametrize("state", ["blocked", "failed", "found", "incompatible"])
@@ -40,7 +44,9 @@ def test_a_plugin_that_is_installed_but_not_running_has_no_orphans(state: str, v
 
 @pytest.mark.parametrize("fields", [{"idle": True}, {"reason": "nothing to do: no options"}], ids=["now", "released"])
 def test_resources_of_a_controller_without_options_are_orphans(fields: dict[str, Any]) -> None:
-    assert find_orphans([plugin("gpu", "found") | fields], {"controller": "gpu"}) == [Orphan("Gpu", 1, "gpu", True)]
+    assert find_orphans([replace(plugin("gpu", "found"), **fields)], {"controller": "gpu"}) == [
+        Orphan("Gpu", 1, "gpu", True)
+    ]
 
 
 def test_a_class_that_its_plugin_dropped_is_purged_by_class_name() -> None:
