@@ -182,8 +182,10 @@ answers:
     default: approve|reject, outcome: decided|rejected|withdrawn, votes: [{phase: int, node: int, member: text,
       vote: approve|reject|continue, why: text, how: text}]}]
 
-  resource.classes: [{class: text, version: int, controller: text, nodes: [int], (scope): cluster|node}]
-  resource.class: {name: text, version: int, controller: text, nodes: [int], key: [text], (summary): text,
+  resource.classes: [{class: text, version: int, controller: text, nodes: [int], (scope): cluster|node,
+    node_names: [text]}]
+  resource.class: {name: text, version: int, controller: text, nodes: [int], node_names: [text], key: [text],
+    (summary): text,
     (discover_every): number, (poll_every): number, (depends): [text], (format): int, (scope): cluster|node,
     attributes: [{<<: &field {name: text, type: text, (many): bool, (unit): text, (has_default): bool, (default): any,
       (sensitive): bool, (summary): text, (optional): bool, (enum): [any], (min): any, (max): any,
@@ -191,7 +193,8 @@ answers:
       (deprecated_since): text, (deprecated_use): text, (renamed_from): [text]}],
     (actions): [{name: text, (summary): text, (arguments): [*field], (result): [*field], (deadline): number,
       (effects): [text]}]}
-  resource.ls: [&resource {<<: &which {class: text, id: text, key: &values {<attribute>: any}, node: int},
+  resource.ls: [&resource {<<: &which {class: text, id: text, key: &values {<attribute>: any}, node: int,
+    node_name: text},
     attributes: *values, age_s~: number, (reason): text, (gone): bool, (since)~: time, (unapplied): *values,
     (orphaned): bool, (class_version): int, (units): {<attribute>: text},
     (unreadable): bool, (unreadable_since): time, (last_known): &last_known {<attribute>: {value: any, age_s: number}}}]
@@ -215,24 +218,26 @@ answers:
   condition.ls: [{<<: &condition {name: text, class: text, event: text, (select): text, (rearm): text, (for): number,
     (samples): [int], (severity): text, (responses): [text], (summary): text, (built_in): bool, evaluable: bool,
     problems: [{kind: definition|expression|old_release|no_class|orphaned|offline|unreadable|unknown, nodes: [int],
-      reason: text, hint: text}], (pending): int,
-    (failing): [{response: text, node: int, alerts: int, since: time, reason: text}]},
-    fired: [&alert {node: int, key: *values, since: time, (class): text, (stale): bool, (orphaned): bool}],
+      node_names: [text], reason: text, hint: text}], (pending): int,
+    (failing): [{response: text, node: int, node_name: text, alerts: int, since: time, reason: text}]},
+    fired: [&alert {node: int, node_name: text, key: *values, since: time, (class): text,
+      (stale): bool, (orphaned): bool}],
     gone: [*alert]}]
   condition.show: {<<: *condition, records: [{<<: *which, condition: text, judged: text,
     state: &alert_state fired|rearmed|gone|not_evaluable|cleared, (stale): bool, (orphaned): bool,
     (failures): {<response>: {number: int, node: int, since: time, reason: text}},
     last: [{number: int, what: *alert_state, at: time, (values): *values, (reason): text, (due): [text],
       (outcomes): {<response>: text}, (tries): int}]}]}
-  condition.clear: {name: text, cleared: [{node: int, class: text, key: *values}]}
-  condition.test: [{node: int, key: *values, holds~: bool, values: *values}]
-  condition.test --recording: [{at: time, what: fired|rearmed|gone, node: int, key: *values, values: *values}]
+  condition.clear: {name: text, cleared: [{node: int, node_name: text, class: text, key: *values}]}
+  condition.test: [{node: int, node_name: text, key: *values, holds~: bool, values: *values}]
+  condition.test --recording: [{at: time, what: fired|rearmed|gone, node: int, node_name: text,
+    key: *values, values: *values}]
   response.define: *defined
   response.undefine: {name: text}
   response.ls: [&response {name: text, (command): [text], (event): text, (log): text, (on): text, (days): text,
     (hours): text, (deadline): number, (summary): text, (webhook): *values, (repeat): number, (retry_for): number}]
   response.show: {<<: *response, conditions: [text],
-    last: [{at: time, condition: text, what: *alert_state, node: int, key: *values, outcome: text}]}
+    last: [{at: time, condition: text, what: *alert_state, node: int, node_name: text, key: *values, outcome: text}]}
   response.test: {name: text, ended: text, (failed): bool}
 
   plugin.ls: [&plugin {name: text, group: text, package: text, version: text, classes: [text], reason: text,
