@@ -172,7 +172,7 @@ def test_the_rest_of_a_partial_discovery_is_applied(start: Start, poll: Any) -> 
     assert (status(node)["state"], status(node)["reason"]) == ("failed", "two is down")
     for select in ("", 'Server == "one"'):
         assert (
-            "node 1: the list is partial: two is down"
+            "node n1: the list is partial: two is down"
             in node.call("resources", "ls", cls="Box", select=select)["warnings"]
         )
     assert (

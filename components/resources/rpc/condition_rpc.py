@@ -6,7 +6,7 @@ Files are applied atomically. Commands and webhooks have the daemon's rights, so
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -37,11 +37,11 @@ from ...interfaces.conditions import (
     Undefined,
 )
 from ...interfaces.health import Finding
-from ...interfaces.registry import RegistryEntry
+from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ...interfaces.resources import Purged
-from ...registry.client import read_all, read_prefix
+from ...registry.client import read_prefix
 from ...sections.plan import Stored
-from ...sections.service import commit_settings, revision_of
+from ...sections.service import commit_settings, read_stored, revision_of
 from ..conditions.condition_sections import ConditionSections, definition_changes
 from ..conditions.definition_watch import decode_response
 from ..conditions.delivery import Attempt
@@ -82,7 +82,7 @@ from .orphans import defined_nodes, delete_all
 MAX_CLEARS_PER_TRANSACTION = 100
 """Records per transaction of `condition_clear`."""
 
-TOUCH_GUARD_KEY: dict[str, Any] = {"op": "put", "key": DEFINITIONS_GUARD_KEY, "value": {}}
+TOUCH_GUARD_KEY = Operation("put", DEFINITIONS_GUARD_KEY, {})
 
 
 class ConditionHandlers:
@@ -116,20 +116,18 @@ class ConditionHandlers:
         await require_support(self._bus, responses)
         new = {f"{CONDITIONS_PREFIX}{name}": value for name, value in parsed.plain("conditions").items()}
         new |= {f"{RESPONSES_PREFIX}{name}": value for name, value in responses.items()}
-        conditions = Stored(CONDITIONS_PREFIX, await read_all(self._bus, CONDITIONS_PREFIX)).values
+        conditions = (await read_stored(self._bus, CONDITIONS_PREFIX)).values
         mistakes, warnings = await review_definitions(
             {**conditions, **parsed.plain("conditions")}, {**stored.values, **responses}, new, self._describe
         )
         if mistakes:
             load_conditions(data, file, attributes, stored.values, mistakes)  # This raises them with their positions.
-        then = [{"op": "put", "key": key, "value": value} for key, value in new.items()]
+        then = [Operation("put", key, value) for key, value in new.items()]
         names = {"conditions": sorted(parsed.conditions), "responses": sorted(parsed.responses)}
         checked = {name for condition in parsed.conditions.values() for name in condition.responses} - responses.keys()
         if request.role < Role.ADMIN:  # An admin may have made one of them a webhook since it was read.
             checked |= responses.keys()
-        compare = [
-            {"key": RESPONSES_PREFIX + name, "mod_revision": stored.revisions.get(name, 0)} for name in sorted(checked)
-        ]
+        compare = [Comparison(RESPONSES_PREFIX + name, stored.revisions.get(name, 0)) for name in sorted(checked)]
         await self._commit(
             request, "condition_define", [*then, TOUCH_GUARD_KEY], names, compare, "a response that the file uses"
         )
@@ -144,7 +142,7 @@ class ConditionHandlers:
         if (await self._require_definition(name)).get("built_in"):
             hint = "to turn it off, define a condition of that name with `event: 'false'`"
             raise Refused(f"the condition '{name}' is built in", hint)
-        then = [{"op": "delete", "key": f"{CONDITIONS_PREFIX}{name}"}]
+        then = [Operation("delete", f"{CONDITIONS_PREFIX}{name}")]
         await self._commit(request, "condition_undefine", then, {"name": name})
         await self._delete_records(name)
         return Undefined(name)
@@ -187,9 +185,9 @@ class ConditionHandlers:
             raise NotFound(f"the condition '{name}' has no gone alert for '{key}'", hint)
         for start in range(0, len(gone), MAX_CLEARS_PER_TRANSACTION):
             batch = gone[start : start + MAX_CLEARS_PER_TRANSACTION]
-            compare = [{"key": item.key, "mod_revision": item.mod_revision} for item, _ in batch]
-            then = [{"op": "put", "key": item.key, "value": _cleared_value(record)} for item, record in batch]
-            then.append({"op": "put", "key": CLEARED_KEY, "value": {}})
+            compare = [Comparison(item.key, item.mod_revision) for item, _ in batch]
+            then = [Operation("put", item.key, _cleared_value(record)) for item, record in batch]
+            then.append(Operation("put", CLEARED_KEY, {}))
             await self._commit(request, "condition_clear", then, {"name": name, "count": len(batch)}, compare)
         return Cleared(name, [ClearedAlert(record.node, record.cls, record.key) for _, record in gone])
 
@@ -280,14 +278,14 @@ class ConditionHandlers:
     @verb(Role.OPERATOR)
     async def response_undefine(self, request: Request, *, name: str) -> Undefined:
         """Remove a response. Fails if a condition uses it."""
-        compare = [{"key": DEFINITIONS_GUARD_KEY, "mod_revision": await revision_of(self._bus, DEFINITIONS_GUARD_KEY)}]
+        compare = [Comparison(DEFINITIONS_GUARD_KEY, await revision_of(self._bus, DEFINITIONS_GUARD_KEY))]
         _require_role(request, await self._require_response(name), None)
         users = [item.key.removeprefix(CONDITIONS_PREFIX) for item in await self._conditions_using(name)]
         if users:
             raise Refused(
                 f"the response '{name}' is used by {', '.join(users)}", "remove it from those conditions first"
             )
-        then = [{"op": "delete", "key": f"{RESPONSES_PREFIX}{name}"}]
+        then = [Operation("delete", f"{RESPONSES_PREFIX}{name}")]
         await self._commit(request, "response_undefine", then, {"name": name}, compare, "a condition")
         return Undefined(name)
 
@@ -385,7 +383,7 @@ class ConditionHandlers:
         return [item for item in items if response in item.value.get("responses", ())]
 
     async def _read_responses(self) -> Stored:
-        return Stored(RESPONSES_PREFIX, await read_all(self._bus, RESPONSES_PREFIX))
+        return await read_stored(self._bus, RESPONSES_PREFIX)
 
     async def _require_response(self, name: str) -> dict[str, Any]:
         return _require_named("response", (await self._read_responses()).values, name)
@@ -394,18 +392,19 @@ class ConditionHandlers:
         self,
         request: Request,
         operation: str,
-        then: list[dict[str, Any]],
+        then: list[Operation],
         details: dict[str, Any],
-        compare: Iterable[dict[str, Any]] = (),
+        compare: Sequence[Comparison] = (),
         compared: str = "an alert",
     ) -> None:
         outcome = "done"
+        operations = msgspec.to_builtins(then)
         try:
-            if changes := definition_changes(then):
+            if changes := definition_changes(operations):
                 origin = Origin(operation.replace("_", " "), request.uid, request.node)
-                succeeded = await commit_settings(self._bus, origin, compare, then, changes)
+                succeeded = await commit_settings(self._bus, origin, msgspec.to_builtins(compare), operations, changes)
             else:
-                succeeded = (await self._bus.call("registry", "txn", compare=list(compare), then=then))["succeeded"]
+                succeeded = (await call_registry(self._bus).txn(compare=tuple(compare), then=tuple(then))).succeeded
             if not succeeded:
                 raise Refused(f"{compared} changed in the meantime", "run the command again")
         except CoveyError as error:
