@@ -37,7 +37,7 @@ class Problem(msgspec.Struct):
     kind: ProblemKind
     nodes: list[int]
     reason: str
-    hint: str
+    hint: str = ""
     node_names: Maybe[list[str]] = UNSET
 
 
