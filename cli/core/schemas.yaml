@@ -80,7 +80,7 @@ answers:
 
   registry.status: {phase: *phase, writable: bool, closed_because~: text, incarnation~: [int], epoch: int,
     revision~: int, primary~: int, servers: *servers, tolerates: int, (history_start): int, (keys): int, (format): int,
-    (state_hash): text, damaged: &damage [{path: text, position: int, reason: text}], repaired: *damage,
+    (state_hash): text, damaged: &damage [{path: text, position~: int, reason: text}], repaired: *damage,
     (direct): [{number: int, up: bool, silence~: number, by_brokers: int, messages_out: int, bytes_out: int,
       messages_in: int, bytes_in: int, resent: int, lost: int, malformed: int, downs: int, reason: text}],
     (direct_refused): {<reason>: int}, (engine): embedded|etcd, (etcd): *etcd, (size_bytes)~: int, (quota_bytes)~: int,
@@ -173,14 +173,14 @@ answers:
 
   group.ls: [{name: text, view: int, members: int, sequence: int, phase: text}]
   group.show: {name: text, view: int, sequence: int, state: any, phase: text, voted: [text], fast: [int],
-    members: [&member {node: int, boot_id: text, member: text, joined: int}]}
+    members: [&member {node: int, boot_id: text, member: text, joined: int, (node_name): text}]}
   group.state: {name: text, state: any}
   group.broadcast: &told {group: text, view: int, sequence: int}
   group.expel: *told
   group.propose: *told
   group.transcript: [{protocol: int, op: text, proposer: *member, target~: *member, body: any, phases: int,
     default: approve|reject, outcome: decided|rejected|withdrawn, votes: [{phase: int, node: int, member: text,
-      vote: approve|reject|continue, why: text, how: text}]}]
+      vote: approve|reject|continue, why: text, how: text, (node_name): text}]}]
 
   resource.classes: [{class: text, version: int, controller: text, nodes: [int], (scope): cluster|node,
     node_names: [text]}]
@@ -325,8 +325,8 @@ lines:
   registry.watch (compacted history): {compacted: int}
   resource.watch: {<<: *which, at: time, type: appeared|changed|gone, attributes: *values, changed: [text],
     (unreadable): bool, (unreadable_since): time, (reason): text, (last_known): *last_known}
-  group.watch: &event {kind: text, sequence: int, view: int, who: [{node: int, member: text}], body: any, members: int,
-    missed: int}
+  group.watch: &event {kind: text, sequence: int, view: int, who: [{node: int, member: text, node_name~: text}],
+    body: any, members: int, missed: int}
   group.join: *event
   subscribe: {topic: text, body: any, source: text, sequence: int, missed: int, cause: text, welcome: bool,
     (binary): &binary {<pointer>: hex|utf-8}}
