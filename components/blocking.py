@@ -22,7 +22,8 @@ from ..bus.rpc.service import Offloaded, Service, Sharing, check_concurrency
 from ..bus.rpc.subscription import Event, Subscription
 from ..errors import ConnectionLost, CoveyError
 from .connection import Connection
-from .groups.client import Group, GroupEvent, GroupEvents, GroupMember, GroupProposal
+from .groups.client import Group, GroupEvent, GroupEvents, GroupProposal
+from .interfaces.groups import GroupMember
 from .loop_thread import LoopThread, SyncIterator
 from .registry.api import Registry
 from .registry.locks.blocking import SyncLease, SyncLock

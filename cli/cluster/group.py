@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import Refused
+from ...errors import CoveyError, Refused
 from ..core.command_types import CommandGroup
+from ..core.node_names import node_number
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Stream, Table, format_cell
 from ..core.session import Session, run_in_session, run_query
@@ -15,6 +16,18 @@ from ..core.waiting import confirm, yes_option
 
 if TYPE_CHECKING:
     from ...components.groups.client import GroupEvent, GroupEvents
+    from ...components.interfaces.groups import (
+        Default,
+        GroupDetails,
+        GroupMember,
+        GroupPosition,
+        GroupSummary,
+        NamedMember,
+        VoteTranscript,
+    )
+
+NAMES_TIMEOUT_SECONDS = 2.0
+"""Timeout in seconds for looking up the nodes' names."""
 
 command = CommandGroup(
     "group",
@@ -28,31 +41,49 @@ command = CommandGroup(
 def ls() -> int:
     """List groups with their member count, view and number of events."""
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
-        rows = [
-            (group.get("name"), _member_count(group.get("members")), group.get("view"), group.get("sequence"))
-            for group in data
-        ]
+    def render(data: list[GroupSummary]) -> list[Block]:
+        rows = [(group.name, group.members, group.view, group.sequence) for group in data]
         return [Table(("name", "members", "view", "messages"), rows, "no groups")]
 
-    return run_query(lambda session: session.call("groups", "ls"), render)
+    return run_query(lambda session: session.groups().ls(), render)
 
 
-def _member_count(members: Any) -> Any:
-    return len(members) if isinstance(members, list) else members
+async def _fetch_node_names(session: Session) -> dict[int, str]:
+    """Return the nodes' names by number. Without them, the output has the numbers."""
+    try:
+        return {node.number: node.name for node in await session.dcm(timeout=NAMES_TIMEOUT_SECONDS).node_ls()}
+    except CoveyError:
+        return {}
+
+
+def _with_name(member: GroupMember, names: dict[int, str]) -> NamedMember:
+    from msgspec import UNSET
+
+    from ...components.interfaces.groups import NamedMember
+
+    return NamedMember(member.node, member.boot_id, member.member, member.joined, names.get(member.node, UNSET))
+
+
+def _format_member(member: GroupMember, names: dict[int, str]) -> str:
+    return f"{member.member}@{names.get(member.node, member.node)}"
 
 
 @command.subcommand("show", examples=["covey group show sys.registry", "covey group show sys.registry -o json"])
 @click.argument("name")
 def show(name: str) -> int:
     """Show a group's view, phase, state value and members in join order."""
+    names: dict[int, str] = {}
 
-    def request(session: Session) -> Any:
-        return session.call("groups", "show", name=name)
+    async def request(session: Session) -> GroupDetails:
+        from msgspec.structs import replace
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        fields = Fields([(field, data.get(field)) for field in ("name", "view", "phase", "state")])
-        rows = [(member["node"], member["member"]) for member in data["members"]]
+        group = await session.groups().show(name=name)
+        names.update(await _fetch_node_names(session))
+        return replace(group, members=tuple(_with_name(member, names) for member in group.members))
+
+    def render(group: GroupDetails) -> list[Block]:
+        fields = Fields([("name", group.name), ("view", group.view), ("phase", group.phase), ("state", group.state)])
+        rows = [(names.get(member.node, member.node), member.member) for member in group.members]
         return [fields, "", Table(("node", "member"), rows, "no members")]
 
     return run_query(request, render)
@@ -75,7 +106,7 @@ def watch(name: str, count: int | None) -> int:
 
         stream = Stream(settings())
         stream.print_status(f"watching {name}; press Ctrl-C to stop")
-        return await _print_events(stream, GroupEvents(session.bus, name), count)
+        return await _print_events(session, stream, GroupEvents(session.bus, name), count)
 
     return run_in_session(follow, endless=True)
 
@@ -113,15 +144,18 @@ def join(name: str, value: str | None, voted: tuple[str, ...], vote: str | None,
             if vote is not None:
                 group.vote(lambda proposal: vote)
             stream.print_status(f"joined {name}; press Ctrl-C to leave")
-            return await _print_events(stream, group, count)
+            return await _print_events(session, stream, group, count)
 
     return run_in_session(follow, endless=True)
 
 
-async def _print_events(stream: Stream, events: GroupEvents, count: int | None) -> int:
+async def _print_events(session: Session, stream: Stream, events: GroupEvents, count: int | None) -> int:
     printed = 0
+    names: dict[int, str] = {}
     async for event in events:
-        stream.line(_event_data(event), _format_event(event))
+        if any(member.node not in names for member in event.who):  # The node may have been defined since.
+            names |= await _fetch_node_names(session)
+        stream.line(_event_data(event, names), _format_event(event, names))
         printed += 1
         if printed == count:
             return 0
@@ -134,25 +168,27 @@ async def _print_events(stream: Stream, events: GroupEvents, count: int | None) 
     return 0
 
 
-def _event_data(event: GroupEvent) -> dict[str, Any]:
-    members = [{"node": member.node, "member": member.member} for member in event.who]
+def _event_data(event: GroupEvent, names: dict[int, str]) -> dict[str, Any]:
+    members = [
+        {"node": member.node, "member": member.member, "node_name": names.get(member.node)} for member in event.who
+    ]
     fields = {"kind": event.kind, "sequence": event.sequence, "view": event.view, "who": members, "body": event.body}
     return {**fields, "members": len(event.members), "missed": event.missed}
 
 
-def _format_event(event: GroupEvent) -> str:
-    members = ", ".join(f"{member.member}@{member.node}" for member in event.who)
+def _format_event(event: GroupEvent, names: dict[int, str]) -> str:
+    members = ", ".join(_format_member(member, names) for member in event.who)
     missed = f"({event.missed} earlier events missed)  " if event.missed else ""
     body = "" if event.body is None else f"  {format_cell(event.body)}"
     return f"{event.sequence:>8}  {missed}{event.kind:<8}  {members}{body}"
 
 
-def _render_sequence(data: dict[str, Any]) -> list[Block]:
-    return [f"done, event {data['sequence']} of {data['group']}"]
+def _render_sequence(data: GroupPosition) -> list[Block]:
+    return [f"done, event {data.sequence} of {data.group}"]
 
 
 @command.subcommand(
-    "expel", examples=["covey group expel db client-7 --reason 'not responding'", "covey group expel db app@2 --yes"]
+    "expel", examples=["covey group expel db client-7 --reason 'not responding'", "covey group expel db app@n2 --yes"]
 )
 @click.argument("name")
 @click.argument("member")
@@ -166,8 +202,12 @@ def expel(name: str, member: str, reason: str, yes: bool) -> int:
     """
     confirm(f"Expel {member} from the group {name}?", yes)
 
-    def request(session: Session) -> Any:
-        return session.call("groups", "expel", group=name, member=member, reason=reason, outside=True)
+    async def request(session: Session) -> GroupPosition:
+        client, at, node = member.rpartition("@")
+        target = member
+        if at and not node.isdecimal():  # The service knows only the nodes' numbers.
+            target = f"{client}@{await node_number(session, node)}"
+        return await session.groups().expel(group=name, member=target, reason=reason, outside=True)
 
     return run_query(request, _render_sequence)
 
@@ -183,10 +223,10 @@ def state(name: str, value: str | None) -> int:
 
     async def request(session: Session) -> dict[str, Any]:
         if value is not None:
-            await session.call("groups", "set_state", group=name, value=value, outside=True)
+            await session.groups().set_state(group=name, value=value, outside=True)
             return {"name": name, "state": value}
-        group = await session.call("groups", "show", name=name)
-        return {"name": name, "state": group["state"]}
+        group = await session.groups().show(name=name)
+        return {"name": name, "state": group.state}
 
     return run_query(request, lambda data: [format_cell(data["state"])])
 
@@ -213,16 +253,17 @@ def state(name: str, value: str | None) -> int:
 @click.option(
     "--deadline", type=DURATION, default="5s", show_default=True, metavar="TIME", help="Time limit per round."
 )
-def propose(name: str, text: str, phases: int, default: str, deadline: float) -> int:
+def propose(name: str, text: str, phases: int, default: Default, deadline: float) -> int:
     """Propose TEXT to a group and wait for the result of the vote.
 
     The proposal is delivered to all members if all approve, or if the last round ends without a rejection. A single
     rejection aborts it (exit code 5).
     """
 
-    def request(session: Session) -> Any:
-        terms: dict[str, Any] = {"phases": phases, "default": default, "deadline": deadline}
-        return session.call("groups", "propose", group=name, body=text, **terms, outside=True)
+    async def request(session: Session) -> GroupPosition:
+        return await session.groups().propose(
+            group=name, body=text, phases=phases, default=default, deadline=deadline, outside=True
+        )
 
     return run_query(request, _render_sequence, timeout=phases * deadline + 10.0)
 
@@ -235,29 +276,42 @@ def broadcast(name: str, text: str) -> int:
 
     Delivery is atomic and totally ordered with the group's other events.
     """
-    return run_query(
-        lambda session: session.call("groups", "broadcast", group=name, body=text, outside=True), _render_sequence
-    )
+    return run_query(lambda session: session.groups().broadcast(group=name, body=text, outside=True), _render_sequence)
 
 
 @command.subcommand("transcript", examples=["covey group transcript db", "covey group transcript db -o json"])
 @click.argument("name")
 def transcript(name: str) -> int:
     """Show a group's recent proposals with their votes and outcomes, oldest first."""
+    names: dict[int, str] = {}
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
+    async def request(session: Session) -> list[VoteTranscript]:
+        from msgspec import UNSET
+        from msgspec.structs import replace
+
+        votes = await session.groups().transcript(name=name)
+        names.update(await _fetch_node_names(session))
+        return [
+            replace(
+                vote,
+                proposer=_with_name(vote.proposer, names),
+                target=vote.target and _with_name(vote.target, names),
+                votes=[replace(ballot, node_name=names.get(ballot.node, UNSET)) for ballot in vote.votes],
+            )
+            for vote in votes
+        ]
+
+    def render(data: list[VoteTranscript]) -> list[Block]:
         blocks: list[Block] = []
         for vote in data:
-            proposer, kind = f"{vote['proposer']['member']}@{vote['proposer']['node']}", vote["op"]
-            target = f" {vote['target']['member']}@{vote['target']['node']}" if vote["target"] else ""
-            blocks.append(
-                f"{vote['protocol']}: {kind}{target} {format_cell(vote['body'])} by {proposer}: {vote['outcome']}"
-            )
+            proposer = _format_member(vote.proposer, names)
+            target = f" {_format_member(vote.target, names)}" if vote.target else ""
+            blocks.append(f"{vote.protocol}: {vote.op}{target} {format_cell(vote.body)} by {proposer}: {vote.outcome}")
             rows = [
-                (ballot["phase"], ballot["node"], ballot["member"], ballot["vote"], ballot["why"] or ballot["how"])
-                for ballot in vote["votes"]
+                (ballot.phase, ballot.node_name or ballot.node, ballot.member, ballot.vote, ballot.why or ballot.how)
+                for ballot in vote.votes
             ]
             blocks += [Table(("phase", "node", "member", "vote", "reason"), rows, "no votes"), ""]
         return blocks[:-1] or ["no votes yet"]
 
-    return run_query(lambda session: session.call("groups", "transcript", name=name), render)
+    return run_query(request, render)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
 from ..core.command_types import CommandGroup
 from ..core.output import Block, Fields, Table
 from ..core.session import Session, run_query
-from .commands import view_text
+
+if TYPE_CHECKING:
+    from ...components.interfaces.liveness import LivenessStatus, PathStatus
 
 command = CommandGroup(
     "liveness",
@@ -28,26 +30,30 @@ def status() -> int:
     first, doubling up to 60 s if it is removed again within a minute of its return.
     """
 
-    async def request(session: Session) -> Any:
-        result = await session.call("liveness", "status")
-        if result.get("frozen"):
+    async def request(session: Session) -> LivenessStatus:
+        result = await session.liveness().status()
+        if result.frozen:
             session.warnings.append("this node has no quorum: showing the last agreed view")
         return result
 
     return run_query(request, _render_status)
 
 
-def _render_status(data: dict[str, Any]) -> list[Block]:
-    view = data.get("view") or {}
-    pairs = [("view", view_text(view)), ("quorate", data.get("quorate")), ("frozen", data.get("frozen"))]
-    networks = ", ".join(f"{name} ({count})" for name, count in (data.get("networks") or {}).items())
-    pairs += [("networks (members)", networks or None), ("rejoin delay (s)", data.get("waits_s") or None)]
-    undecodable = ", ".join(f"node {node}: {count}" for node, count in (data.get("not_understood") or {}).items())
-    pairs += [("messages from another version", undecodable or None)]
-    members = [member for member in view.get("members", []) if isinstance(member, dict)]
-    rows = [
-        (member.get("number"), member.get("name"), member.get("state"), member.get("boot_id")) for member in members
+def _render_status(data: LivenessStatus) -> list[Block]:
+    members = data.view.members if data.view else []
+    names = {str(member.number): member.name or str(member.number) for member in members}
+    view = f"{'.'.join(map(str, data.view.id))}, members {', '.join(names.values())}" if data.view else "none yet"
+    networks = ", ".join(f"{name} ({count})" for name, count in data.networks.items())
+    undecodable = ", ".join(f"node {names.get(node, node)}: {count}" for node, count in data.not_understood.items())
+    pairs = [
+        ("view", view),
+        ("quorate", data.quorate),
+        ("frozen", data.frozen),
+        ("networks (members)", networks or None),
+        ("rejoin delay (s)", data.waits_s or None),
+        ("messages from another version", undecodable or None),
     ]
+    rows = [(member.number, member.name, member.state, member.boot_id) for member in members]
     table = Table(("number", "name", "state", "boot id"), rows, "no members")
     return [Fields([pair for pair in pairs if pair[1] is not None]), "", table]
 
@@ -66,17 +72,17 @@ def paths(network: str) -> int:
     With up to 11 members, all pairs are probed. Larger clusters probe and show only neighbours on ten monitoring rings.
     A network is identified by its prefix if every member has an address in it.
     """
-    return run_query(lambda session: session.call("liveness", "paths", network=network), _render_paths)
+    return run_query(lambda session: session.liveness().paths(network=network), _render_paths)
 
 
-def _render_paths(data: list[dict[str, Any]]) -> list[Block]:
+def _render_paths(data: list[PathStatus]) -> list[Block]:
     rows = [
         (
-            row["network"],
-            f"{row['from_node']} ({row['from']})",
-            f"{row['to_node']} ({row['to']})",
-            row["state"] if row["state"] != "one-way" else f"one-way, {'arrives' if row['arrives'] else 'lost'}",
-            "" if row["rtt_ms"] is None else f"{row['rtt_ms']:.2f}",
+            row.network,
+            f"{row.from_node_name or row.from_node} ({row.from_})",
+            f"{row.to_node_name or row.to_node} ({row.to})",
+            row.state if row.state != "one-way" else f"one-way, {'arrives' if row.arrives else 'lost'}",
+            "" if row.rtt_ms is None else f"{row.rtt_ms:.2f}",
         )
         for row in data
     ]

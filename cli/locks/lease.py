@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -11,6 +11,9 @@ from ..core.command_types import CommandGroup
 from ..core.options import DURATION
 from ..core.output import Block, Fields, Table
 from ..core.session import run_query
+
+if TYPE_CHECKING:
+    from ...components.interfaces.registry import LeaseDetails, LeaseResult, LeaseSummary, RevokeResult
 
 command = CommandGroup(
     "lease",
@@ -23,7 +26,11 @@ command = CommandGroup(
 @click.argument("ttl", type=DURATION)
 def grant(ttl: float) -> int:
     """Create a lease with a time to live of TTL, and print its id."""
-    return run_query(lambda session: session.call("registry", "lease_grant", ttl=ttl), lambda data: [data["lease"]])
+
+    def render(data: LeaseResult) -> list[Block]:
+        return [data.lease]
+
+    return run_query(lambda session: session.registry().lease_grant(ttl=ttl), render)
 
 
 @command.subcommand("renew", examples=["covey lease renew 000000000000002a"])
@@ -33,10 +40,11 @@ def renew(lease: str) -> int:
 
     Only the user who created it and administrators may renew it.
     """
-    return run_query(
-        lambda session: session.call("registry", "lease_renew", lease=lease),
-        lambda data: [f"lease {data['lease']} renewed for {format_duration(data['ttl'])}"],
-    )
+
+    def render(data: LeaseResult) -> list[Block]:
+        return [f"lease {data.lease} renewed for {format_duration(data.ttl)}"]
+
+    return run_query(lambda session: session.registry().lease_renew(lease=lease), render)
 
 
 @command.subcommand("revoke", examples=["covey lease revoke 000000000000002a"])
@@ -47,10 +55,11 @@ def revoke(lease: str) -> int:
     Only the user who created it and administrators may revoke it. A lock under this lease passes to the next waiter at
     once, possibly before its holder has stopped.
     """
-    return run_query(
-        lambda session: session.call("registry", "lease_revoke", lease=lease),
-        lambda data: [f"lease {data['lease']} revoked at revision {data['revision']}"],
-    )
+
+    def render(data: RevokeResult) -> list[Block]:
+        return [f"lease {data.lease} revoked at revision {data.revision}"]
+
+    return run_query(lambda session: session.registry().lease_revoke(lease=lease), render)
 
 
 @command.subcommand("show", examples=["covey lease show 000000000000002a"])
@@ -58,11 +67,11 @@ def revoke(lease: str) -> int:
 def show(lease: str) -> int:
     """Show a lease's remaining time, owner and keys."""
 
-    def render(data: dict[str, Any]) -> list[Block]:
+    def render(data: LeaseDetails) -> list[Block]:
         fields = Fields(list(zip(_COLUMNS, _row(data), strict=True)))
-        return [fields, "", Table(("key",), [(key,) for key in data["keys"]], "no keys are attached")]
+        return [fields, "", Table(("key",), [(key,) for key in data.keys], "no keys are attached")]
 
-    return run_query(lambda session: session.call("registry", "lease_ttl", lease=lease), render)
+    return run_query(lambda session: session.registry().lease_ttl(lease=lease), render)
 
 
 @command.subcommand("ls", examples=["covey lease ls", "covey lease ls -o json"])
@@ -72,24 +81,15 @@ def ls() -> int:
     UID and NODE tell who created each one.
     """
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
-        return [
-            Table(
-                (*_COLUMNS, "keys"), [(*_row(lease_info), lease_info["key_count"]) for lease_info in data], "no leases"
-            )
-        ]
+    def render(data: list[LeaseSummary]) -> list[Block]:
+        return [Table((*_COLUMNS, "keys"), [(*_row(lease), lease.key_count) for lease in data], "no leases")]
 
-    return run_query(lambda session: session.call("registry", "leases"), render)
+    return run_query(lambda session: session.registry().leases(), render)
 
 
 _COLUMNS = ("lease", "ttl", "remaining", "uid", "node")
 
 
-def _row(lease: dict[str, Any]) -> tuple[Any, ...]:
-    return (
-        lease["lease"],
-        format_duration(lease["ttl"]),
-        format_duration(lease["remaining"]),
-        lease["uid"],
-        lease["node"],
-    )
+def _row(lease: LeaseDetails | LeaseSummary) -> tuple[object, ...]:
+    node = lease.node_name or lease.node
+    return lease.lease, format_duration(lease.ttl), format_duration(lease.remaining), lease.uid, node

@@ -72,7 +72,7 @@ def command(
 
     async def run_locked(session: Session) -> int:
         if no_wait or not session.bus.node.number:
-            await session.call("registry", "status")  # Its error explains why this node has no registry.
+            await session.registry().status()  # Its error explains why this node has no registry.
         async with connect(session.settings.state_directory) as bus:
             return await LockedCommand(bus, name, ttl, grace, wait).run(words, hold or 0.0)
 
@@ -100,7 +100,7 @@ def locks(prefix: str) -> int:
     async def fetch(session: Session) -> Any:
         from ...components.registry.locks.queue import LOCKS_PREFIX, escape_name, holders
 
-        items = (await session.call("registry", "ls", prefix=LOCKS_PREFIX + escape_name(prefix)))["items"]
+        items = (await session.registry().ls(prefix=LOCKS_PREFIX + escape_name(prefix))).items
         return [asdict(holder) for holder in holders(items)]
 
     def render(data: list[dict[str, Any]]) -> list[Block]:

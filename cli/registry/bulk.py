@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,6 +15,9 @@ from ..core.file_arguments import FileName
 from ..core.options import settings
 from ..core.output import Block, Table, print_note, print_warning, timestamp, write_exactly
 from ..core.session import Session, run_query
+
+if TYPE_CHECKING:
+    from ...components.interfaces.registry import WriteResult
 
 PAGE_KEYS = 500
 """Maximum keys per `ls` page; pages with large values hold fewer."""
@@ -46,17 +49,16 @@ def txn(file: str) -> int:
 
     parts = read_transaction(file)
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        if data["succeeded"]:
-            return [f"revision {data['revision']}"]
+    def render(written: WriteResult) -> list[Block]:
+        if written.succeeded:
+            return [f"revision {written.revision}"]
         effect = "`otherwise` was applied" if parts["otherwise"] else "nothing was written"
-        return [f"comparison failed: {effect}, revision {data['revision']}"]
+        return [f"comparison failed: {effect}, revision {written.revision}"]
 
-    return run_query(
-        lambda session: session.call("registry", "txn", **parts),
-        render,
-        code=lambda data: 0 if data["succeeded"] else 3,
-    )
+    def exit_code(written: WriteResult) -> int:
+        return 0 if written.succeeded else 3
+
+    return run_query(lambda session: session.registry().txn(**parts), render, code=exit_code)
 
 
 @standalone_command(
@@ -116,20 +118,20 @@ async def read_all(session: Session, prefix: str) -> tuple[dict[str, Any], int]:
     first = last = 0
     more, after = True, ""
     while more:
-        page = await session.call("registry", "ls", prefix=prefix, after=after, limit=PAGE_KEYS)
-        values |= {item["key"]: item["value"] for item in page["items"] if "lease" not in item}
-        last = page["revision"]
+        page = await session.registry().ls(prefix=prefix, after=after, limit=PAGE_KEYS)
+        values |= {item.key: item.value for item in page.items if item.lease is None}
+        last = page.revision
         first = first or last
-        more = page.get("more", False)
-        after = page["items"][-1]["key"] if page["items"] else ""
+        more = page.more
+        after = page.items[-1].key if page.items else ""
     while first < last:
-        batch = await session.call("registry", "watch", prefix=prefix, from_revision=first + 1)
-        for event in batch["events"]:
-            if event["revision"] <= last:
-                values.pop(event["key"], None)
-                if event["type"] == "put" and "lease" not in event:
-                    values[event["key"]] = event["value"]
-        first = max(batch["to"], first)
+        batch = await session.registry().watch(prefix=prefix, from_revision=first + 1)
+        for event in batch.events:
+            if event.revision <= last:
+                values.pop(event.key, None)
+                if event.type == "put" and not event.lease:
+                    values[event.key] = event.value
+        first = max(batch.to, first)
     return dict(sorted(values.items())), last
 
 
@@ -212,21 +214,22 @@ def _equal_as_json(first: Any, second: Any) -> bool:
 
 
 async def _write_all(session: Session, changes: dict[str, Any], data: dict[str, Any]) -> None:
+    from ...components.interfaces.registry import Operation
     from ...components.registry.keys import pack_value
 
     items = [(key, value, len(key.encode()) + len(pack_value(key, value))) for key, value in changes.items()]
     max_keys, max_bytes = MAX_TRANSACTION_KEYS, MAX_TRANSACTION_BYTES
     written = 0
     while written < len(items):
-        operations: list[dict[str, Any]] = []
+        operations: list[Operation] = []
         size = 0
         for key, value, weight in items[written : written + max_keys]:
             if operations and size + weight > max_bytes:
                 break
-            operations.append({"op": "put", "key": key, "value": value})
+            operations.append(Operation("put", key, value))
             size += weight
         try:
-            response = await session.call("registry", "txn", then=operations)
+            response = await session.registry().txn(then=tuple(operations))
         except CoveyError as error:
             if isinstance(error, TooLarge) and len(operations) > 1:  # etcd has lower limits, which its operator sets.
                 max_keys = len(operations) // 2
@@ -236,7 +239,7 @@ async def _write_all(session: Session, changes: dict[str, Any], data: dict[str, 
             raise
         written += len(operations)
         data["transactions"] += 1
-        data["revision"] = response["revision"]
+        data["revision"] = response.revision
         if written < len(changes) and sys.stderr.isatty():
             print_note(f"… {written} of {len(changes)}")
 

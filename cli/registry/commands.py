@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,8 +20,20 @@ from ..core.waiting import TRANSIENT_ERRORS
 from ..locks.lock import locks
 from . import bulk, recovery, servers
 from .backups import backups
-from .quota import format_size, quota
-from .servers import servers_table
+from .quota import format_size, quota, usage_of
+from .servers import server_name, servers_table
+
+if TYPE_CHECKING:
+    from ...components.interfaces.registry import (
+        Consistency,
+        DirectLink,
+        GetResult,
+        RegistryEntry,
+        RegistrySummary,
+        WatchEvent,
+        WatchResult,
+        WriteResult,
+    )
 
 LONG_POLL_SECONDS = 20.0
 """Long-poll duration of a watch request."""
@@ -57,74 +70,84 @@ def status() -> int:
     size            estimated memory of the data; see `covey registry quota`
     incarnation     log position: generation, epoch (Raft term) and index
     primary         the Raft leader
-    tolerates       how many more voters can fail (JSON: when all are healthy)
+    tolerates       how many more voters can fail (JSON: tolerates_now)
     direct links    peers the responding server reaches directly or via brokers
     rejected        connections and messages rejected on direct links
 
     Each server is primary, follower, learner (catching up, not voting), damaged or offline. LAG is the number of log
     entries it is behind. The primary supplies this data; without a primary, each server is queried.
     """
-    return run_query(lambda session: session.call("registry", "status"), render_registry_status)
+    return run_query(lambda session: session.registry().status(), render_registry_status)
 
 
-def render_registry_status(data: dict[str, Any]) -> list[Block]:
-    """Render the registry status."""
-    refused = data.get("direct_refused") or {}
-    etcd = data.get("etcd") or {}
-    pairs = [
-        ("engine", data.get("engine")),
-        ("etcd", (etcd and f"{etcd['endpoint']}, keys under {etcd['prefix']}") or None),
-        ("phase", data.get("phase")),
-        ("writable", data.get("writable")),
-        ("closed because", data.get("closed_because") or None),
-        ("revision", data.get("revision")),
-        ("size", format_size(data)),
-        ("incarnation", ".".join(str(part) for part in data.get("incarnation") or ())),
-        ("primary", data.get("primary") or None),
-        ("tolerates", _format_tolerance(data) if "tolerates" in data and not etcd.get("problem") else None),
-        ("direct links", _format_direct_links(data.get("direct") or ())),
-        ("rejected", ", ".join(f"{name} {count}" for name, count in refused.items()) or None),
+def render_registry_status(summary: RegistrySummary) -> list[Block]:
+    """Render the registry status, or its part of the cluster status."""
+    from msgspec import convert
+
+    from ...components.interfaces import registry
+    from ...components.interfaces.registry import RegistryStatus
+
+    if isinstance(summary, dict):
+        summary = convert(summary, registry.RegistrySummary)
+    full = summary if isinstance(summary, RegistryStatus) else None
+    names = {server.number: server_name(server) for server in summary.servers}
+    etcd = summary.etcd or None
+    problem = etcd and etcd.problem
+    pairs: list[tuple[str, object]] = [
+        ("engine", (full and full.engine) or None),
+        ("etcd", etcd and f"{etcd.endpoint}, keys under {etcd.prefix}"),
+        ("phase", summary.phase),
+        ("writable", summary.writable),
+        ("closed because", summary.closed_because or None),
+        ("revision", summary.revision),
+        ("size", format_size(usage_of(summary))),
+        ("incarnation", ".".join(map(str, summary.incarnation or ()))),
+        ("primary", names.get(summary.primary, summary.primary) if summary.primary else None),
+        ("tolerates", None if problem else _format_tolerance(summary)),
     ]
+    if full:
+        refusals = ", ".join(f"{reason} {count}" for reason, count in (full.direct_refused or {}).items())
+        pairs += [("direct links", _format_direct_links(full.direct or (), names)), ("rejected", refusals or None)]
     blocks: list[Block] = [Fields([(name, value) for name, value in pairs if value is not None])]
-    blocks += ["", servers_table(data.get("servers", []))]
-    for server in data.get("servers", []):
-        if "disk_full" in server:
-            blocks.append(
-                f"disk full: node {server['number']} cannot write until space is freed: {server['disk_full']}"
-            )
-        if server.get("outdated"):
-            blocks.append(f"outdated: node {server['number']} receives no data until it runs a release with leases")
-    if problem := etcd.get("problem"):
-        blocks.append(f"etcd: {problem['hint']}")
-    for damage in data.get("damaged") or []:
-        offset = "" if damage.get("position") is None else f" at byte {damage['position']}"
-        blocks.append(f"damaged: {damage.get('path')}{offset}: {damage.get('reason')}")
+    blocks += ["", servers_table(summary.servers)]
+    for server in summary.servers:
+        name = names[server.number]
+        if server.disk_full:
+            blocks.append(f"disk full: node {name} cannot write until space is freed: {server.disk_full}")
+        if server.outdated:
+            blocks.append(f"outdated: node {name} receives no data until it runs a release with leases")
+    if problem:
+        blocks.append(f"etcd: {problem.hint}")
+    for damage in full.damaged if full else ():
+        offset = "" if damage.position is None else f" at byte {damage.position}"
+        blocks.append(f"damaged: {damage.path}{offset}: {damage.reason}")
     return blocks
 
 
-def _format_direct_links(links: Sequence[dict[str, Any]]) -> str | None:
+def _format_direct_links(links: Sequence[DirectLink], names: Mapping[int, str]) -> str | None:
     """List the peers reached directly and those reached through brokers."""
     peers: dict[bool, list[str]] = {True: [], False: []}
     for link in links:
-        peers[bool(link["up"])].append(str(link["number"]))
+        peers[link.up].append(names.get(link.number, str(link.number)))
     parts = [f"to {', '.join(peers[True])}"] if peers[True] else []
     parts += [f"via brokers to {', '.join(peers[False])}"] if peers[False] else []
     return "; ".join(parts) or None
 
 
-def _format_tolerance(data: dict[str, Any]) -> str:
-    """Describe the remaining fault tolerance. Corrupt replicas and full disks count as failures."""
-    voters = [server for server in data["servers"] if server.get("voter", True)]
-    states = [server["state"] for server in voters]
-    full = sum("disk_full" in server and server["state"] in ("primary", "follower") for server in voters)
-    lost = {"offline": states.count("offline"), "damaged": states.count("damaged"), "with a full disk": full}
-    spare = data["tolerates"] - sum(lost.values())
-    failures = " and ".join(f"{count} {state}" for state, count in lost.items() if count)
+def _format_tolerance(summary: RegistrySummary) -> str | None:
+    """Describe the remaining fault tolerance and the failures so far, or return None if it is unknown."""
+    from ...components.interfaces.registry import count_failed_voters, failures_tolerated_now
+
+    spare = failures_tolerated_now(summary)
+    if spare is None:
+        return None
+    tolerates, failed = summary.tolerates or 0, count_failed_voters(summary)
+    failures = " and ".join(f"{count} {kind}" for kind, count in failed.items() if count)
     further, detail = ("more ", f" ({failures})") if failures else ("", "")
-    if lost["damaged"] > data["tolerates"]:
+    if failed["damaged"] > tolerates:
         return f"too many servers have failed{detail}; run `covey doctor`"
-    if spare < 0:
-        return f"too many servers have failed{detail}; {-spare} must recover"
+    if (excess := sum(failed.values()) - tolerates) > 0:
+        return f"too many servers have failed{detail}; {excess} must recover"
     if spare == 0:
         return f"no {further}server failures{detail}"
     return f"{spare} {further}server failure{'s' if spare > 1 else ''}{detail}"
@@ -134,36 +157,36 @@ def _format_tolerance(data: dict[str, Any]) -> str:
 @click.argument("key")
 @_consistency_option
 @click.option("--raw", is_flag=True, help="Do not add a final line break.")
-def get(key: str, consistency: str, raw: bool) -> int:
+def get(key: str, consistency: Consistency, raw: bool) -> int:
     """Print the value of a key.
 
     Strings are printed as text, other values as JSON. Control characters are escaped only on a terminal. -o json adds
     the registry revision, the read consistency and the key's mod_revision (for use with `put --if-revision`).
     """
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> GetResult:
         try:
-            data = await session.call("registry", "get", key=key, consistency=consistency)
+            data = await session.registry().get(key=key, consistency=consistency)
         except KeyNotFound as error:
             raise KeyNotFound(error.message, await _missing_key_hint(session, key, consistency)) from None
-        if data["consistency"] == "stale":
+        if data.consistency == "stale":
             session.warnings.append("stale read: the value may be out of date")
         return data
 
-    def render(data: dict[str, Any]) -> Iterator[Block]:
-        value = value_text(data["value"])
+    def render(data: GetResult) -> Iterator[Block]:
+        value = value_text(data.value)
         write_exactly(value if raw or value.endswith("\n") else value + "\n")
         yield from ()  # As a generator, this does not run with -o json.
 
     return run_query(request, render)
 
 
-async def _missing_key_hint(session: Session, key: str, consistency: str) -> str:
+async def _missing_key_hint(session: Session, key: str, consistency: Consistency) -> str:
     """Return a hint for a missing key: a similar key, or a prefix to list."""
     parent = key[: key.rindex("/") + 1]
-    listing = await session.call("registry", "ls", prefix=parent, limit=1000, consistency=consistency)
-    similar = closest_match(key, [item["key"] for item in listing["items"]])
-    prefix = parent if listing["items"] else "/"
+    listing = await session.registry().ls(prefix=parent, limit=1000, consistency=consistency)
+    similar = closest_match(key, [item.key for item in listing.items])
+    prefix = parent if listing.items else "/"
     return f"did you mean {similar}?" if similar else f"`covey registry ls {prefix}` lists the keys"
 
 
@@ -175,32 +198,36 @@ def value_text(value: Any) -> str:
 @command.subcommand("ls", examples=["covey registry ls /app/", "covey registry ls /nodes/ -o json"])
 @click.argument("prefix", default="/")
 @_consistency_option
-def ls(prefix: str, consistency: str) -> int:
+def ls(prefix: str, consistency: Consistency) -> int:
     """List the keys under PREFIX with their values.
 
     All keys are read at one revision. PREFIX defaults to /.
     """
+    entries: list[RegistryEntry] = []
 
-    async def request(session: Session) -> Any:
-        data = await session.call("registry", "ls", prefix=prefix, consistency=consistency)
-        if data["consistency"] == "stale":
+    async def request(session: Session) -> object:
+        from msgspec import to_builtins
+
+        data = await session.registry().ls(prefix=prefix, consistency=consistency)
+        if data.consistency == "stale":
             session.warnings.append("stale read: the values may be out of date")
-        return data["items"]
+        entries[:] = data.items
+        return to_builtins(entries)  # This omits `lease` where it is None.
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
+    def render(_: object) -> list[Block]:
         max_length = 100 if sys.stdout.isatty() else sys.maxsize
-        rows = [(item["key"], item["mod_revision"], truncate(value_text(item["value"]), max_length)) for item in data]
+        rows = [(item.key, item.mod_revision, truncate(value_text(item.value), max_length)) for item in entries]
         return [Table(("key", "revision", "value"), rows, f"no keys under {prefix}", cut=True)]
 
     return run_query(request, render)
 
 
-def _render_write(data: dict[str, Any]) -> list[Block]:
-    return [f"revision {data['revision']}" if data["succeeded"] else f"not written (revision {data['revision']})"]
+def _render_write(data: WriteResult) -> list[Block]:
+    return [f"revision {data.revision}" if data.succeeded else f"not written (revision {data.revision})"]
 
 
-def _write_exit_code(data: dict[str, Any]) -> int:
-    return 0 if data["succeeded"] else 3
+def _write_exit_code(data: WriteResult) -> int:
+    return 0 if data.succeeded else 3
 
 
 @command.subcommand(
@@ -231,9 +258,9 @@ def put(key: str, value: str, as_json: bool, if_revision: int | None, ttl: float
     text = _read_standard_input() if value == "-" else value
     body = _parse_json(text) if as_json else text
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> WriteResult:
         try:
-            return await session.call("registry", "put", key=key, value=body, if_revision=if_revision, **expiry)
+            return await session.registry().put(key=key, value=body, if_revision=if_revision, **expiry)
         except BadArguments as error:
             if expiry and "unknown field" in error.message:  # Release 0.1.0 has no error code for this.
                 raise LeasesUnavailable("this node runs an older release without leases", "upgrade it") from None
@@ -274,11 +301,11 @@ def delete(key: str, if_revision: int | None) -> int:
 
     Returns when the deletion is durable. If --if-revision does not match, deletes nothing and exits with code 3.
     """
-
-    def request(session: Session) -> Any:
-        return session.call("registry", "delete", key=key, if_revision=if_revision)
-
-    return run_query(request, _render_write, code=_write_exit_code)
+    return run_query(
+        lambda session: session.registry().delete(key=key, if_revision=if_revision),
+        _render_write,
+        code=_write_exit_code,
+    )
 
 
 @command.subcommand(
@@ -301,7 +328,7 @@ def watch(prefix: str, start: int | None, count: int | None) -> int:
     async def follow(session: Session) -> int:
         from_revision = start
         if from_revision is None:
-            from_revision = (await session.call("registry", "watch", prefix=prefix, from_revision=0))["to"] + 1
+            from_revision = (await session.registry().watch(prefix=prefix, from_revision=0)).to + 1
         stream.print_status(f"watching {prefix} from revision {from_revision}; press Ctrl-C to stop")
         return await _print_changes(session, stream, prefix, from_revision, count)
 
@@ -313,53 +340,41 @@ async def _print_changes(session: Session, stream: Stream, prefix: str, from_rev
     printed = 0
     while True:
         try:
-            batch = await _poll_with_retries(
-                session, stream, "registry", "watch", prefix=prefix, from_revision=from_revision
-            )
+            batch = await _poll_with_retries(session, stream, prefix, from_revision)
         except Compacted as error:
             resume = int(error.details.get("compacted", 0))
             stream.line({"compacted": resume}, f"error[{error.code}]: {error.message}")
             stream.print_status(f"  hint: {error.hint}")
             return 1
-        for revision, events in _group_by_revision(batch["events"]):
-            stream.line({"revision": revision, "events": events}, _format_revision(revision, events))
+        for revision, group in groupby(batch.events, key=lambda event: event.revision):
+            events = list(group)
+            changes = [{"type": event.type, "key": event.key, "value": event.value} for event in events]
+            stream.line({"revision": revision, "events": changes}, _format_revision(revision, events))
             printed += 1
             if printed == count:
                 return 0
-        from_revision = batch["to"] + 1
+        from_revision = batch.to + 1
 
 
-def _group_by_revision(events: list[dict[str, Any]]) -> list[tuple[int, list[dict[str, Any]]]]:
-    grouped: dict[int, list[dict[str, Any]]] = {}
-    for event in events:
-        entry = {"type": event["type"], "key": event["key"], "value": event.get("value")}
-        grouped.setdefault(event["revision"], []).append(entry)
-    return sorted(grouped.items())
-
-
-def _format_revision(revision: int, events: list[dict[str, Any]]) -> str:
-    parts = [f"{event['type']} {event['key']}" + _format_new_value(event) for event in events]
+def _format_revision(revision: int, events: list[WatchEvent]) -> str:
+    parts = [f"{event.type} {event.key}" + _format_new_value(event) for event in events]
     return f"{revision:>8}  " + "; ".join(parts)
 
 
-def _format_new_value(event: dict[str, Any]) -> str:
-    return f" = {format_cell(value_text(event['value']))}" if event["type"] == "put" else ""
+def _format_new_value(event: WatchEvent) -> str:
+    return f" = {format_cell(value_text(event.value))}" if event.type == "put" else ""
 
 
-async def _poll_with_retries(session: Session, stream: Stream, service: str, verb: str, **arguments: Any) -> Any:
-    """Long-poll, retrying transient errors for up to the command's timeout.
-
-    The cursor in `arguments` makes retries safe.
-    """
+async def _poll_with_retries(session: Session, stream: Stream, prefix: str, from_revision: int) -> WatchResult:
+    """Long-poll, retrying transient errors for up to the command's timeout."""
     import asyncio
 
     loop = asyncio.get_running_loop()
     lost_at = 0.0
     while True:
         try:
-            return await session.call_with_timeout(
-                service, verb, LONG_POLL_SECONDS + 10, wait=LONG_POLL_SECONDS, **arguments
-            )
+            registry = session.registry(timeout=LONG_POLL_SECONDS + 10)
+            return await registry.watch(prefix=prefix, from_revision=from_revision, wait=LONG_POLL_SECONDS)
         except TRANSIENT_ERRORS as error:
             if lost_at == 0.0:
                 lost_at = loop.time()

@@ -14,10 +14,11 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypedDict, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from ...components.interfaces import registry
 from ...components.registry.keys import USER_PREFIX, check_key, pack_value
 from ...config.loading.findings import printable, render_findings
 from ...config.loading.loader import Check, Problem, read_bytes
@@ -87,14 +88,22 @@ class Export(_Model):
 M = TypeVar("M", bound=BaseModel)
 
 
-def read_transaction(file: str) -> dict[str, Any]:
-    """Return the arguments of `registry.txn` from a file (`-`: standard input); raises InvalidFile."""
+class TransactionArguments(TypedDict):
+    """The arguments of `registry.txn`."""
+
+    compare: tuple[registry.Comparison, ...]
+    then: tuple[registry.Operation, ...]
+    otherwise: tuple[registry.Operation, ...]
+
+
+def read_transaction(file: str) -> TransactionArguments:
+    """Read a transaction from a file (`-`: standard input); raises InvalidFile."""
     transaction = _parse(*_read_input(file), Transaction, _check_transaction)
-    return {
-        "compare": [item.model_dump() for item in transaction.compare],
-        "then": [item.model_dump() for item in transaction.then],
-        "otherwise": [item.model_dump() for item in transaction.otherwise],
-    }
+    return TransactionArguments(
+        compare=tuple(registry.Comparison(item.key, item.mod_revision) for item in transaction.compare),
+        then=tuple(registry.Operation(item.op, item.key, item.value) for item in transaction.then),
+        otherwise=tuple(registry.Operation(item.op, item.key, item.value) for item in transaction.otherwise),
+    )
 
 
 def read_export(file: str) -> dict[str, Any]:

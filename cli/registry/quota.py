@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
@@ -11,6 +11,16 @@ from ...errors import UsageError
 from ..core.command_types import standalone_command
 from ..core.output import Block
 from ..core.session import Session, run_query
+
+if TYPE_CHECKING:
+    from ...components.interfaces.registry import RegistrySummary
+
+
+class Usage(TypedDict):
+    """The registry's size and quota, each None if it is unknown."""
+
+    size_bytes: int | None
+    quota_bytes: int | None
 
 
 @standalone_command("quota", examples=["covey registry quota", "covey registry quota 2GiB"])
@@ -24,19 +34,18 @@ def quota(size: str | None) -> int:
     """
     quota_bytes = None if size is None else _parse_size(size)
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> Usage:
         if quota_bytes is not None:
-            await session.call("dcm", "registry_quota", quota_bytes=quota_bytes)
-        status = await session.call("registry", "status")
-        data = {name: status.get(name) for name in ("size_bytes", "quota_bytes")}
-        if quota_bytes is not None and data["quota_bytes"] is None:
+            await session.dcm().registry_quota(quota_bytes=quota_bytes)
+        usage = usage_of(await session.registry().status())
+        if quota_bytes is not None and usage["quota_bytes"] is None:
             session.warnings.append("the quota is stored, and applies once the primary registry server is upgraded")
-        if data["size_bytes"] and data["quota_bytes"] and data["size_bytes"] >= data["quota_bytes"]:
+        if usage["size_bytes"] and usage["quota_bytes"] and usage["size_bytes"] >= usage["quota_bytes"]:
             session.warnings.append("the registry is full: writes that add data fail")
-        return data
+        return usage
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        return [format_size(data) or "the size is unknown; see `covey registry status`"]
+    def render(usage: Usage) -> list[Block]:
+        return [format_size(usage) or "the size is unknown; see `covey registry status`"]
 
     return run_query(request, render)
 
@@ -50,9 +59,15 @@ def _parse_size(text: str) -> int:
     return int(size)
 
 
-def format_size(status: dict[str, Any]) -> str | None:
-    """Describe the size and the quota in a registry status, or return None if the size is unknown."""
-    size, limit = status.get("size_bytes"), status.get("quota_bytes")
+def usage_of(status: RegistrySummary) -> Usage:
+    """Return the size and the quota in a registry status. An older node reports neither."""
+    size = status.size_bytes if isinstance(status.size_bytes, int) else None
+    return Usage(size_bytes=size, quota_bytes=status.quota_bytes or None)
+
+
+def format_size(usage: Usage) -> str | None:
+    """Describe the size and the quota, or return None if the size is unknown."""
+    size, limit = usage["size_bytes"], usage["quota_bytes"]
     if size is None:
         return None
     if not limit:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -32,6 +32,9 @@ from ..core.session import Session, command_schema, print_local_result, run_in_s
 from ..core.waiting import TRANSIENT_ERRORS, confirm, yes_option
 from .backups import read_newest
 from .bulk import TRANSFER_TIMEOUT_SECONDS
+
+if TYPE_CHECKING:
+    from ...components.interfaces.registry import BackupTransfer, Consistency, RollbackResult
 
 ELECTION_WAIT_SECONDS = 5.0
 """Seconds to wait for a primary: an election takes two."""
@@ -74,7 +77,7 @@ number_option = click.option(
     show_default=True,
     help="linear: has every acknowledged write. stale: copies one replica and works without a quorum.",
 )
-def backup(file: str, check: bool, consistency: Literal["linear", "stale"]) -> int:
+def backup(file: str, check: bool, consistency: Consistency) -> int:
     """Back up the running registry to FILE.
 
     The backup includes every previously acknowledged write and can be taken from any node. FILE is created atomically
@@ -101,7 +104,7 @@ def backup(file: str, check: bool, consistency: Literal["linear", "stale"]) -> i
     return run_query(request, _render_backup, timeout=TRANSFER_TIMEOUT_SECONDS)
 
 
-def _backup_to_standard_output(consistency: Literal["linear", "stale"]) -> int:
+def _backup_to_standard_output(consistency: Consistency) -> int:
     from ...components.registry import administration as files
 
     if sys.stdout.isatty():
@@ -128,33 +131,34 @@ def _read_backup(file: str) -> tuple[Any, int]:
     return files.read_from(io.BytesIO(data), "standard input"), len(data)
 
 
-async def _download_snapshot(session: Session, consistency: str) -> bytes:
+async def _download_snapshot(session: Session, consistency: Consistency) -> bytes:
     """Download a snapshot in chunks."""
-    from ...components.registry.administration import download
+    from ...components.registry.administration import download_backup
 
     transfer = await _begin_backup(session, consistency)
 
     def show_progress(number: int) -> None:
         if sys.stderr.isatty() and number % 16 == 15:
-            print_note(f"… {(number + 1) * 100 // transfer['parts']} %")
+            print_note(f"… {(number + 1) * 100 // transfer.parts} %")
 
-    return await download(partial(session.call, "registry"), transfer, show_progress)
+    return await download_backup(lambda node: session.registry(node=node), transfer, show_progress)
 
 
-async def _begin_backup(session: Session, consistency: str) -> Any:
+async def _begin_backup(session: Session, consistency: Consistency) -> BackupTransfer:
     """Start a backup, waiting for an election or for another backup if necessary."""
     import asyncio
 
     node: int | None = None
-    arguments = {"consistency": consistency} if consistency == "stale" else {}  # An older node lacks the argument.
     deadline = asyncio.get_running_loop().time() + ELECTION_WAIT_SECONDS
     while True:
         try:
-            return await session.call("registry", "backup", node=node, **arguments)
+            registry = session.registry(node=node)
+            # An older node lacks the argument.
+            return await (registry.backup(consistency="stale") if consistency == "stale" else registry.backup())
         except RETRIED_ERRORS as error:
             node = error.details.get("primary") or None
             if asyncio.get_running_loop().time() > deadline:
-                if isinstance(error, NoQuorum) and not arguments:
+                if isinstance(error, NoQuorum) and consistency != "stale":
                     error.hint = "`--consistency stale` copies one replica without a quorum"
                 raise
             if node is None:
@@ -525,10 +529,11 @@ def accept_rollback(yes: bool) -> int:
     one registry server.
     """
     confirm("This gives up every write that was made after the etcd snapshot.", yes)
-    return run_query(
-        lambda session: session.call("registry", "accept_rollback"),
-        lambda data: [f"the registry continues in generation {data['generation']}, from revision {data['revision']}"],
-    )
+
+    def render(result: RollbackResult) -> list[Block]:
+        return [f"the registry continues in generation {result.generation}, from revision {result.revision}"]
+
+    return run_query(lambda session: session.registry().accept_rollback(), render)
 
 
 COMMANDS = [backup, restore, adopt, force, accept_rollback]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -12,28 +13,43 @@ from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..core.waiting import ignored_wait_option, poll_until, should_wait, wait_option
 
+if TYPE_CHECKING:
+    from ...components.interfaces.dcm import DcmMethods
+    from ...components.interfaces.registry import ServerStatus
+
 TIMEOUT_SECONDS = 60.0
 """Default timeout in seconds, which allows a new server to catch up."""
 
 
-def servers_table(servers: list[dict[str, Any]]) -> Table:
+class Goal(NamedTuple):
+    """A state of a server to wait for. `text` completes "waiting for the server to"."""
+
+    text: str
+    is_reached: Callable[[ServerStatus], bool]
+
+
+VOTING = Goal("vote", lambda server: server.state in ("primary", "follower"))
+STOPPED = Goal("be offline", lambda server: server.state == "offline" and server.incarnation is None)
+"""While a server is stopping, it is offline but still reports a log position."""
+
+
+def server_name(server: ServerStatus) -> str:
+    """Return a server's node name, or its number if an older node has reported it."""
+    return server.name or str(server.number)
+
+
+def servers_table(servers: list[ServerStatus]) -> Table:
     """Render each server's state, log position and lag."""
     rows = [
-        (
-            server["number"],
-            _format_state(server),
-            ".".join(map(str, server.get("incarnation") or ())),
-            server.get("lag"),
-        )
+        (server_name(server), _format_state(server), ".".join(map(str, server.incarnation or ())), server.lag)
         for server in servers
     ]
     return Table(("server", "state", "incarnation", "lag"), rows, "no servers known")
 
 
-def _format_state(server: dict[str, Any]) -> str:
+def _format_state(server: ServerStatus) -> str:
     """Return a server's state. Offline learners are marked, since they do not affect the quorum."""
-    offline_learner = server["state"] == "offline" and not server.get("voter", True)
-    return "learner, offline" if offline_learner else str(server["state"])
+    return "learner, offline" if server.state == "offline" and not server.voter else server.state
 
 
 @standalone_command("define-server", examples=["covey registry define-server 2 3", "covey registry define-server n2"])
@@ -47,7 +63,9 @@ def define_server(nodes: tuple[str, ...], wait: bool | None) -> int:
 
     Use 3 or 5 servers. Writes need a majority, so 3 servers tolerate one failure and 2 tolerate none.
     """
-    return _change_servers("registry_define_server", nodes, should_wait(wait), _is_voting, "vote")
+    return _change_servers(
+        nodes, lambda dcm, number: dcm.registry_define_server(number=number), VOTING if should_wait(wait) else None
+    )
 
 
 @standalone_command("undefine-server", examples=["covey registry undefine-server 3"])
@@ -59,7 +77,7 @@ def undefine_server(node: str) -> int:
     N is a node number or name. The node stays in the cluster. A primary transfers leadership first. Fails for the last
     server, or if the registry would lose quorum.
     """
-    return _change_servers("registry_undefine_server", (node,), False, None, "be gone")
+    return _change_servers((node,), lambda dcm, number: dcm.registry_undefine_server(number=number), None)
 
 
 @standalone_command("online", examples=["covey registry online 3 --wait"])
@@ -70,7 +88,9 @@ def online(node: str, wait: bool | None) -> int:
 
     N is a node number or name. --wait returns when the server has caught up and is voting.
     """
-    return _change_servers("registry_online", (node,), should_wait(wait), _is_voting, "vote")
+    return _change_servers(
+        (node,), lambda dcm, number: dcm.registry_online(number=number), VOTING if should_wait(wait) else None
+    )
 
 
 @standalone_command("offline", examples=["covey registry offline 3"])
@@ -84,48 +104,48 @@ def offline(node: str, force: bool, wait: bool | None) -> int:
     --force, fails if the registry would lose quorum: that blocks all writes, including the one that brings the server
     back online.
     """
-    arguments = {"forced": True} if force else {}
-    return _change_servers("registry_offline", (node,), should_wait(wait), _has_stopped, "be offline", **arguments)
+    forced = {"forced": True} if force else {}
+    return _change_servers(
+        (node,),
+        lambda dcm, number: dcm.registry_offline(number=number, **forced),
+        STOPPED if should_wait(wait) else None,
+    )
 
 
-def _is_voting(server: dict[str, Any]) -> bool:
-    return server["state"] in ("primary", "follower")
+def _change_servers(
+    nodes: tuple[str, ...], change: Callable[[DcmMethods, int], Awaitable[object]], goal: Goal | None
+) -> int:
+    """Change one server after another, and wait for each to reach `goal` if there is one."""
 
+    async def request(session: Session) -> dict[str, list[ServerStatus]]:
+        numbers = [await node_number(session, node) for node in nodes]
+        for node, number in zip(nodes, numbers, strict=True):
+            await change(session.dcm(), number)
+            if goal:
+                await _wait_for_server(session, node, number, goal)
+        return {"servers": (await session.registry().status()).servers}
 
-def _has_stopped(server: dict[str, Any]) -> bool:
-    """Return whether a server has stopped; while stopping, it is offline but still reports a log position."""
-    return server["state"] == "offline" and server["incarnation"] is None
-
-
-def _change_servers(method: str, nodes: tuple[str, ...], wait: bool, is_done: Any, goal: str, **arguments: Any) -> int:
-    async def request(session: Session) -> Any:
-        for number in [await node_number(session, node) for node in nodes]:
-            await session.call("dcm", method, number=number, **arguments)
-            if wait:
-                await _wait_for_server(session, number, is_done, goal)
-        return {"servers": (await session.call("registry", "status"))["servers"]}
-
-    def render(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, list[ServerStatus]]) -> list[Block]:
         return [servers_table(data["servers"])]
 
     return run_query(request, render, timeout=TIMEOUT_SECONDS)
 
 
-async def _wait_for_server(session: Session, number: int, is_done: Any, goal: str) -> None:
-    def row(data: dict[str, Any]) -> dict[str, Any]:
-        return next((server for server in data["servers"] if server["number"] == number), {"state": "not listed"})
+async def _wait_for_server(session: Session, node: str, number: int, goal: Goal) -> None:
+    async def fetch() -> ServerStatus | None:
+        servers = (await session.registry().status()).servers
+        return next((server for server in servers if server.number == number), None)
 
-    def describe(data: dict[str, Any]) -> str:
-        lag = row(data).get("lag")
-        return f"registry server {number}: {row(data)['state']}" + (f", {lag} entries behind" if lag else "")
+    def describe(server: ServerStatus | None) -> str:
+        if server is None:
+            return f"registry server {node}: not listed"
+        lag = f", {server.lag} entries behind" if server.lag else ""
+        return f"registry server {server_name(server)}: {server.state}{lag}"
 
-    await poll_until(
-        session,
-        lambda: session.call("registry", "status"),
-        describe,
-        lambda data: bool(is_done(row(data))),
-        f"registry server {number} to {goal}",
-    )
+    def is_done(server: ServerStatus | None) -> bool:
+        return server is not None and goal.is_reached(server)
+
+    await poll_until(session, fetch, describe, is_done, f"registry server {node} to {goal.text}")
 
 
 COMMANDS = (define_server, undefine_server, online, offline)

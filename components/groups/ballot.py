@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any, Literal
 
+from ..interfaces.groups import Vote
 from .decision_builder import Draft, QueuedProposal, change_events
 from .messages import (
     Cast,
@@ -22,7 +23,6 @@ from .messages import (
     Settled,
     Tally,
     ViewId,
-    Vote,
     VoteOrigin,
     VoteRules,
     display_name,

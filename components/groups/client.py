@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Any
 
 import msgspec
+from msgspec import UNSET
 
 from ...bus.rpc.client import Client
 from ...errors import (
@@ -28,6 +29,7 @@ from ...errors import (
     ServiceDied,
     Timeout,
 )
+from ..interfaces.groups import Cursor, Default, GroupMember, PollResult, Vote, VoteCall, call_groups
 
 log = logging.getLogger(__name__)
 
@@ -49,15 +51,6 @@ DEPARTURE_KINDS = ("left", "failed", "expelled")
 
 LEAVE_TIMEOUT_SECONDS = 5.0
 """Timeout in seconds for a graceful leave. Failing that, the membership ends with the connection."""
-
-
-class GroupMember(msgspec.Struct, frozen=True):
-    """A member: the bus client `member` on `node`. `joined` is the sequence number of its join event."""
-
-    node: int
-    boot_id: str
-    member: str
-    joined: int
 
 
 class GroupEvent(msgspec.Struct, frozen=True):
@@ -115,7 +108,7 @@ class GroupEvents:
         self.frozen = False
         self._bus = bus
         self._since: int | None = None  # The sequence number of the last event received; None before `begin`.
-        self._fast_cursor: tuple[int, int, int] | None = None  # The position in the fast messages, opaque here.
+        self._fast_cursor: Cursor | None = None  # The position in the fast messages, opaque here.
         self._events: deque[GroupEvent] = deque()
         self._missed = 0  # Missed events that have not been reported in a `GroupEvent` yet.
 
@@ -127,15 +120,8 @@ class GroupEvents:
             try:
                 if self._since is None:
                     await self.begin()
-                response = await self._bus.call(
-                    "groups",
-                    "poll",
-                    group=self.name,
-                    since=self._since,
-                    wait=POLL_SECONDS,
-                    frozen=self.frozen,
-                    fast=self._fast_cursor,
-                    timeout=2 * POLL_SECONDS,
+                response = await call_groups(self._bus, timeout=2 * POLL_SECONDS).poll(
+                    group=self.name, since=self._since, wait=POLL_SECONDS, frozen=self.frozen, fast=self._fast_cursor
                 )
             except TRANSIENT_ERRORS as error:
                 log.debug("retrying the poll of group %s: %s", self.name, error)
@@ -151,39 +137,37 @@ class GroupEvents:
     async def begin(self) -> None:
         """Load the group's current state and start watching from there. The group need not exist yet."""
         try:
-            response = await self._bus.call("groups", "show", name=self.name)
+            response = await call_groups(self._bus).show(name=self.name)
         except NotFound:
             # `show` refuses a group without members, but a poll still returns its position.
-            response = await self._bus.call("groups", "poll", group=self.name, wait=0.0)
-            self._since, self._fast_cursor = response["to"], response["fast"]
+            position = await call_groups(self._bus).poll(group=self.name, wait=0.0)
+            self._since, self._fast_cursor = position.to, position.fast
         else:
-            self._since, self._fast_cursor = response["sequence"], response["fast"]
-            self.view, self.state = response["view"], response["state"]
-            self._set_members(response["members"])
+            self._since, self._fast_cursor = response.sequence, response.fast
+            self.view, self.state = response.view, response.state
+            self._set_members(response.members)
 
-    def _queue_events(self, response: dict[str, Any]) -> None:
+    def _queue_events(self, response: PollResult) -> None:
         """Queue the events of a poll response, each with the membership that results from it."""
-        gap = response["missed"]
+        gap = response.missed
         # A response may report a gap but have no event to carry the count, so the count is kept for the next event.
         missed = self._missed = self._missed + gap
-        events = [(raw, _parse_members(raw["who"])) for raw in response["events"]]
         if gap:  # Events were lost, so restart from the current state, which already includes the events below.
-            self._set_members(response["members"])
-            self.view, self.state = response["view"], response["state"]
+            assert response.members is not UNSET and response.view is not UNSET
+            self._set_members(response.members)
+            self.view, self.state = response.view, response.state
         members = self.members
-        self._since, self._fast_cursor = response["to"], response["fast"]
-        self.frozen = response["frozen"]
-        for raw, who in events:
-            if self._update_members(raw["kind"], who):
+        self._since, self._fast_cursor = response.to, response.fast
+        self.frozen = response.frozen
+        for raw in response.events:
+            if self._update_members(raw.kind, raw.who):
                 members = tuple(self._latest_members)
-            event = GroupEvent(
-                raw["kind"], raw["sequence"], raw["view"], who, raw["body"], members, missed, raw["fast"]
-            )
+            event = GroupEvent(raw.kind, raw.sequence, raw.view, raw.who, raw.body, members, missed, raw.fast)
             self._events.append(event)
             missed = self._missed = 0
 
-    def _set_members(self, data: list[dict[str, Any]]) -> None:
-        self.members = _parse_members(data)
+    def _set_members(self, members: tuple[GroupMember, ...]) -> None:
+        self.members = members
         self._latest_members = dict.fromkeys(self.members)
 
     def _update_members(self, kind: str, who: tuple[GroupMember, ...]) -> bool:
@@ -207,23 +191,23 @@ class Group(GroupEvents):
     def __init__(self, bus: Client, name: str, state: Any = b"", voted: Iterable[str] = ()) -> None:
         super().__init__(bus, name)
         self._initial_state = state
-        self._voted = tuple(voted)
+        self._voted: tuple[Any, ...] = tuple(voted)  # The service validates them.
         self._me: GroupMember | None = None
         self._vote_function: VoteFunction | None = None
         self._vote_task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Group:
-        response = await self._bus.call("groups", "join", group=self.name, state=self._initial_state, voted=self._voted)
-        self._me = _parse_member(response["member"])
+        response = await call_groups(self._bus).join(group=self.name, state=self._initial_state, voted=self._voted)
+        self._me = response.member
         # A new join is the last event, or is followed only by the initial state. Otherwise this connection was already
         # a member.
-        newly_joined = response["sequence"] <= self._me.joined + 1
+        newly_joined = response.sequence <= self._me.joined + 1
         # A new member starts just before its own join. An existing one starts at the present, which for fast messages
         # is what a cursor of None means.
-        self._since = self._me.joined - 1 if newly_joined else response["sequence"]
-        self._fast_cursor = response["fast"] if newly_joined else None
-        self.view, self.state = response["view"], response["state"]
-        self._set_members(response["members"])
+        self._since = self._me.joined - 1 if newly_joined else response.sequence
+        self._fast_cursor = response.fast if newly_joined else None
+        self.view, self.state = response.view, response.state
+        self._set_members(response.members)
         return self
 
     async def __aexit__(
@@ -237,7 +221,7 @@ class Group(GroupEvents):
             return
         try:
             # In a task of its own, the call does not inherit the deadline of a handler, which may have passed.
-            await asyncio.create_task(self._bus.call("groups", "leave", group=self.name, timeout=LEAVE_TIMEOUT_SECONDS))
+            await asyncio.create_task(call_groups(self._bus, timeout=LEAVE_TIMEOUT_SECONDS).leave(group=self.name))
         except NotMember:
             pass
         except CoveyError as error:
@@ -268,20 +252,18 @@ class Group(GroupEvents):
 
         Raises NotMember, Frozen, TooLarge, CoordinatorChanged (not delivered) or Timeout (outcome unknown).
         """
-        response = await self._bus.call("groups", "broadcast", group=self.name, body=body, fast=fast)
-        return int(response["sequence"])
+        response = await call_groups(self._bus).broadcast(group=self.name, body=body, fast=fast)
+        return response.sequence
 
     async def set_state(self, value: Any) -> int:
         """Set the group's state value, ordered with its messages, and return the sequence number.
 
         Raises the same errors as `broadcast`, and Rejected if the group votes against the change.
         """
-        response = await self._bus.call(
-            "groups", "set_state", group=self.name, value=value, timeout=VOTE_TIMEOUT_SECONDS
-        )
-        return int(response["sequence"])
+        response = await call_groups(self._bus, timeout=VOTE_TIMEOUT_SECONDS).set_state(group=self.name, value=value)
+        return response.sequence
 
-    async def propose(self, body: Any, *, phases: int = 1, default: str = "reject", deadline: float = 5.0) -> int:
+    async def propose(self, body: Any, *, phases: int = 1, default: Default = "reject", deadline: float = 5.0) -> int:
         """Put `body` to a vote of up to `phases` rounds of `deadline` seconds. Return the sequence number.
 
         One `reject` ends the vote. If all members approve, or the last round ends without a `reject`, they receive a
@@ -290,17 +272,11 @@ class Group(GroupEvents):
         Raises Rejected, with the votes in `error.details["votes"]`, and the same errors as `broadcast`. It is safe to
         propose again after CoordinatorChanged.
         """
-        response = await self._bus.call(
-            "groups",
-            "propose",
-            group=self.name,
-            body=body,
-            phases=phases,
-            default=default,
-            deadline=float(deadline),
-            timeout=phases * deadline + VOTE_TIMEOUT_SECONDS,
+        groups = call_groups(self._bus, timeout=phases * deadline + VOTE_TIMEOUT_SECONDS)
+        response = await groups.propose(
+            group=self.name, body=body, phases=phases, default=default, deadline=float(deadline)
         )
-        return int(response["sequence"])
+        return response.sequence
 
     async def expel(self, member: str | GroupMember, *, reason: str = "") -> int:
         """Expel a member, given as `PARTY`, `PARTY@NODE` or an item of `members`. Return the sequence number.
@@ -308,10 +284,9 @@ class Group(GroupEvents):
         The member receives an `expelled` event with the reason, and its iteration ends. Raises NotFound or Rejected.
         """
         name = member if isinstance(member, str) else f"{member.member}@{member.node}"
-        response = await self._bus.call(
-            "groups", "expel", group=self.name, member=name, reason=reason, timeout=VOTE_TIMEOUT_SECONDS
-        )
-        return int(response["sequence"])
+        groups = call_groups(self._bus, timeout=VOTE_TIMEOUT_SECONDS)
+        response = await groups.expel(group=self.name, member=name, reason=reason)
+        return response.sequence
 
     # --- voting --------------------------------------------------------------------------------------------------
 
@@ -330,16 +305,14 @@ class Group(GroupEvents):
         """Wait for each round of a vote and cast this member's vote, until it is no longer a member."""
         while True:
             try:
-                response = await self._bus.call(
-                    "groups", "await_vote", group=self.name, wait=POLL_SECONDS, timeout=2 * POLL_SECONDS
-                )
-                call = response["vote"]
+                groups = call_groups(self._bus, timeout=2 * POLL_SECONDS)
+                call = (await groups.await_vote(group=self.name, wait=POLL_SECONDS)).vote
                 if call is None:
                     continue
                 vote, reason = await self._run_vote_function(call)
-                # `protocol` is the id of the vote. Naming the round keeps a late vote out of the next one.
-                round_id = {"protocol": call["protocol"], "phase": call["phase"]}
-                await self._bus.call("groups", "vote", group=self.name, **round_id, vote=vote, why=reason)
+                await call_groups(self._bus).vote(
+                    group=self.name, protocol=call.protocol, phase=call.phase, vote=vote, why=reason
+                )
             except NotMember:
                 return
             except Refused as error:  # The round ended before the vote arrived.
@@ -348,19 +321,10 @@ class Group(GroupEvents):
                 log.debug("retrying the vote poll of group %s: %s", self.name, error)
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _run_vote_function(self, call: dict[str, Any]) -> tuple[str | None, str]:
+    async def _run_vote_function(self, call: VoteCall) -> tuple[Vote | None, str]:
         """Return this member's vote and reason. If the vote function fails, the vote is None, the default."""
         assert self._vote_function is not None
-        target = call["target"]
-        proposal = GroupProposal(
-            call["op"],
-            call["body"],
-            _parse_member(call["proposer"]),
-            target and _parse_member(target),
-            call["phase"],
-            call["phases"],
-            call["deadline"],
-        )
+        proposal = GroupProposal(call.op, call.body, call.proposer, call.target, call.phase, call.phases, call.deadline)
         try:
             result = self._vote_function(proposal)
             if inspect.isawaitable(result):
@@ -384,11 +348,3 @@ class Group(GroupEvents):
 def _escape_surrogates(text: str) -> str:
     """Return text that can be encoded as UTF-8. A vote function's reason may contain lone surrogates."""
     return text.encode(errors="backslashreplace").decode()
-
-
-def _parse_members(data: list[dict[str, Any]]) -> tuple[GroupMember, ...]:
-    return msgspec.convert(data, tuple[GroupMember, ...])
-
-
-def _parse_member(data: dict[str, Any]) -> GroupMember:
-    return msgspec.convert(data, GroupMember)

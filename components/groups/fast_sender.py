@@ -6,10 +6,10 @@ Unlike a proposal, a fast message cannot be withdrawn: it may be delivered even 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from ... import errors
 from ...bus.machine import Address, Effect, Reply, Send
+from ..interfaces.groups import GroupPosition
 from .messages import SERVICE, FastMessage, FastSend
 from .settings import Settings
 
@@ -111,8 +111,7 @@ class FastSender:
             # node skipped. Their own sequence numbers are unknown, and they get this one.
             while queue.items and queue.items[0].number <= message.number:
                 item = queue.items.pop(0)
-                result: dict[str, Any] = {"group": group, "view": view, "sequence": sequence}
-                self._effects.append(Reply(item.request, result, item.cause))
+                self._effects.append(Reply(item.request, GroupPosition(group, view, sequence), item.cause))
         self._update_busy(group, queue)
 
     def handle_refused(self, group: str, session: int, number: int) -> None:

@@ -11,12 +11,10 @@ from collections import deque
 from collections.abc import Iterable
 from itertools import islice
 
+from ..interfaces.groups import Cursor
 from .messages import UNNUMBERED, Decision, Event, Fast, FastMessage, FastReport
 from .replica import Group
 from .settings import Settings
-
-Cursor = tuple[int, int, int]
-"""A poller's position in the fast messages: view, count, and the session that served them."""
 
 MESSAGE_BYTES = 100  # The approximate encoded size of a message without its body.
 

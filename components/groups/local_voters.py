@@ -6,14 +6,16 @@ it does, and the default vote applies. If this state is lost, the coordinator as
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ... import errors
 from ...bus.machine import Address, Effect, Reply, Send
+from ..interfaces.groups import AwaitedVote, CountedVote, Vote
 from .ballot import MAX_REASON_CHARS
-from .messages import SERVICE, CallVote, Vote, Votes, display_name
+from .messages import SERVICE, CallVote, Votes
 from .replica import Group, Replica
 from .requests import AwaitVote, CastVote
+from .results import format_call
 from .settings import Settings
 
 CALLS_BEFORE_ABSTENTION = 2  # How many calls for one round may pass before an unregistered member abstains.
@@ -127,28 +129,9 @@ class Voters:
         if target is not None and target.key == (self._node, self._boot_id, client):
             return
         for waiter in self._waiting.pop(key, ()):
-            self._effects.append(Reply(waiter.request, {"vote": self._format_call(current.message)}, waiter.cause))
+            self._effects.append(Reply(waiter.request, AwaitedVote(format_call(current.message)), waiter.cause))
 
-    @staticmethod
-    def _format_call(message: CallVote) -> dict[str, Any]:
-        """Return a call for votes as the `vote` field of the response to `await_vote`.
-
-        `protocol` is the id of the vote: the group version that its decision will have. The member returns it with
-        `phase` when it votes, so that a late vote is not counted in another round.
-        """
-        return {
-            "protocol": message.protocol,
-            "phase": message.phase,
-            "phases": message.rules.phases,
-            "op": display_name(message.op),
-            "proposer": message.proposer,
-            "target": message.target,
-            "body": message.body,
-            "default": message.rules.default,
-            "deadline": message.rules.deadline,
-        }
-
-    def cast(self, request: CastVote) -> dict[str, Any]:
+    def cast(self, request: CastVote) -> CountedVote:
         """Record a client's vote. The first one counts."""
         current = self._rounds.get(request.group)
         if current is None or (current.message.protocol, current.message.phase) != (request.protocol, request.phase):
@@ -156,7 +139,7 @@ class Voters:
             raise errors.Refused(text, "the vote was not counted; wait for the next round")
         vote, reason = current.votes.setdefault(request.client, (request.vote, request.reason[:MAX_REASON_CHARS]))
         self._send_votes(current, {request.client: (vote, reason)})
-        return {"group": request.group, "vote": vote}
+        return CountedVote(request.group, vote)
 
     def client_gone(self, client: str) -> None:
         """Forget a disconnected client."""
@@ -185,4 +168,4 @@ class Voters:
         expired = [key for key, waiters in self._waiting.items() if any(now >= waiter.expires_at for waiter in waiters)]
         for key in sorted(expired):
             for waiter in self._waiting.pop(key):
-                self._effects.append(Reply(waiter.request, {"vote": None}, waiter.cause))
+                self._effects.append(Reply(waiter.request, AwaitedVote(None), waiter.cause))

@@ -17,6 +17,7 @@ from typing import Literal
 import msgspec
 
 from ...bus.machine import Message
+from ..interfaces.groups import Default, Op, Vote
 
 SERVICE = "groups"
 ENTRY_KIND = "group"  # The kind of the registry log entries. Each group's name is its slot.
@@ -27,10 +28,7 @@ UNNUMBERED = 0  # The announcement number of a `Fast`, or the number of a `Propo
 ViewId = tuple[int, int]
 MemberKey = tuple[int, str, str]  # Node number, boot id and client name.
 FastReport = dict[str, tuple[tuple[int, int], ...]]  # Per group, pairs of a view and its number of known fast messages.
-Op = Literal["join", "leave", "failed", "expel", "message", "state", "propose", "void"]
 Kind = Literal["joined", "left", "failed", "expelled", "message", "state", "decided", "rejected", "frozen", "thawed"]
-Vote = Literal["approve", "reject", "continue"]
-Default = Literal["approve", "reject"]
 VoteOrigin = Literal["voted", "abstained", "silent", "gone"]
 Outcome = Literal["decided", "rejected", "withdrawn"]
 

@@ -5,14 +5,18 @@ Events are stored in the replica, so a poller can resume from any sequence numbe
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+import msgspec
 
 from ... import errors
 from ...bus.machine import Effect, Reply
-from .fast_streams import Cursor, Streams
+from ..interfaces.groups import Cursor, PollResult
+from .fast_streams import Streams
 from .messages import Event
 from .replica import Replica
 from .requests import Poll
+from .results import format_event, format_members, format_value
 from .settings import Settings
 
 MAX_EVENTS_PER_POLL = 500  # The client polls again at once for the rest.
@@ -124,18 +128,10 @@ class Pollers:
         to = sequences[-1] if sequences else waiter.since + evicted
         if changed:
             events.append(Event("frozen" if self._frozen else "thawed", to, group.view))
-        result: dict[str, Any] = {
-            "group": group.name,
-            "from": waiter.since + 1,
-            "to": to,
-            "fast": fast,
-            "missed": missed,
-            "events": events,
-            "frozen": self._frozen,
-        }
+        polled = [format_event(event) for event in events]
+        result = PollResult(group.name, waiter.since + 1, to, fast, missed, polled, self._frozen)
         if missed:  # The client can no longer derive the group's state from the events.
-            result["members"] = list(group.members.values())
-            result["view"] = group.view
-            result["state"] = group.state
+            members = format_members(group.members.values())
+            result = msgspec.structs.replace(result, members=members, view=group.view, state=format_value(group.state))
         self._effects.append(Reply(waiter.request, result, waiter.cause))
         return True

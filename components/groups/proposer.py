@@ -14,10 +14,12 @@ import msgspec
 
 from ... import errors
 from ...bus.machine import Address, Effect, Reply, Send
+from ..interfaces.groups import GroupPosition, JoinResult, Op
 from .decision_builder import vote_rules_for
 from .fast_streams import Streams
-from .messages import SERVICE, UNNUMBERED, Decision, Frontier, Op, Proposal, Propose, Tally
+from .messages import SERVICE, UNNUMBERED, Decision, Frontier, Proposal, Propose, Tally
 from .replica import Group, Replica
+from .results import format_member, format_members, format_value, format_votes
 from .settings import Settings
 
 MAX_REJECTIONS_SHOWN = 3  # An error's text names this many rejecting members. Its details have all votes.
@@ -252,26 +254,26 @@ class Proposer:
 
     def build_response(
         self, group: Group, op: Op, client: str, number: int = 0, decision: Decision | None = None
-    ) -> dict[str, Any]:
+    ) -> GroupPosition:
         """Return the response for a settled proposal."""
         if op == "join":
             member = group.members[(self._node, self.boot_id, client)]
-            return {
-                "group": group.name,
-                "view": group.view,
-                "sequence": group.sequence,
-                "joined": member.joined,
-                "member": member,
-                "members": list(group.members.values()),
-                "state": group.state,
-                "fast": self._streams.cursor(group, member.joined),
-            }
+            return JoinResult(
+                group.name,
+                group.view,
+                group.sequence,
+                joined=member.joined,
+                member=format_member(member),
+                members=format_members(group.members.values()),
+                state=format_value(group.state),
+                fast=self._streams.cursor(group, member.joined),
+            )
         sequence = group.sequence
         # Report the sequence number of the proposal's own event. Membership events carry no proposal number.
         for event in decision.events if decision else ():
             if event.number == number > 0 and event.who[0].node == self._node:
                 sequence = event.sequence
-        return {"group": group.name, "view": group.view, "sequence": sequence}
+        return GroupPosition(group.name, group.view, sequence)
 
     # --- timers ----------------------------------------------------------------------------------------------------
 
@@ -340,20 +342,5 @@ def rejection_error(group: str, tally: Tally) -> errors.Rejected:
     if len(against) > MAX_REJECTIONS_SHOWN:
         summary += f" and {len(against) - MAX_REJECTIONS_SHOWN} more"
     text = f"group {group} rejected the proposal in round {len(tally.rounds)} of {tally.rules.phases}: {summary}"
-    return errors.Rejected(text, f"`covey group transcript {group}` shows every vote", votes=format_votes(tally))
-
-
-def format_votes(tally: Tally) -> list[dict[str, Any]]:
-    """Return the votes of all rounds as plain data: `{phase, node, member, vote, why, how}`."""
-    return [
-        {
-            "phase": phase,
-            "node": cast.node,
-            "member": cast.client,
-            "vote": cast.vote,
-            "why": cast.reason,
-            "how": cast.origin,
-        }
-        for phase, casts in enumerate(tally.rounds, 1)
-        for cast in casts
-    ]
+    votes = msgspec.to_builtins(format_votes(tally))
+    return errors.Rejected(text, f"`covey group transcript {group}` shows every vote", votes=votes)

@@ -11,7 +11,8 @@ from collections.abc import Iterable
 from itertools import islice, takewhile
 from typing import Literal
 
-from .messages import Decision, Event, Frontier, GroupState, Member, MemberKey, Op, Settled, Snapshot, Tally
+from ..interfaces.groups import Op
+from .messages import Decision, Event, Frontier, GroupState, Member, MemberKey, Settled, Snapshot, Tally
 from .settings import Settings
 
 MEMBER_BYTES = 100  # The approximate encoded size of a member, or of any other part of a message except a body.

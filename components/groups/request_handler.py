@@ -6,12 +6,13 @@ from typing import Any
 
 from ... import errors
 from ...bus.machine import Asked, Effect, Reply
+from ..interfaces.groups import GroupDetails, GroupSummary
 from .fast_sender import FastSender
 from .fast_streams import Streams
 from .local_voters import Voters
-from .messages import UNNUMBERED, Member, Proposal, Tally, VoteRules, display_name
+from .messages import UNNUMBERED, Member, Proposal, VoteRules
 from .pollers import Pollers
-from .proposer import Proposer, format_votes
+from .proposer import Proposer
 from .replica import Group, Replica
 from .requests import (
     AwaitVote,
@@ -28,6 +29,7 @@ from .requests import (
     Transcript,
     WriteRequest,
 )
+from .results import format_members, format_tally, format_value
 from .settings import NAME, SYSTEM_PREFIX, Settings
 
 VOTABLE_OPERATIONS = ("join", "expel", "state")
@@ -124,50 +126,29 @@ class RequestHandler:
             raise errors.NotFound(f"group {name} not found", "list the groups with `covey group ls`")
         return group
 
-    def _show(self, name: str) -> dict[str, Any]:
+    def _show(self, name: str) -> GroupDetails:
         group = self._existing_group(name)
-        return {
-            "name": name,
-            "view": group.view,
-            "sequence": group.sequence,
-            "members": list(group.members.values()),
-            "state": group.state,
-            "voted": list(group.voted),  # The operations that need a vote.
-            "fast": self._streams.cursor(group),  # The position in the stream of fast messages.
-            "phase": self.phase(name),
-        }
+        return GroupDetails(
+            name,
+            group.view,
+            group.sequence,
+            members=format_members(group.members.values()),
+            state=format_value(group.state),
+            voted=list(group.voted),
+            fast=self._streams.cursor(group),
+            phase=self.phase(name),
+        )
 
     def phase(self, name: str) -> str:
         """Return a group's display state: `idle`, `frozen` or the progress of its vote."""
         return "frozen" if self.frozen else self._voters.phase(name) or "idle"
 
-    def _list(self) -> list[dict[str, Any]]:
+    def _list(self) -> list[GroupSummary]:
         return [
-            {
-                "name": name,
-                "view": group.view,
-                "members": len(group.members),
-                "sequence": group.sequence,
-                "phase": self.phase(name),
-            }
+            GroupSummary(name, group.view, len(group.members), group.sequence, self.phase(name))
             for name, group in sorted(self._replica.groups.items())
             if group.members
         ]
-
-
-def format_tally(tally: Tally) -> dict[str, Any]:
-    """Return a transcript entry, with members and body not yet converted."""
-    return {
-        "protocol": tally.protocol,
-        "op": display_name(tally.op),
-        "proposer": tally.proposer,
-        "target": tally.target,
-        "body": tally.body,
-        "phases": tally.rules.phases,
-        "default": tally.rules.default,
-        "outcome": tally.outcome,
-        "votes": format_votes(tally),
-    }
 
 
 def validate_write(request: WriteRequest, exists: bool, group_count: int, settings: Settings) -> None:

@@ -2,12 +2,32 @@
 
 from __future__ import annotations
 
+from typing import Generic, TypeVar
+
 import msgspec
 
-from .messages import Op, Vote, VoteRules
+from ..interfaces.groups import (
+    AwaitedVote,
+    CountedVote,
+    GroupDetails,
+    GroupPosition,
+    GroupSummary,
+    JoinResult,
+    Op,
+    PollResult,
+    Vote,
+    VoteTranscript,
+)
+from .messages import VoteRules
+
+Result = TypeVar("Result")
 
 
-class JoinGroup(msgspec.Struct, frozen=True):
+class GroupRequest(msgspec.Struct, Generic[Result], frozen=True):
+    """A request that yields a `Result`."""
+
+
+class JoinGroup(GroupRequest[JoinResult], frozen=True):
     """Add `client` to the group; idempotent. The first member sets `state` and the `voted` operations."""
 
     group: str
@@ -17,14 +37,14 @@ class JoinGroup(msgspec.Struct, frozen=True):
     voted: tuple[Op, ...] = ()
 
 
-class LeaveGroup(msgspec.Struct, frozen=True):
+class LeaveGroup(GroupRequest[GroupPosition], frozen=True):
     """End the membership of `client`."""
 
     group: str
     client: str
 
 
-class Broadcast(msgspec.Struct, frozen=True):
+class Broadcast(GroupRequest[GroupPosition], frozen=True):
     """Send `body` to all members, durably and in total order. With `fast`, bypass the log."""
 
     group: str
@@ -34,7 +54,7 @@ class Broadcast(msgspec.Struct, frozen=True):
     fast: bool = False
 
 
-class SetState(msgspec.Struct, frozen=True):
+class SetState(GroupRequest[GroupPosition], frozen=True):
     """Change the group's state value."""
 
     group: str
@@ -43,7 +63,7 @@ class SetState(msgspec.Struct, frozen=True):
     outside: bool = False
 
 
-class ProposeVote(msgspec.Struct, frozen=True):
+class ProposeVote(GroupRequest[GroupPosition], frozen=True):
     """Put `body` to the vote of all members."""
 
     group: str
@@ -53,7 +73,7 @@ class ProposeVote(msgspec.Struct, frozen=True):
     outside: bool = False
 
 
-class Expel(msgspec.Struct, frozen=True):
+class Expel(GroupRequest[GroupPosition], frozen=True):
     """Expel `target`, given as `CLIENT` or `CLIENT@NODE`."""
 
     group: str
@@ -63,7 +83,7 @@ class Expel(msgspec.Struct, frozen=True):
     outside: bool = False
 
 
-class AwaitVote(msgspec.Struct, frozen=True):
+class AwaitVote(GroupRequest[AwaitedVote], frozen=True):
     """Wait up to `wait` seconds for a proposal to vote on. This registers `client` as a voter."""
 
     group: str
@@ -71,7 +91,7 @@ class AwaitVote(msgspec.Struct, frozen=True):
     wait: float
 
 
-class CastVote(msgspec.Struct, frozen=True):
+class CastVote(GroupRequest[CountedVote], frozen=True):
     """The vote of `client` in one phase. None selects the default."""
 
     group: str
@@ -82,7 +102,7 @@ class CastVote(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-class Poll(msgspec.Struct, frozen=True):
+class Poll(GroupRequest[PollResult], frozen=True):
     """Wait up to `wait` seconds for events after `since` and fast messages after `fast`; None means from now.
 
     Returns immediately if `frozen` is given and differs from the node's state.
@@ -95,17 +115,17 @@ class Poll(msgspec.Struct, frozen=True):
     fast: tuple[int, int, int] | None = None
 
 
-class Show(msgspec.Struct, frozen=True):
+class Show(GroupRequest[GroupDetails], frozen=True):
     """One group as this node knows it."""
 
     group: str
 
 
-class ListGroups(msgspec.Struct, frozen=True):
+class ListGroups(GroupRequest[list[GroupSummary]], frozen=True):
     """All groups that have members."""
 
 
-class Transcript(msgspec.Struct, frozen=True):
+class Transcript(GroupRequest[list[VoteTranscript]], frozen=True):
     """The latest votes of a group."""
 
     group: str

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -19,17 +19,34 @@ from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
 from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, Seconds, verb
+from ...bus.server.interface import call_broker
 from ...errors import CoveyError, Denied, Refused
+from ..interfaces.groups import (
+    AwaitedVote,
+    CountedVote,
+    Default,
+    GroupDetails,
+    GroupMember,
+    GroupPosition,
+    GroupSummary,
+    JoinResult,
+    Op,
+    PollResult,
+    Vote,
+    VoteTranscript,
+)
+from ..interfaces.liveness import call_liveness
 from ..liveness.messages import VIEW_TOPIC, ViewChanged
-from ..registry.client import SystemLog, parse_leading, read_nodes
-from ..registry.messages import LEADING_TOPIC, AppendSystem, ReadSystem
+from ..registry.client import SystemLog, fetch_leading, parse_leading, read_nodes
+from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from .machine import SYNCED, GroupsMachine
-from .messages import SERVICE, ClientGone, Default, Event, GroupsMessage, Member, Op, Vote, VoteRules
+from .messages import SERVICE, ClientGone, GroupsMessage, VoteRules
 from .requests import (
     AwaitVote,
     Broadcast,
     CastVote,
     Expel,
+    GroupRequest,
     JoinGroup,
     LeaveGroup,
     ListGroups,
@@ -40,6 +57,8 @@ from .requests import (
     Transcript,
 )
 from .settings import Settings
+
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -84,9 +103,10 @@ class GroupsEngine:
             self._driver.stop()
             await self._background.close()
 
-    async def submit(self, operation: Any, cause: str) -> Any:
+    async def submit(self, operation: GroupRequest[T], cause: str) -> T:
         """Submit a request and return its result, or raise its error."""
-        return await self._driver.request(operation, cause)
+        result: T = await self._driver.request(operation, cause)
+        return result
 
     def receive(self, body: bytes, node: int, cause: str) -> None:
         """Handle a message from another node."""
@@ -124,7 +144,7 @@ class GroupsEngine:
     async def _watch_primary(self) -> None:
         async with self._bus.subscribe(LEADING_TOPIC) as events:
             async for event in events:
-                self._feed_primary(event.body, event.cause)
+                self._feed_primary(parse_leading(event.body), event.cause)
 
     async def _watch_views(self) -> None:
         async with self._bus.subscribe(VIEW_TOPIC) as events:
@@ -151,8 +171,7 @@ class GroupsEngine:
                 await asyncio.sleep(REFRESH_SECONDS)
             try:
                 if not self._primary or self._machine.frozen:
-                    status = await self._bus.call("registry", "status", timeout=RETRY_SECONDS)
-                    self._feed_primary(status, "")
+                    self._feed_primary(await fetch_leading(self._bus, RETRY_SECONDS), "")
                 if self._view == (0, 0) or self._machine.frozen:
                     await self._query_view()
             except CoveyError as error:
@@ -160,14 +179,12 @@ class GroupsEngine:
 
     async def _query_view(self) -> None:
         """Ask liveness for its view, and feed it in as the event that may have been missed."""
-        status = await self._bus.call("liveness", "status", timeout=RETRY_SECONDS)
-        view = status.get("view")
-        if view:
-            fields = {"id": view["id"], "members": view["members"], "quorate": status["quorate"]}
-            self._feed_view(msgspec.convert({"type": "ViewChanged", **fields}, ViewChanged), "")
+        status = await call_liveness(self._bus, timeout=RETRY_SECONDS).status()
+        if view := status.view:
+            fields = {"type": "ViewChanged", "id": view.id, "members": view.members, "quorate": status.quorate}
+            self._feed_view(msgspec.convert(fields, ViewChanged, from_attributes=True), "")
 
-    def _feed_primary(self, status: dict[str, Any], cause: str) -> None:
-        leading = parse_leading(status)
+    def _feed_primary(self, leading: Leading, cause: str) -> None:
         self._primary = leading.primary
         self._driver.feed(Received(Address("registry", self.node), leading, cause))
 
@@ -180,12 +197,12 @@ class GroupsEngine:
         # The members are listed before the clients, so a member that is absent from the bus has really disconnected.
         while members := self._machine.local_members():
             try:
-                status = await self._bus.call("bus", "status")
+                status = await call_broker(self._bus).status()
             except CoveyError as error:
                 log.info("cannot list the broker's clients: %s", error)
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            for client in sorted(members - {client["name"] for client in status["parties"]}):
+            for client in sorted(members - {client.name for client in status.parties}):
                 self._driver.feed(ClientGone(client))
             return
 
@@ -199,9 +216,7 @@ class GroupsService:
     # --- RPC methods for members ------------------------------------------------------------------------------------
 
     @verb(Role.OPERATOR)
-    async def join(
-        self, request: Request, *, group: str, state: Any = None, voted: tuple[Op, ...] = ()
-    ) -> dict[str, Any]:
+    async def join(self, request: Request, *, group: str, state: Any = None, voted: tuple[Op, ...] = ()) -> JoinResult:
         """Add the caller to a group. The first member sets `state` and the operations that need a vote.
 
         `voted` may contain `join`, `expel` and `state`. Returns `{group, view, sequence, joined, member, members,
@@ -210,32 +225,30 @@ class GroupsService:
         operation = JoinGroup(
             group, self._local_client(request), _encode_value(state), request.role >= Role.COMPONENT, voted
         )
-        return self._to_plain_data(await self._engine.submit(operation, request.cause))
+        return await self._engine.submit(operation, request.cause)
 
     @verb(Role.OPERATOR)
-    async def leave(self, request: Request, *, group: str) -> dict[str, Any]:
+    async def leave(self, request: Request, *, group: str) -> GroupPosition:
         """Remove the caller from a group."""
-        return self._to_plain_data(
-            await self._engine.submit(LeaveGroup(group, self._local_client(request)), request.cause)
-        )
+        return await self._engine.submit(LeaveGroup(group, self._local_client(request)), request.cause)
 
     @verb(Role.OPERATOR)
     async def broadcast(
         self, request: Request, *, group: str, body: Any, fast: bool = False, outside: bool = False
-    ) -> dict[str, Any]:
+    ) -> GroupPosition:
         """Send a message to all members; returns `{group, view, sequence}` once it is committed.
 
         With `fast`, the message bypasses the log, is not durable, and is numbered within the view. With `outside`, here
         and in other methods, a non-member can address a non-empty group.
         """
         operation = Broadcast(group, self._local_client(request), msgspec.msgpack.encode(body), outside, fast)
-        return self._to_plain_data(await self._engine.submit(operation, request.cause))
+        return await self._engine.submit(operation, request.cause)
 
     @verb(Role.OPERATOR)
-    async def set_state(self, request: Request, *, group: str, value: Any, outside: bool = False) -> dict[str, Any]:
+    async def set_state(self, request: Request, *, group: str, value: Any, outside: bool = False) -> GroupPosition:
         """Set the group's state value; returns `{group, view, sequence}` once it is committed."""
         operation = SetState(group, self._local_client(request), _encode_value(value), outside)
-        return self._to_plain_data(await self._engine.submit(operation, request.cause))
+        return await self._engine.submit(operation, request.cause)
 
     @verb(Role.OPERATOR)
     async def propose(
@@ -248,40 +261,38 @@ class GroupsService:
         default: Default = "reject",
         deadline: Seconds = 5.0,
         outside: bool = False,
-    ) -> dict[str, Any]:
+    ) -> GroupPosition:
         """Put a proposal to a vote; returns `{group, view, sequence}` once it is accepted.
 
         The vote has up to `phases` rounds of `deadline` seconds. `default` applies to members that do not vote.
         """
         rules = VoteRules(phases, default, deadline)
         operation = ProposeVote(group, self._local_client(request), msgspec.msgpack.encode(body), rules, outside)
-        return self._to_plain_data(await self._engine.submit(operation, request.cause))
+        return await self._engine.submit(operation, request.cause)
 
     @verb(Role.OPERATOR)
     async def expel(
         self, request: Request, *, group: str, member: str, reason: str = "", outside: bool = False
-    ) -> dict[str, Any]:
+    ) -> GroupPosition:
         """Expel a member (`PARTY` or `PARTY@NODE`); returns `{group, view, sequence}`."""
         operation = Expel(group, self._local_client(request), member, _encode_value(reason or None), outside)
-        return self._to_plain_data(await self._engine.submit(operation, request.cause))
+        return await self._engine.submit(operation, request.cause)
 
     @verb(Role.OPERATOR)
-    async def await_vote(self, request: Request, *, group: str, wait: Seconds = 10.0) -> dict[str, Any]:
+    async def await_vote(self, request: Request, *, group: str, wait: Seconds = 10.0) -> AwaitedVote:
         """Register the caller as a voter and wait up to `wait` seconds for a proposal.
 
         Returns `{vote}`: None, or `{protocol, phase, phases, op, proposer, target, body, default, deadline}`.
         """
-        result = await self._engine.submit(AwaitVote(group, self._local_client(request), wait), request.cause)
-        return {"vote": result["vote"] and self._to_plain_data(result["vote"])}
+        return await self._engine.submit(AwaitVote(group, self._local_client(request), wait), request.cause)
 
     @verb(Role.OPERATOR)
     async def vote(
         self, request: Request, *, group: str, protocol: int, phase: int, vote: Vote | None, why: str = ""
-    ) -> dict[str, Any]:
+    ) -> CountedVote:
         """Vote in one phase; returns `{group, vote}`. The first vote counts, and None selects the default."""
         operation = CastVote(group, self._local_client(request), protocol, phase, vote, why)
-        result: dict[str, Any] = await self._engine.submit(operation, request.cause)
-        return result
+        return await self._engine.submit(operation, request.cause)
 
     # --- RPC methods for observers ----------------------------------------------------------------------------------
 
@@ -295,41 +306,38 @@ class GroupsService:
         wait: Seconds = 10.0,
         frozen: bool | None = None,
         fast: tuple[int, int, int] | None = None,
-    ) -> dict[str, Any]:
+    ) -> PollResult:
         """Wait up to `wait` seconds for events after sequence `since` (default: now). Membership is not required.
 
         Returns `{group, from, to, fast, missed, events, frozen}`; continue with `since=to` and `fast=fast`. `missed`
         counts events that are no longer available; if any are, `members`, `view` and `state` are included. If `frozen`
         differs from the node's state, a `frozen` or `thawed` event is returned immediately.
         """
-        return self._to_plain_data(await self._engine.submit(Poll(group, since, wait, frozen, fast), request.cause))
+        return await self._engine.submit(Poll(group, since, wait, frozen, fast), request.cause)
 
     @verb()
-    async def ls(self, request: Request) -> list[dict[str, Any]]:
+    async def ls(self, request: Request) -> list[GroupSummary]:
         """List non-empty groups as `{name, view, members, sequence, phase}`, where `members` is a count."""
-        result: list[dict[str, Any]] = await self._engine.submit(ListGroups(), request.cause)
-        return result
+        return await self._engine.submit(ListGroups(), request.cause)
 
     @verb()
-    async def show(self, request: Request, *, name: str) -> dict[str, Any]:
+    async def show(self, request: Request, *, name: str) -> GroupDetails:
         """Return one group: `{name, view, sequence, members, state, voted, fast, phase}`."""
-        return self._to_plain_data(await self._engine.submit(Show(name), request.cause))
+        return await self._engine.submit(Show(name), request.cause)
 
     @verb()
-    async def members(self, request: Request, *, group: str) -> list[dict[str, Any]]:
+    async def members(self, request: Request, *, group: str) -> tuple[GroupMember, ...]:
         """List the members of a group in the order in which they joined: `{node, boot_id, member, joined}`."""
-        result: list[dict[str, Any]] = (await self.show(request, name=group))["members"]
-        return result
+        return (await self.show(request, name=group)).members
 
     @verb()
-    async def transcript(self, request: Request, *, name: str) -> list[dict[str, Any]]:
+    async def transcript(self, request: Request, *, name: str) -> list[VoteTranscript]:
         """List a group's recent votes, oldest first.
 
         Each entry is `{protocol, op, proposer, target, body, phases, default, outcome, votes}`, and each item of
         `votes` is `{phase, node, member, vote, why, how}`.
         """
-        result = await self._engine.submit(Transcript(name), request.cause)
-        return [self._to_plain_data(tally) for tally in result]
+        return await self._engine.submit(Transcript(name), request.cause)
 
     # --- RPC methods between nodes ------------------------------------------------------------------------------------
 
@@ -352,47 +360,10 @@ class GroupsService:
             )
         return request.service
 
-    @staticmethod
-    def _to_plain_data(result: dict[str, Any]) -> dict[str, Any]:
-        """Return a result of the state machine as plain data, with members as dicts and bodies decoded."""
-        plain = dict(result)
-        for field in ("member", "proposer", "target"):
-            if plain.get(field) is not None:
-                plain[field] = format_member(plain[field])
-        if "members" in plain:
-            plain["members"] = [format_member(member) for member in plain["members"]]
-        for field in ("state", "body"):
-            if field in plain:
-                plain[field] = _decode_value(plain[field])
-        if "events" in plain:
-            plain["events"] = [format_event(event) for event in plain["events"]]
-        return plain
-
-
-def format_member(member: Member) -> dict[str, Any]:
-    """Return a member as plain data."""
-    return {"node": member.node, "boot_id": member.boot_id, "member": member.client, "joined": member.joined}
-
-
-def format_event(event: Event) -> dict[str, Any]:
-    """Return an event as plain data: `{kind, sequence, view, who, body, fast}`."""
-    return {
-        "fast": event.fast,
-        "kind": event.kind,
-        "sequence": event.sequence,
-        "view": event.view,
-        "who": [format_member(member) for member in event.who],
-        "body": _decode_value(event.body),
-    }
-
 
 def _encode_value(value: Any) -> bytes:
     """Encode a state value. None and empty bytes both mean that there is no value."""
     return b"" if value is None or value == b"" else msgspec.msgpack.encode(value)
-
-
-def _decode_value(body: bytes) -> Any:
-    return msgspec.msgpack.decode(body) if body else None
 
 
 async def main(context: ComponentContext) -> None:

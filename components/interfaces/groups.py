@@ -23,6 +23,12 @@ class GroupMember(Result, frozen=True):
     joined: int
 
 
+class NamedMember(GroupMember, frozen=True):
+    """A member as commands print it, with the name of its node if that is known."""
+
+    node_name: Maybe[str] = UNSET
+
+
 class GroupPosition(Result, frozen=True):
     """The view and the sequence number at which a request took effect."""
 
@@ -129,6 +135,7 @@ class RecordedVote(Result, frozen=True):
     vote: Annotated[str, one_of("approve", "reject", "continue")]
     why: str
     how: str
+    node_name: Maybe[str] = UNSET
 
 
 class VoteTranscript(Result, frozen=True):

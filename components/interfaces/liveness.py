@@ -1,9 +1,10 @@
 """The methods and results of the service `liveness`."""
 
-from typing import Annotated, Any, Protocol
+from typing import Annotated, Protocol
 
 from msgspec import UNSET
 
+from ...bus.counters import TrafficCounters
 from ...bus.rpc.interface import Interface
 from ...bus.rpc.results import Maybe, Number, Result, Time, one_of
 
@@ -118,7 +119,7 @@ class LivenessMethods(Protocol):
     """The handlers are in `components/liveness/service.py`."""
 
     async def status(self) -> LivenessStatus: ...
-    async def traffic(self) -> list[dict[str, Any]]: ...
+    async def traffic(self) -> list[TrafficCounters]: ...
     async def views(self, *, last: int = ...) -> list[PastView]: ...
     async def configured(self) -> ViewReached: ...
     async def leave(self) -> ViewReached: ...

@@ -6,6 +6,7 @@ import msgspec
 from msgspec import UNSET
 
 from ...bus import models
+from ...bus.counters import TrafficCounters
 from ...bus.rpc.interface import Interface
 from ...bus.rpc.results import Maybe, Number, Result, one_of
 
@@ -60,7 +61,7 @@ class RegistryEntry(Result, frozen=True, omit_defaults=True):
         return {"key": self.key, "mod_revision": self.mod_revision}
 
 
-class GetResult(Result, frozen=True, omit_defaults=True):
+class GetResult(Result, frozen=True):
     """A key with its JSON value, as of `revision`."""
 
     key: str
@@ -68,7 +69,7 @@ class GetResult(Result, frozen=True, omit_defaults=True):
     revision: int
     mod_revision: int
     consistency: Consistency
-    lease: str | None = None
+    lease: Maybe[str] = UNSET
 
 
 class ListResult(Result, frozen=True):
@@ -80,14 +81,14 @@ class ListResult(Result, frozen=True):
     more: bool
 
 
-class WatchEvent(Result, frozen=True, omit_defaults=True):
+class WatchEvent(Result, frozen=True):
     """A change of one key. `value` is None after a delete."""
 
     type: Literal["put", "delete"]
     key: str
     value: Any
     revision: int
-    lease: str | None = None
+    lease: Maybe[str] = UNSET
 
 
 class WatchResult(Result, frozen=True, rename={"from_": "from"}):
@@ -98,12 +99,12 @@ class WatchResult(Result, frozen=True, rename={"from_": "from"}):
     events: list[WatchEvent]
 
 
-class WriteResult(Result, frozen=True, omit_defaults=True):
+class WriteResult(Result, frozen=True):
     """The outcome of a transaction, which `succeeded` if all comparisons held. A put with a `ttl` names its lease."""
 
     revision: int
     succeeded: bool
-    lease: str | None = None
+    lease: Maybe[str] = UNSET
 
 
 # --- system entries ---
@@ -207,10 +208,10 @@ class EtcdStatus(Result, frozen=True):
 
 
 class FileDamage(Result, frozen=True):
-    """A corrupt place in a replica's files."""
+    """A defect of a replica. `position` is the byte offset, or None if it is not tied to a file."""
 
     path: str
-    position: int
+    position: int | None
     reason: str
 
 
@@ -275,15 +276,25 @@ class RegistryStatus(RegistrySummary, frozen=True, kw_only=True):
         return RegistrySummary(**{name: getattr(self, name) for name in RegistrySummary.__struct_fields__})
 
 
+def count_failed_voters(status: RegistrySummary) -> dict[str, int]:
+    """Return the number of voters that cannot store a write, by a description of their failure."""
+    voters = [server for server in status.servers if server.voter]
+    return {
+        "offline": sum(server.state == "offline" for server in voters),
+        "damaged": sum(server.state == "damaged" for server in voters),
+        "with a full disk": sum(
+            server.state in ("primary", "follower") and bool(server.disk_full) for server in voters
+        ),
+    }
+
+
 def failures_tolerated_now(status: RegistrySummary) -> int | None:
     """Return how many more voters may fail, or None if that is unknown. It is computed unless `status` has it."""
     if status.tolerates_now is not UNSET:
         return status.tolerates_now
     if status.tolerates is UNSET:
         return None
-    voters = [server for server in status.servers if server.voter]
-    failed = [server for server in voters if server.state in ("offline", "damaged") or server.disk_full]
-    return max(status.tolerates - len(failed), 0)
+    return max(status.tolerates - sum(count_failed_voters(status).values()), 0)
 
 
 # --- administration ---
@@ -359,7 +370,7 @@ class RegistryMethods(Protocol):
 
     # Status and administration
     async def status(self) -> RegistryStatus: ...
-    async def traffic(self) -> list[dict[str, Any]]: ...
+    async def traffic(self) -> list[TrafficCounters]: ...
     async def backup(self, *, consistency: Consistency = ...) -> BackupTransfer: ...
     async def backup_part(self, *, token: str, part: int) -> bytes: ...
     async def define_server(self, *, server: int) -> ServersResult: ...

@@ -21,6 +21,7 @@ from ...bus.machine import (
     Reply,
     Send,
 )
+from ..interfaces.liveness import LivenessStatus, ViewReached
 from ..registry.messages import Leading, SystemAppended, SystemRead, SystemRefused
 from . import report
 from .dissemination import CatchUp, relay_children
@@ -521,7 +522,7 @@ class LivenessMachine:
         if self._in_view and self.phase == "member":
             self._publish_view()
             if self._member_state == "online":
-                self._effects += self.requests.complete(ConfiguredRequest, {"view": list(view.id)})
+                self._effects += self.requests.complete(ConfiguredRequest, ViewReached(list(view.id)))
         elif self.phase == "member":
             self._leave_view(view.id)
 
@@ -580,7 +581,7 @@ class LivenessMachine:
         was_member = self.phase == "member"
         self._transition("leave" if self.requests.has(LeaveRequest) else "removed")
         self.quorate = False
-        self._effects += self.requests.complete(LeaveRequest, {"view": list(view)})
+        self._effects += self.requests.complete(LeaveRequest, ViewReached(list(view)))
         self._notify({"view": list(view), "boot_id": self.boot_id})
         if was_member:
             self._publish_view()
@@ -669,14 +670,14 @@ class LivenessMachine:
                     self._send(self.leader.node, Leave(self.boot_id))
                 self._transition("leave")
             if self._is_satisfied(request):
-                self._reply(call, {"view": list(self.chain.id)})
+                self._reply(call, ViewReached(list(self.chain.id)))
             else:
                 self.requests.add(call, self._now)
                 self._membership_request_at = self._now
         else:
             raise ImpossibleTransition(f"unknown liveness request {request!r}")
 
-    def _status(self) -> dict[str, Any]:
+    def _status(self) -> LivenessStatus:
         return report.format_status(
             self._now,
             phase=self.phase,

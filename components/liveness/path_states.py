@@ -7,30 +7,14 @@ B's report decides whether traffic from A reaches B; without it, A's acknowledge
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Literal
+from typing import Literal
 
-import msgspec
-
+from ..interfaces.liveness import PathObservation, PathStatus
 from .failure_detector import FailureDetector, Target
 from .settings import Settings
 from .topology import Networks
 
 PathState = Literal["ok", "one-way", "down", "unknown"]
-
-
-class PathObservation(msgspec.Struct, frozen=True):
-    """One node's observation of a peer at `address`.
-
-    `answers`: the peer acknowledges probes (None if it is not probed). `heard`: its traffic arrives. `rtt`: the last
-    round-trip time in seconds.
-    """
-
-    number: int
-    network: str
-    address: str
-    answers: bool | None
-    heard: bool
-    rtt: float | None = None
 
 
 class LastContact:
@@ -71,7 +55,7 @@ class LastContact:
         return tuple(observations)
 
 
-def merge_reports(reports: Mapping[int, Iterable[PathObservation]], networks: Networks) -> list[dict[str, Any]]:
+def merge_reports(reports: Mapping[int, Iterable[PathObservation]], networks: Networks) -> list[PathStatus]:
     """Merge the nodes' reports into one row per pair and direction. `arrives` refers to the row's direction."""
     observations = {
         (observation.network, node, observation.number): observation
@@ -97,16 +81,16 @@ def merge_reports(reports: Mapping[int, Iterable[PathObservation]], networks: Ne
         forward, backward = arrives(network, source, target), arrives(network, target, source)
         observation = observations.get((network, source, target))
         rtt = observation.rtt if observation is not None else None
-        row = {
-            "network": network,
-            "from": addresses[source],
-            "to": addresses[target],
-            "from_node": source,
-            "to_node": target,
-            "state": state_of(forward, backward),
-            "arrives": forward,
-            "rtt_ms": None if rtt is None else round(rtt * 1000, 3),
-        }
+        row = PathStatus(
+            network=network,
+            from_=addresses[source],
+            to=addresses[target],
+            from_node=source,
+            to_node=target,
+            state=state_of(forward, backward),
+            arrives=forward,
+            rtt_ms=None if rtt is None else round(rtt * 1000, 3),
+        )
         rows.append(row)
     return rows
 

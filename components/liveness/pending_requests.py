@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ...bus.machine import Asked, Reply
 from ...errors import Timeout
+from ..interfaces.liveness import ViewReached
 from .settings import Settings
 
 
@@ -34,7 +35,7 @@ class PendingRequests:
         """Return whether a request of this kind is open."""
         return any(waiter.kind is kind for waiter in self._waiters)
 
-    def complete(self, kind: type, result: dict[str, Any]) -> list[Reply]:
+    def complete(self, kind: type, result: ViewReached) -> list[Reply]:
         """Complete all requests of this kind."""
         completed = [waiter for waiter in self._waiters if waiter.kind is kind]
         self._waiters = [waiter for waiter in self._waiters if waiter.kind is not kind]

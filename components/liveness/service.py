@@ -14,19 +14,24 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
 
+from ...bus.counters import TrafficCounters
 from ...bus.machine import Address, Effect, Notify, Publish, Received, Send
 from ...bus.messages import CUT_TOPIC, PEER_TOPIC, Role, SubnetRoute
 from ...bus.rpc.client import Client
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
+from ...bus.rpc.interface import ping
 from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, verb
 from ...bus.transport.prefix_table import Prefixes
 from ...errors import ConnectionLost, CoveyError, Denied, NotFound, Timeout
-from ..registry.client import SystemLog, parse_leading, read_nodes
-from ..registry.messages import LEADING_TOPIC, AppendSystem, ReadSystem
+from ..interfaces.liveness import LivenessStatus, PastView, PathObservation, PathStatus, ViewReached, call_liveness
+from ..interfaces.registry import call_registry
+from ..registry.client import NodeNames, SystemLog, fetch_leading, parse_leading, read_nodes
+from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from .machine import LivenessMachine
 from .messages import (
     Adapters,
@@ -44,7 +49,7 @@ from .messages import (
     StatusRequest,
     ViewsRequest,
 )
-from .path_states import PathObservation, merge_reports
+from .path_states import merge_reports
 from .settings import Settings
 from .topology import DEFAULT_NETWORK, Networks
 from .udp_probes import ProbeTransport
@@ -123,44 +128,42 @@ class LivenessService:
     # --- RPC methods ----------------------------------------------------------------------------------------------
 
     @verb()
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> LivenessStatus:
         """Return the current view, the quorum state, the leader and the state of each peer."""
-        result: dict[str, Any] = await self._driver.request(StatusRequest())
+        result: LivenessStatus = await self._driver.request(StatusRequest())
         undecodable = {str(node): count for node, count in sorted(self._decoder.undecodable.items())}
-        return {**result, "probes": dict(sorted(self._probes.counters.items())), "not_understood": undecodable}
+        return replace(result, probes=dict(sorted(self._probes.counters.items())), not_understood=undecodable)
 
     @verb()
-    def traffic(self) -> list[dict[str, Any]]:
+    def traffic(self) -> list[TrafficCounters]:
         """Return probe messages and bytes per network, in the format of `bus.traffic`."""
-        return self._probes.traffic.state()
+        return self._probes.traffic.counters()
 
     @verb()
-    async def views(self, *, last: int = 10) -> list[dict[str, Any]]:
+    async def views(self, *, last: int = 10) -> list[PastView]:
         """List the most recent views with their members, changes and times, oldest first."""
-        result: list[dict[str, Any]] = await self._driver.request(ViewsRequest(last))
+        result: list[PastView] = await self._driver.request(ViewsRequest(last))
         return result
 
     @verb(Role.COMPONENT)
-    async def configured(self) -> dict[str, Any]:
+    async def configured(self) -> ViewReached:
         """Report that this node is configured, and wait until the view marks it online."""
-        result: dict[str, Any] = await self._driver.request(ConfiguredRequest())
+        result: ViewReached = await self._driver.request(ConfiguredRequest())
         return result
 
     @verb(Role.COMPONENT)
-    async def leave(self) -> dict[str, Any]:
+    async def leave(self) -> ViewReached:
         """Leave gracefully, and wait until this node is out of the view."""
-        result: dict[str, Any] = await self._driver.request(LeaveRequest())
+        result: ViewReached = await self._driver.request(LeaveRequest())
         return result
 
     @verb()
-    async def seen(self) -> list[dict[str, Any]]:
+    async def seen(self) -> list[PathObservation]:
         """Return this node's observations of its network paths; `paths` merges those of all nodes."""
-        return [
-            msgspec.structs.asdict(observation) for observation in await self._driver.request(ObservationsRequest())
-        ]
+        return list(await self._driver.request(ObservationsRequest()))
 
     @verb()
-    async def paths(self, *, network: str = "") -> list[dict[str, Any]]:
+    async def paths(self, *, network: str = "") -> list[PathStatus]:
         """Return the state of every probed path between two interfaces, as seen from both ends.
 
         `network` is a probed prefix, or the name of a defined network to select the paths from its addresses.
@@ -181,22 +184,27 @@ class LivenessService:
         rows = merge_reports(
             {number: report for number, report in zip(members, reports, strict=True) if report is not None}, probed
         )
+        names = NodeNames.from_local(self._context.local)
+        rows = [
+            replace(row, from_node_name=names.get(row.from_node, UNSET), to_node_name=names.get(row.to_node, UNSET))
+            for row in rows
+        ]
         if network not in defined_names:
             return rows
         subnet_table = Prefixes(subnets)
         default_subnet = SubnetRoute(DEFAULT_NETWORK)  # It stands for the addresses outside all defined subnets.
-        return [row for row in rows if (subnet_table.find(row["from"]) or default_subnet).network == network]
+        return [row for row in rows if (subnet_table.find(row.from_) or default_subnet).network == network]
 
     async def _fetch_path_report(self, number: int, semaphore: asyncio.Semaphore) -> list[PathObservation] | None:
         """Return a node's path observations, or None if it does not respond."""
         try:
             if number == self._context.local.node:
-                return list(await self._driver.request(ObservationsRequest()))
+                return await self.seen()
             async with semaphore:
-                result = await self._bus.call("liveness", "seen", node=number, timeout=PATH_REPORT_TIMEOUT_SECONDS)
-            return msgspec.convert(result, list[PathObservation])
-        except (CoveyError, msgspec.ValidationError) as error:
-            log.debug("cannot get the path report of node %d: %s", number, error)
+                return await call_liveness(self._bus, node=number, timeout=PATH_REPORT_TIMEOUT_SECONDS).seen()
+        except CoveyError as error:
+            name = NodeNames.from_local(self._context.local)[number]
+            log.debug("cannot get the path report of node %s: %s", name, error)
             return None
 
     @verb(Role.COMPONENT)
@@ -250,7 +258,7 @@ class LivenessService:
         log.warning("this node is the primary but hears no other node; asking another registry server to take over")
         try:
             # The state machine repeats its request at this interval, so each attempt ends as the next begins.
-            await self._bus.call("registry", "hand_over", timeout=self._settings.transfer_timeout / 4)
+            await call_registry(self._bus, timeout=self._settings.transfer_timeout / 4).hand_over()
         except CoveyError as error:
             log.info("no other registry server took over: %s", error)
 
@@ -382,7 +390,7 @@ class LivenessService:
     async def _watch_primary(self) -> None:
         async with self._bus.subscribe(LEADING_TOPIC) as events:
             async for event in events:
-                self._feed_primary(event.body, event.cause)
+                self._feed_primary(parse_leading(event.body), event.cause)
                 if event.missed:
                     await self._query_primary()
 
@@ -411,14 +419,14 @@ class LivenessService:
 
     async def _query_primary(self) -> None:
         try:
-            status = await self._bus.call("registry", "status", timeout=RETRY_SECONDS)
+            leading = await fetch_leading(self._bus, RETRY_SECONDS)
         except CoveyError as error:
             log.debug("cannot get the primary from the registry: %s", error)
             return
-        self._feed_primary(status, "")
+        self._feed_primary(leading, "")
 
-    def _feed_primary(self, status: dict[str, Any], cause: str) -> None:
-        self._driver.feed(Received(Address("registry"), parse_leading(status), cause))
+    def _feed_primary(self, leading: Leading, cause: str) -> None:
+        self._driver.feed(Received(Address("registry"), leading, cause))
 
     async def _run_health_checks(self) -> None:
         """Run the health checks behind a heartbeat: broker and DCM respond, and the state directory is writable."""
@@ -428,7 +436,7 @@ class LivenessService:
             failed = []
             try:
                 # Each check gets only a part of `health_timeout`, so that one hung check does not use it all up.
-                await self._bus.call("dcm", "ping", timeout=self._settings.health_timeout / 4)
+                await ping(self._bus, "dcm", timeout=self._settings.health_timeout / 4)
             except (Timeout, ConnectionLost):
                 failed.append("broker or dcm")
             except CoveyError:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -11,9 +10,8 @@ import msgspec
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import CompareFailed
-from ..interfaces.registry import Consistency, RegistryEntry
-from .messages import SERVICE
-from .watch import RegistryWatch, read_listing
+from ..interfaces.registry import Consistency, RegistryEntry, WriteResult, call_registry
+from .watch import RegistryWatch, read_listing, to_prefix
 
 
 class RegistryListing(list[RegistryEntry]):
@@ -48,8 +46,8 @@ class Registry:
         self, key: str, *, consistency: Consistency = "linear", timeout: float = DEFAULT_TIMEOUT_SECONDS
     ) -> RegistryEntry:
         """Return a key's entry; raises KeyNotFound. `consistency="stale"` needs no quorum, but may return old data."""
-        item = await self._bus.call(SERVICE, "get", key=key, consistency=consistency, timeout=timeout)
-        return msgspec.convert(item, RegistryEntry)
+        found = await call_registry(self._bus, timeout=timeout).get(key=key, consistency=consistency)
+        return RegistryEntry(found.key, found.value, found.mod_revision, found.lease or None)
 
     async def ls(
         self,
@@ -59,9 +57,8 @@ class Registry:
         timeout: float = DEFAULT_TIMEOUT_SECONDS,
     ) -> RegistryListing:
         """Return all entries under one or more prefixes, as of one revision. `timeout` applies to each page."""
-        call = partial(self._bus.call, SERVICE, prefix=prefix, timeout=timeout)
-        items, revision = await read_listing(call, consistency)
-        return RegistryListing(msgspec.convert(items, list[RegistryEntry]), revision)
+        registry = call_registry(self._bus, timeout=timeout)
+        return RegistryListing(*await read_listing(registry, to_prefix(prefix), consistency))
 
     async def put(
         self,
@@ -80,8 +77,10 @@ class Registry:
         is deleted after `ttl` seconds, or when the lease with the id `lease` ends.
         """
         # Release 0.1.0 rejects these arguments even if they are None.
-        expiry = {name: given for name, given in (("ttl", ttl), ("lease", lease)) if given is not None}
-        return await self._write("put", key, if_revision, request_id, timeout, value=value, **expiry)
+        expiry: dict[str, Any] = {name: given for name, given in (("ttl", ttl), ("lease", lease)) if given is not None}
+        registry = call_registry(self._bus, request_id=request_id, timeout=timeout)
+        written = await registry.put(value=value, **expiry, key=key, if_revision=if_revision)
+        return _require_success(written, key, if_revision)
 
     async def delete(
         self,
@@ -92,7 +91,8 @@ class Registry:
         timeout: float = DEFAULT_TIMEOUT_SECONDS,
     ) -> int:
         """Delete a key if it exists, and return the registry's revision. See `put` for `if_revision`."""
-        return await self._write("delete", key, if_revision, request_id, timeout)
+        registry = call_registry(self._bus, request_id=request_id, timeout=timeout)
+        return _require_success(await registry.delete(key=key, if_revision=if_revision), key, if_revision)
 
     async def txn(
         self,
@@ -108,9 +108,10 @@ class Registry:
         A comparison is the `guard` of an entry or a lock, or `{"key": KEY, "mod_revision": 0}` for a missing key. An
         operation is `{"op": "put", "key": KEY, "value": VALUE}` or `{"op": "delete", "key": KEY}`.
         """
-        parts = {"compare": list(compare), "then": list(then), "otherwise": list(otherwise)}
-        response = await self._bus.call(SERVICE, "txn", parts, request_id=request_id, timeout=timeout)
-        return msgspec.convert(response, TransactionResult)
+        # The service validates the caller's mappings.
+        parts: dict[str, Any] = {"compare": list(compare), "then": list(then), "otherwise": list(otherwise)}
+        written = await call_registry(self._bus, request_id=request_id, timeout=timeout).txn(**parts)
+        return TransactionResult(written.succeeded, written.revision)
 
     def watch(
         self, prefix: str | Sequence[str], *, poll: float = 20.0, timeout: float = 10.0, retry: RetryDelay | None = None
@@ -124,12 +125,10 @@ class Registry:
         """
         return RegistryWatch(self._bus, prefix, poll=poll, timeout=timeout, retry=retry)
 
-    async def _write(
-        self, method: str, key: str, if_revision: int | None, request_id: str, timeout: float, **arguments: Any
-    ) -> int:
-        arguments |= {"key": key, "if_revision": if_revision}
-        response = await self._bus.call(SERVICE, method, arguments, request_id=request_id, timeout=timeout)
-        if not response["succeeded"]:
-            expected = f"is not at revision {if_revision}" if if_revision else "already exists"
-            raise CompareFailed(f"'{key}' {expected}, so nothing was written", "read it again before retrying")
-        return int(response["revision"])
+
+def _require_success(written: WriteResult, key: str, if_revision: int | None) -> int:
+    """Return the revision of a write, or raise CompareFailed."""
+    if not written.succeeded:
+        expected = f"is not at revision {if_revision}" if if_revision else "already exists"
+        raise CompareFailed(f"'{key}' {expected}, so nothing was written", "read it again before retrying")
+    return written.revision

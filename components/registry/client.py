@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...bus.rpc.client import Client
+from ...bus.rpc.component_context import Local
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import ConnectionLost, CoveyError, Overloaded, ServiceDied, Timeout, Unreachable
 from ..interfaces.registry import Consistency, Prefix, RegistryEntry, call_registry
@@ -32,6 +33,18 @@ RETRY_DELAY_SECONDS = (0.2, 2.0)
 """Back-off in seconds between attempts to read the node list at startup."""
 
 
+class NodeNames(dict[int, str]):
+    """The nodes' names by number. Indexing with an unknown number gives that number as text."""
+
+    @classmethod
+    def from_local(cls, local: Local) -> NodeNames:
+        """Return the names in a node's local configuration."""
+        return cls({number: node["name"] for number, node in local.nodes.items() if "name" in node})
+
+    def __missing__(self, number: int) -> str:
+        return str(number)
+
+
 class SystemLog:
     """Connects a component's state machine to the local registry service."""
 
@@ -54,18 +67,10 @@ class SystemLog:
             self._appending.discard(message.id)
 
     async def _append(self, entry: AppendSystem, cause: str) -> SystemAppended | SystemRefused | None:
+        registry = call_registry(self._bus, request_id=entry.id, cause=cause, timeout=APPEND_TIMEOUT_SECONDS)
         try:
-            response = await self._bus.call(
-                SERVICE,
-                "append_system",
-                request_id=entry.id,
-                cause=cause,
-                epoch=entry.epoch,
-                kind=entry.kind,
-                slot=entry.slot,
-                body=entry.body,
-                keep=entry.keep,
-                timeout=APPEND_TIMEOUT_SECONDS,
+            response = await registry.append_system(
+                epoch=entry.epoch, kind=entry.kind, slot=entry.slot, body=entry.body, keep=entry.keep
             )
         except UNKNOWN_OUTCOME_ERRORS as error:
             log.info("outcome of appending entry %s is unknown: %s", entry.kind, error)
@@ -73,7 +78,7 @@ class SystemLog:
         except CoveyError as error:
             log.info("the registry rejected entry %s: %s", entry.kind, error)
             return SystemRefused(entry.id, int(error.details.get("epoch", 0)), str(error))
-        return SystemAppended(entry.id, response["index"], entry.epoch)
+        return SystemAppended(entry.id, response.index, entry.epoch)
 
     async def _read(self, request: ReadSystem, cause: str) -> SystemRead | None:
         entries: list[tuple[str, int, int, bytes]] = []
@@ -81,20 +86,26 @@ class SystemLog:
         while more:
             since_index = entries[-1][1] if entries else 0
             try:
-                response = await self._bus.call(
-                    SERVICE, "system", cause=cause, kind=request.kind, since_index=since_index
+                response = await call_registry(self._bus, cause=cause).system(
+                    kind=request.kind, since_index=since_index
                 )
             except CoveyError as error:
                 log.info("cannot read system entries %s: %s", request.kind, error)
                 return None
-            entries += [(entry["slot"], entry["index"], entry["epoch"], entry["body"]) for entry in response["entries"]]
-            more = response["more"]
-        return SystemRead(request.id, tuple(entries), response["epoch"])
+            entries += [(entry.slot, entry.index, entry.epoch, entry.body) for entry in response.entries]
+            more = response.more
+        return SystemRead(request.id, tuple(entries), response.epoch)
 
 
 def parse_leading(body: Mapping[str, Any]) -> Leading:
-    """Build a `Leading` from a `registry.leading` event or a registry status."""
+    """Build a `Leading` from a `registry.leading` event."""
     return Leading(body["epoch"], body["primary"] or 0, body["phase"], body["writable"])
+
+
+async def fetch_leading(bus: Client, timeout: float) -> Leading:
+    """Ask the registry for the primary, in place of a `registry.leading` event that may have been missed."""
+    status = await call_registry(bus, timeout=timeout).status()
+    return Leading(status.epoch, status.primary or 0, status.phase, status.writable)
 
 
 async def read_prefix(
@@ -132,12 +143,12 @@ async def read_all(
             return items
 
 
-async def read_nodes(bus: Client) -> list[dict[str, Any]]:
+async def read_nodes(bus: Client) -> list[RegistryEntry]:
     """Return the node definitions, retrying until the registry is readable."""
     last_logged, retry = "", RetryDelay(*RETRY_DELAY_SECONDS)
     while True:
         try:
-            return await read_all(bus, NODES_PREFIX)
+            return await read_prefix(bus, NODES_PREFIX)
         except CoveyError as error:
             if str(error) != last_logged:  # A node may wait for hours, so each error is logged once.
                 last_logged = str(error)

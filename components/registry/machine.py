@@ -26,7 +26,7 @@ from ...errors import (
     StaleEpoch,
     UsageError,
 )
-from ..interfaces.registry import Phase
+from ..interfaces.registry import Phase, TransferResult
 from . import messages
 from .keys import check_prefixes
 from .messages import SERVICE, AppendSystem, Leading
@@ -583,7 +583,7 @@ class RegistryMachine:
         assert raft.leadership is not None
         configuration = raft.leadership.plan_membership_change(self.store, request, self._now)
         if configuration is None:  # Nothing changes, but only a confirmed leader may say so.
-            result = {"index": raft.log.configuration_index, **membership.to_dict(raft.log.configuration)}
+            result = membership.to_result(raft.log.configuration, raft.log.configuration_index)
             self._read_linearizably(waiter, lambda: self._reply(waiter, result))
             return
         full_disks = raft.leadership.find_blocking_full_disks(self._now, configuration)
@@ -598,7 +598,7 @@ class RegistryMachine:
         self._require_established_leader()
         assert self.raft.leadership is not None
         if request.to == self.node:
-            self._reply(waiter, {"primary": self.node, "epoch": self.epoch})
+            self._reply(waiter, TransferResult(self.node, self.epoch))
         elif not self.raft.leadership.transfer_leadership(self._now, request.to):
             subject = f"node {request.to} cannot" if request.to else "no other server can"
             raise Refused(f"{subject} become the primary: the target must be a reachable voter with an intact replica")

@@ -6,15 +6,31 @@ An index counts log entries, a revision counts transactions that changed somethi
 from __future__ import annotations
 
 from mmap import mmap
-from typing import Any, ClassVar, Generic, Literal, NotRequired, TypedDict, TypeVar
+from typing import ClassVar, Generic, Literal, TypeVar
 
 import msgspec
 
 from ...bus.machine import Message
+from ..interfaces.registry import (
+    AppendResult,
+    GetResult,
+    LeaseDetails,
+    LeaseResult,
+    LeaseSummary,
+    ListResult,
+    Phase,
+    Prefix,
+    RegistryStatus,
+    RetainedEntries,
+    RevokeResult,
+    ServersResult,
+    TransferResult,
+    WatchResult,
+    WriteResult,
+)
 from ..interfaces.registry import Comparison as Comparison  # noqa: PLC0414
 from ..interfaces.registry import Consistency as Consistency  # noqa: PLC0414
 from ..interfaces.registry import Operation as Operation  # noqa: PLC0414
-from ..interfaces.registry import Phase, Prefix
 
 Change = Literal["define", "undefine", "start", "stop"]
 SERVICE = "registry"
@@ -53,117 +69,6 @@ class Write(RegistryRequest[Result], frozen=True):
     changes_state = True
 
     id: str
-
-
-# --- results of client requests ---
-
-
-class KeyItem(TypedDict):
-    """A key with its JSON value."""
-
-    key: str
-    value: object
-    mod_revision: int
-    lease: NotRequired[str]
-
-
-class GetResult(KeyItem):
-    """The result of `Get`."""
-
-    revision: int
-    consistency: Consistency
-
-
-class ListResult(TypedDict):
-    """The result of `List`. `more` is set if it is partial."""
-
-    items: list[KeyItem]
-    revision: int
-    consistency: Consistency
-    more: bool
-
-
-class WatchEvent(TypedDict):
-    """A change of one key."""
-
-    type: Literal["put", "delete"]
-    key: str
-    value: object
-    revision: int
-    lease: NotRequired[str]
-
-
-WatchResult = TypedDict("WatchResult", {"from": int, "to": int, "events": list[WatchEvent]})
-"""The result of `Watch`: every matching change in a range of revisions."""
-
-
-class TransactResult(TypedDict):
-    """The result of `Transact`."""
-
-    revision: int
-    succeeded: bool
-
-
-class AppendResult(TypedDict):
-    """The result of `AppendSystem`."""
-
-    index: int
-    epoch: int
-
-
-class SystemEntryItem(AppendResult):
-    """A retained system entry."""
-
-    slot: str
-    body: bytes
-
-
-class ListSystemResult(TypedDict):
-    """The result of `ListSystem`."""
-
-    entries: list[SystemEntryItem]
-    epoch: int
-    more: bool
-
-
-class LeaseResult(TypedDict):
-    """The result of `GrantLease` and `RenewLease`."""
-
-    lease: str
-    ttl: float
-
-
-class RevokeResult(TypedDict):
-    """The result of `RevokeLease`."""
-
-    lease: str
-    revision: int
-
-
-class LeaseDetails(LeaseResult):
-    """A lease as `ShowLease` (with `keys`) and `ListLeases` (with `key_count`) report it."""
-
-    remaining: float
-    uid: int
-    node: int
-    keys: NotRequired[list[str]]
-    key_count: NotRequired[int]
-
-
-class ServersResult(TypedDict):
-    """The result of `ChangeServers`."""
-
-    index: int
-    servers: list[int]
-    learners: list[int]
-    stopped: list[int]
-
-
-class TransferResult(TypedDict):
-    """The result of `TransferLeadership`."""
-
-    primary: int
-    epoch: int
 
 
 # --- finding the primary ---
@@ -299,8 +204,8 @@ class ServersChanged(msgspec.Struct, frozen=True):
 # --- client requests ---
 
 
-class Transact(Write[TransactResult], frozen=True):
-    """Atomically apply `then` if all comparisons match, else `otherwise`. Returns `{revision, succeeded}`.
+class Transact(Write[WriteResult], frozen=True):
+    """Atomically apply `then` if all comparisons match, else `otherwise`.
 
     Reusing a non-empty `id` returns the earlier result. A `system` transaction is accepted before user writes are
     enabled, so that a single server with a new identity can boot. `since` is an index committed before `id` was first
@@ -333,7 +238,7 @@ class LeasedTransact(Transact, frozen=True):
 
 
 class GrantLease(Write[LeaseResult], frozen=True):
-    """Create a lease of `ttl` seconds. Returns `{lease, ttl}`. A `single_use` lease ends with its last key."""
+    """Create a lease of `ttl` seconds. A `single_use` lease ends with its last key."""
 
     method = "lease_grant"
     needs_leases = True
@@ -344,7 +249,7 @@ class GrantLease(Write[LeaseResult], frozen=True):
 
 
 class RenewLease(LeaseQuery[LeaseResult], frozen=True):
-    """Restart a lease's time to live. Returns `{lease, ttl}`."""
+    """Restart a lease's time to live."""
 
     method = "lease_renew"
 
@@ -353,7 +258,7 @@ class RenewLease(LeaseQuery[LeaseResult], frozen=True):
 
 
 class RevokeLease(Write[RevokeResult], frozen=True):
-    """End a lease and delete its keys in one revision. Returns `{lease, revision}`."""
+    """End a lease and delete its keys in one revision."""
 
     method = "lease_revoke"
     needs_leases = True
@@ -370,7 +275,7 @@ class ShowLease(LeaseQuery[LeaseDetails], frozen=True):
     lease: str
 
 
-class ListLeases(LeaseQuery[list[LeaseDetails]], frozen=True):
+class ListLeases(LeaseQuery[list[LeaseSummary]], frozen=True):
     """List all leases."""
 
     method = "leases"
@@ -405,7 +310,7 @@ class List(StoreQuery[ListResult], frozen=True):
 class Watch(RegistryRequest[WatchResult], frozen=True):
     """Wait up to `wait` seconds for changes under `prefix`, starting at `from_revision`.
 
-    Returns a contiguous batch `{from, to, events}`, which is empty on timeout. Resume at `to + 1`. Revision 0 returns
+    Returns a contiguous batch, which is empty on timeout. Resume at `to + 1`. Revision 0 returns
     an empty batch immediately, which gives the current position.
     """
 
@@ -416,7 +321,7 @@ class Watch(RegistryRequest[WatchResult], frozen=True):
     wait: float
 
 
-class ListSystem(StoreQuery[ListSystemResult], frozen=True):
+class ListSystem(StoreQuery[RetainedEntries], frozen=True):
     """Read the retained system entries of one kind after `since_index`."""
 
     method = "system"
@@ -425,7 +330,7 @@ class ListSystem(StoreQuery[ListSystemResult], frozen=True):
     since_index: int = 0
 
 
-class Status(RegistryRequest[dict[str, Any]], frozen=True):
+class Status(RegistryRequest[RegistryStatus], frozen=True):
     """Report this replica's phase, log position, revision, primary, servers and damage."""
 
     method = "status"
@@ -434,8 +339,7 @@ class Status(RegistryRequest[dict[str, Any]], frozen=True):
 class ChangeServers(Write[ServersResult], frozen=True):
     """Add, remove, start or stop one registry server.
 
-    Returns `{index, servers, learners, stopped}` once the change is committed. A new server is a learner at that point
-    and is promoted automatically.
+    Returns once the change is committed. A new server is a learner at that point and is promoted automatically.
     """
 
     method = "change_servers"
@@ -446,7 +350,7 @@ class ChangeServers(Write[ServersResult], frozen=True):
 
 
 class TransferLeadership(RegistryRequest[TransferResult], frozen=True):
-    """Transfer leadership to node `to`, or to the most up-to-date voter if 0. Returns `{primary, epoch}`."""
+    """Transfer leadership to node `to`, or to the most up-to-date voter if 0."""
 
     method = "hand_over"
     changes_state = True

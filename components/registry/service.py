@@ -11,13 +11,37 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
 
+from ...bus import models
+from ...bus.counters import TrafficCounters
 from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.deadlines import clamp_wait
 from ...bus.rpc.service import Request, Requests, Seconds, verb
 from ...errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
-from ..interfaces.registry import Comparison, Consistency, Operation, Prefix
+from ..interfaces.registry import (
+    AppendResult,
+    BackupTransfer,
+    Comparison,
+    Consistency,
+    GetResult,
+    LeaseDetails,
+    LeaseResult,
+    LeaseSummary,
+    ListResult,
+    Operation,
+    Prefix,
+    RegistryStatus,
+    RetainedEntries,
+    RevokeResult,
+    RollbackResult,
+    ServersResult,
+    TransferResult,
+    WatchResult,
+    WriteResult,
+)
 from . import messages
 from .admin.backup_download import BackupDownload
 from .keys import USER_PREFIX, check_key, check_user_keys, pack_value
@@ -79,7 +103,7 @@ class RegistryService:
         self._backup_download = BackupDownload()
 
     @verb()
-    def get(self, request: Request, *, key: str, consistency: Consistency = "linear") -> Any:
+    def get(self, request: Request, *, key: str, consistency: Consistency = "linear") -> Awaitable[GetResult]:
         """Return a key's value and mod_revision, and the current revision."""
         return self._engine.execute(messages.Get(key, consistency), request)
 
@@ -92,29 +116,31 @@ class RegistryService:
         consistency: Consistency = "linear",
         after: str = "",
         limit: int = 0,
-    ) -> Any:
+    ) -> Awaitable[ListResult]:
         """List the keys under one or more prefixes at one revision. Paginate with `after` and `limit` (0 for all)."""
         return self._engine.execute(messages.List(prefix, consistency, after, limit), request)
 
     @verb()
-    def watch(self, request: Request, *, prefix: Prefix, from_revision: int = 0, wait: Seconds = 0.0) -> Any:
+    def watch(
+        self, request: Request, *, prefix: Prefix, from_revision: int = 0, wait: Seconds = 0.0
+    ) -> Awaitable[WatchResult]:
         """Wait for changes under one or more prefixes. Returns a contiguous batch; resume at its `to` + 1."""
         if request.budget:  # Return an empty batch before the caller times out.
             wait = clamp_wait(wait, max(request.budget - TIMEOUT_MARGIN_SECONDS, 0.0))
         return self._engine.execute(messages.Watch(prefix, from_revision, wait), request)
 
     @verb()
-    def status(self, request: Request) -> Any:
+    def status(self, request: Request) -> Awaitable[RegistryStatus]:
         """Return the phase, the primary, each server's log position and lag, and any faults."""
         return self._engine.execute(messages.Status(), request)
 
     @verb()
-    def system(self, request: Request, *, kind: str, since_index: int = 0) -> Any:
+    def system(self, request: Request, *, kind: str, since_index: int = 0) -> Awaitable[RetainedEntries]:
         """List the retained system entries of one kind, in index order."""
         return self._engine.execute(messages.ListSystem(kind, since_index), request)
 
     @verb()
-    def traffic(self) -> list[dict[str, Any]]:
+    def traffic(self) -> list[TrafficCounters]:
         """Return the traffic on direct links between registry servers, by network. See also `bus.traffic`."""
         return self._engine.traffic()
 
@@ -131,7 +157,7 @@ class RegistryService:
             )
         return self._write_batch(requests, [Operation("put", put.key, put.value) for put in puts])
 
-    async def _put_one(self, request: Request, put: Put) -> Any:
+    async def _put_one(self, request: Request, put: Put) -> WriteResult:
         """Execute one put, which may have a lease or a time to live."""
         compare = () if put.if_revision is None else (Comparison(put.key, put.if_revision),)
         if put.ttl is None:
@@ -143,22 +169,21 @@ class RegistryService:
         if request.role < Role.COMPONENT:
             check_user_keys([put.key])
         caller, request_id = _resolve_caller(request), request.request_id
-        granted = await self._engine.execute(
-            messages.GrantLease(request_id and f"{request_id}/lease", put.ttl, caller, True), request
-        )
-        lease = granted["lease"]
+        grant = messages.GrantLease(request_id and f"{request_id}/lease", put.ttl, caller, True)
+        lease = (await self._engine.fetch(grant, request, LeaseResult)).lease
 
         async def revoke_unused_lease() -> None:
             with contextlib.suppress(CoveyError):  # If this fails, the lease expires by itself.
                 await self._engine.execute(messages.RevokeLease("", lease, caller), request)
 
         try:
-            written = await self.txn(request, compare=compare, then=(Operation("put", put.key, put.value, lease),))
+            response = await self.txn(request, compare=compare, then=(Operation("put", put.key, put.value, lease),))
         except QuotaExceeded:
             await revoke_unused_lease()
             raise
-        if written["succeeded"]:
-            return written | {"lease": lease}
+        written = models.convert(response, WriteResult, "the result of 'txn'")  # It may come from another node.
+        if written.succeeded:
+            return WriteResult(written.revision, True, lease)
         await revoke_unused_lease()
         return written
 
@@ -178,7 +203,7 @@ class RegistryService:
         system: bool = False,
         since: int = 0,
         caller: Caller | None = None,
-    ) -> Any:
+    ) -> Awaitable[WriteResult]:
         """Atomically apply `then` if all comparisons match, else `otherwise`.
 
         For components only: `system` allows the transaction before user writes are enabled, and `since` is an index
@@ -222,20 +247,20 @@ class RegistryService:
             [write(position, transaction) for position, transaction in enumerate(transactions)]
         )
 
-    def _transact(self, request: Request, transaction: messages.Transact, keys: list[str]) -> Any:
+    def _transact(self, request: Request, transaction: messages.Transact, keys: list[str]) -> Awaitable[WriteResult]:
         if request.role < Role.COMPONENT:
             check_user_keys(keys)
         return self._engine.execute(transaction, request)
 
     @verb(Role.OPERATOR)
-    async def backup(self, request: Request, *, consistency: Consistency = "linear") -> Any:
+    async def backup(self, request: Request, *, consistency: Consistency = "linear") -> BackupTransfer:
         """Take a snapshot on the primary, or a stale one on any server. Returns `{node, token, size, parts}`."""
         self._backup_download.check_idle()
         backup = messages.StaleBackup() if consistency == "stale" else messages.Backup()
         snapshot = await self._engine.execute(backup, request)
         if isinstance(snapshot, dict):  # The request was forwarded, and the other node holds the snapshot.
-            return snapshot
-        return {"node": self._node, **self._backup_download.start(snapshot)}
+            return models.convert(snapshot, BackupTransfer, "the result of 'backup'")
+        return self._backup_download.start(self._node, snapshot)
 
     @verb(Role.OPERATOR)
     def backup_part(self, *, token: str, part: int) -> bytes:
@@ -245,7 +270,7 @@ class RegistryService:
     @verb(Role.COMPONENT)
     def append_system(
         self, request: Request, *, epoch: int, kind: str, body: bytes, slot: str = "", keep: int = 1
-    ) -> Any:
+    ) -> Awaitable[AppendResult]:
         """Commit a component's entry if `epoch` is still current. Valid only on the primary's node."""
         registry_request = messages.AppendSystem(request.request_id, epoch, kind, slot, body, keep)
         return self._engine.execute(registry_request, request)
@@ -255,7 +280,7 @@ class RegistryService:
     @verb(Role.OPERATOR)
     def lease_grant(
         self, request: Request, *, ttl: float, single_use: bool = False, caller: Caller | None = None
-    ) -> Any:
+    ) -> Awaitable[LeaseResult]:
         """Create a lease that expires unless it is renewed within `ttl` seconds. Returns its id as `lease`.
 
         A `single_use` lease also ends when its last key is deleted or overwritten.
@@ -269,60 +294,64 @@ class RegistryService:
         await self._engine.check_lease_support(request)
 
     @verb(Role.OPERATOR)
-    def lease_renew(self, request: Request, *, lease: str, caller: Caller | None = None) -> Any:
+    def lease_renew(self, request: Request, *, lease: str, caller: Caller | None = None) -> Awaitable[LeaseResult]:
         """Restart a lease's time to live. Only its owner and administrators may."""
         return self._engine.execute(messages.RenewLease(lease, _resolve_caller(request, caller)), request)
 
     @verb(Role.OPERATOR)
-    def lease_revoke(self, request: Request, *, lease: str, caller: Caller | None = None) -> Any:
+    def lease_revoke(self, request: Request, *, lease: str, caller: Caller | None = None) -> Awaitable[RevokeResult]:
         """End a lease and delete its keys in one revision. Only its owner and administrators may."""
         return self._engine.execute(
             messages.RevokeLease(request.request_id, lease, _resolve_caller(request, caller)), request
         )
 
     @verb()
-    def lease_ttl(self, request: Request, *, lease: str) -> Any:
+    async def lease_ttl(self, request: Request, *, lease: str) -> LeaseDetails:
         """Return a lease's time to live, its remaining seconds, its owner and its keys."""
-        return self._engine.execute(messages.ShowLease(lease), request)
+        details = await self._engine.fetch(messages.ShowLease(lease), request, LeaseDetails)
+        return replace(details, node_name=self._engine.names.get(details.node, UNSET))
 
     @verb()
-    def leases(self, request: Request) -> Any:
+    async def leases(self, request: Request) -> list[LeaseSummary]:
         """List all leases, oldest first."""
-        return self._engine.execute(messages.ListLeases(), request)
+        leases = await self._engine.fetch(messages.ListLeases(), request, list[LeaseSummary])
+        return [replace(lease, node_name=self._engine.names.get(lease.node, UNSET)) for lease in leases]
 
     # --- the servers ---
 
     @verb(Role.ADMIN)
-    def define_server(self, request: Request, *, server: int) -> Any:
+    def define_server(self, request: Request, *, server: int) -> Awaitable[ServersResult]:
         """Add a node as a registry server. It becomes a voter once it has caught up."""
         return self._change_servers(request, "define", server)
 
     @verb(Role.ADMIN)
-    def undefine_server(self, request: Request, *, server: int, forced: bool = False) -> Any:
+    def undefine_server(self, request: Request, *, server: int, forced: bool = False) -> Awaitable[ServersResult]:
         """Remove a registry server, except the last one. A primary transfers leadership first."""
         return self._change_servers(request, "undefine", server, forced)
 
     @verb(Role.ADMIN)
-    def server_online(self, request: Request, *, server: int) -> Any:
+    def server_online(self, request: Request, *, server: int) -> Awaitable[ServersResult]:
         """Start a registry server that was taken offline."""
         return self._change_servers(request, "start", server)
 
     @verb(Role.ADMIN)
-    def server_offline(self, request: Request, *, server: int, forced: bool = False) -> Any:
+    def server_offline(self, request: Request, *, server: int, forced: bool = False) -> Awaitable[ServersResult]:
         """Stop a registry server. Refused if quorum would be lost, unless `forced`."""
         return self._change_servers(request, "stop", server, forced)
 
     @verb(Role.ADMIN)
-    def hand_over(self, request: Request, *, to: int = 0) -> Any:
+    def hand_over(self, request: Request, *, to: int = 0) -> Awaitable[TransferResult]:
         """Transfer leadership to node `to`, or to the most up-to-date voter if 0."""
         return self._engine.execute(messages.TransferLeadership(to), request)
 
     @verb(Role.ADMIN)
-    async def accept_rollback(self) -> dict[str, Any]:
+    async def accept_rollback(self) -> RollbackResult:
         """Continue after etcd was restored from an older snapshot. The writes since that snapshot are lost."""
         return await self._engine.accept_rollback()
 
-    def _change_servers(self, request: Request, change: Change, server: int, forced: bool = False) -> Any:
+    def _change_servers(
+        self, request: Request, change: Change, server: int, forced: bool = False
+    ) -> Awaitable[ServersResult]:
         return self._engine.execute(messages.ChangeServers(request.request_id, change, server, forced), request)
 
     # --- between the registries of nodes ---
@@ -338,7 +367,9 @@ class RegistryService:
         return self._engines
 
     @verb(Role.COMPONENT)
-    def change_servers(self, request: Request, *, change: Change, server: int, forced: bool = False) -> Any:
+    def change_servers(
+        self, request: Request, *, change: Change, server: int, forced: bool = False
+    ) -> Awaitable[ServersResult]:
         """Apply a membership change forwarded by another node's registry."""
         return self._change_servers(request, change, server, forced)
 
@@ -390,7 +421,8 @@ async def _report_boot_steps(context: ComponentContext, engine: RequestRouter, l
         await context.step(15, f"the group {GROUP} is formed, replicas are caught up", outcome)
     else:
         await context.need("groups")  # Step 14 precedes step 15 on every node.
-        await context.step(15, f"replicas are caught up, reported by node {engine.leading.primary}", outcome)
+        primary = engine.names[engine.leading.primary]
+        await context.step(15, f"replicas are caught up, reported by node {primary}", outcome)
     await engine.wait_for_phase("writes")
     outcome, location = _describe_step(engine)
     await context.step(16, f"writes are open {location}", outcome)
@@ -399,5 +431,5 @@ async def _report_boot_steps(context: ComponentContext, engine: RequestRouter, l
 
 def _describe_step(engine: RequestRouter) -> tuple[str, str]:
     """Return whether a boot step was completed locally or remotely, and a description of the primary."""
-    location = f"at primary {engine.leading.primary} in epoch {engine.leading.epoch}"
+    location = f"at primary {engine.names[engine.leading.primary]} in epoch {engine.leading.epoch}"
     return ("remote" if engine.local_engine is None else "done"), location

@@ -6,8 +6,7 @@ import asyncio
 import builtins
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Literal, Self, TypeVar
 
 import msgspec
@@ -16,8 +15,7 @@ from ...bus import models
 from ...bus.rpc.client import Client
 from ...bus.rpc.retry_delay import RetryDelay, jittered
 from ...errors import Compacted, CoveyError, Denied, UsageError, WrongCluster
-from ..interfaces.registry import Consistency
-from .messages import SERVICE
+from ..interfaces.registry import Consistency, Prefix, RegistryEntry, RegistryMethods, call_registry
 
 log = logging.getLogger(__name__)
 
@@ -54,29 +52,33 @@ class RegistryBatch(msgspec.Struct, frozen=True):
     is_listing: bool = False
 
 
+def to_prefix(prefix: str | Sequence[str]) -> Prefix:
+    """Return one or more prefixes as the registry's methods take them."""
+    return tuple(prefix) if isinstance(prefix, Sequence) and not isinstance(prefix, str) else prefix
+
+
 async def read_listing(
-    call: Callable[..., Awaitable[Any]], consistency: Consistency = "linear"
-) -> tuple[list[dict[str, Any]], int]:
-    """Return sorted items and the one revision that they reflect. `call(method, …)` adds the prefix to a request."""
-    items: dict[str, dict[str, Any]] = {}
-    page = await call("ls", consistency=consistency, limit=PAGE_KEYS)
-    revision: int = page["revision"]
-    items.update((item["key"], item) for item in page["items"])
-    while page["more"]:
-        page = await call("ls", consistency=consistency, after=page["items"][-1]["key"], limit=PAGE_KEYS)
-        items.update((item["key"], item) for item in page["items"])
+    registry: RegistryMethods, prefix: Prefix, consistency: Consistency = "linear"
+) -> tuple[list[RegistryEntry], int]:
+    """Return sorted entries and the one revision that they reflect."""
+    page = await registry.ls(prefix=prefix, consistency=consistency, limit=PAGE_KEYS)
+    revision = page.revision
+    entries = {entry.key: entry for entry in page.items}
+    while page.more:
+        page = await registry.ls(prefix=prefix, consistency=consistency, after=page.items[-1].key, limit=PAGE_KEYS)
+        entries.update((entry.key, entry) for entry in page.items)
     # Each page has its own revision. Replaying the changes since the first page makes them consistent.
-    while revision < page["revision"]:
-        batch = await call("watch", from_revision=revision + 1, wait=0.0)
-        if batch["to"] == revision:
+    while revision < page.revision:
+        batch = await registry.watch(prefix=prefix, from_revision=revision + 1, wait=0.0)
+        if batch.to == revision:
             await asyncio.sleep(CATCH_UP_SECONDS)
-        for event in batch["events"]:
-            if event["type"] == "put":
-                items[event["key"]] = event | {"mod_revision": event["revision"]}
+        for event in batch.events:
+            if event.type == "put":
+                entries[event.key] = RegistryEntry(event.key, event.value, event.revision, event.lease or None)
             else:
-                items.pop(event["key"], None)
-        revision = batch["to"]
-    return [items[key] for key in sorted(items)], revision
+                entries.pop(event.key, None)
+        revision = batch.to
+    return [entries[key] for key in sorted(entries)], revision
 
 
 class RegistryWatch:
@@ -98,7 +100,7 @@ class RegistryWatch:
     ) -> None:
         self.poll = poll
         self._bus = bus
-        self._prefix = prefix
+        self._prefix = to_prefix(prefix)
         self._timeout = timeout
         self._retry = retry or RetryDelay(1.0, 8.0)
         self._keep_retrying = keep_retrying
@@ -175,20 +177,16 @@ class RegistryWatch:
             # Revisions of different clusters cannot be compared, so every key counts as changed.
             self._cluster_id = self._bus.node.cluster_id
             self._mod_revisions = dict.fromkeys(self._mod_revisions, 0)
-        items, revision = await read_listing(partial(self._call, timeout=self._timeout))
-        puts = [RegistryChange("put", item["key"], item["value"], item["mod_revision"]) for item in items]
+        items, revision = await read_listing(self._registry(self._timeout), self._prefix)
+        puts = [RegistryChange("put", item.key, item.value, item.mod_revision) for item in items]
         return RegistryBatch(puts, revision, is_listing=True)
 
     async def _poll(self, revision: int, wait: float) -> RegistryBatch:
         """Wait up to `wait` seconds for changes after `revision`."""
-        response = await self._call("watch", wait + self._timeout, from_revision=revision + 1, wait=wait)
-        changes = [
-            RegistryChange(event["type"], event["key"], event.get("value"), event["revision"])
-            for event in response["events"]
-        ]
-        return RegistryBatch(changes, response["to"])
+        registry = self._registry(wait + self._timeout)
+        response = await registry.watch(prefix=self._prefix, from_revision=revision + 1, wait=wait)
+        changes = [RegistryChange(event.type, event.key, event.value, event.revision) for event in response.events]
+        return RegistryBatch(changes, response.to)
 
-    async def _call(self, method: str, timeout: float, **arguments: Any) -> Any:
-        return await self._bus.call(
-            SERVICE, method, prefix=self._prefix, timeout=timeout, cluster=self._cluster_id, **arguments
-        )
+    def _registry(self, timeout: float) -> RegistryMethods:
+        return call_registry(self._bus, timeout=timeout, cluster=self._cluster_id)

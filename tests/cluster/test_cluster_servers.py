@@ -223,7 +223,7 @@ def test_writes_and_votes_continue_when_the_primary_is_killed(three_servers: Clu
     timeline = dead.call("dcm", "node_boot_log")
     assert out_of_order(timeline) == []
     steps = {line["step"]: line for line in timeline}
-    assert f"at primary {after['primary']}" in steps[5]["event"] and steps[16]["how"] == "done"
+    assert f"at primary {after['primary_name']}" in steps[5]["event"] and steps[16]["how"] == "done"
 
 
 def test_a_hung_primary_is_replaced_and_steps_down_when_it_resumes(three_servers: Cluster) -> None:

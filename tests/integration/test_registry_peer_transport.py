@@ -18,6 +18,7 @@ from covey.components.registry.runtime.peer_transport import PeerTransport
 from support.nodes.local import make_local
 from support.nodes.with_fake_dcm import free_port
 from support.registry.real_nodes import node_definitions
+from support.registry.results import to_plain
 from support.waiting import wait_until
 
 
@@ -69,7 +70,7 @@ class Server:
         self.transport.send(Send(Address("registry", 3 - self.number), message, cause))
 
     def link_state(self) -> Any:
-        return self.transport.link_status()[0]
+        return to_plain(self.transport.link_status()[0])
 
 
 @asynccontextmanager

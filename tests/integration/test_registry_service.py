@@ -54,6 +54,7 @@ async def test_both_nodes_report_their_boot_steps_and_return_the_same_results(fo
             assert [item["key"] for item in listed["items"]] == ["/cluster/definition", "/cluster/servers"]
             status = await client.call("registry", "status")
             assert (status["phase"], status["primary"], status["writable"]) == ("writes", 1, True)
+            assert (status["primary_name"], status["servers"][0]["name"], status["tolerates_now"]) == ("n1", "n1", 0)
             with pytest.raises(errors.KeyNotFound):
                 await client.call("registry", "get", key="/app/none")
             assert (await client.call("registry", "put", key="/app/a", value=1, if_revision=0))["succeeded"] is False
@@ -212,7 +213,7 @@ async def test_without_a_server_the_error_names_the_nodes_that_were_tried(
         await server_node.stop()
         with pytest.raises(errors.NoQuorum):  # It is retried until the primary counts as lost, and logged once.
             await client_node.bus.call("registry", "get", key="/cluster/servers", timeout=8.0)
-        with pytest.raises(errors.NoQuorum, match="tried: node 1"):
+        with pytest.raises(errors.NoQuorum, match="tried: node n1"):
             await client_node.bus.call("registry", "get", key="/cluster/servers")
         with pytest.raises(errors.NoQuorum, match="has no replica"):
             await client_node.bus.call("registry", "get", key="/cluster/servers", consistency="stale")

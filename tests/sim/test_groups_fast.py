@@ -40,7 +40,7 @@ def test_fast_messages_have_one_order_that_matches_the_responses() -> None:
     first, *others = received_streams(cluster, current_view(cluster))
     assert len(first) == 33 and others == [first, first]
     for name, n, operation in sends:
-        assert first[operation.result["sequence"] - 1] == f"{name} {n}"
+        assert first[operation.result.sequence - 1] == f"{name} {n}"
     decided = len(cluster.log.decisions)
     cluster.members[0].send_fast("past the log")
     cluster.world.run(0.1)

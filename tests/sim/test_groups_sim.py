@@ -28,12 +28,12 @@ def test_a_new_members_first_event_is_its_own_join() -> None:
     cluster = formed_cluster(2, 3)
     late = cluster.add_member(2, "late")
     cluster.converge()
-    assert [member.client for member in late.join_request.result["members"]][-1] == "late"
+    assert [member.member for member in late.join_request.result.members][-1] == "late"
     assert late.events[0].kind == "joined" and late.events[0].who[0].client == "late"
     status = late.ask(Show(GROUP))
     missing = late.ask(Show("none"))
     cluster.world.run(0.1)
-    assert [(m.node, m.client) for m in status.result["members"]][-1] == (2, "late")
+    assert [(m.node, m.member) for m in status.result.members][-1] == (2, "late")
     assert isinstance(missing.error, NotFound)
 
 
@@ -226,5 +226,5 @@ def test_a_restarted_cluster_reads_its_groups_back_from_the_log() -> None:
     fresh = cluster.add_member(1, "fresh")
     cluster.converge()
     assert fresh.joined is not None and fresh.joined > sequence
-    assert [m.client for m in fresh.join_request.result["members"]] == ["fresh"]
+    assert [m.member for m in fresh.join_request.result.members] == ["fresh"]
     cluster.check_outcomes()

@@ -10,6 +10,7 @@ from covey.bus.sim.simulation import Birth, Disk, Link
 from covey.components.groups.machine import GroupsMachine
 from covey.components.groups.requests import Broadcast, JoinGroup, Poll
 from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
+from support.groups.world import to_event
 from support.liveness.cluster import Cluster
 
 
@@ -42,7 +43,7 @@ class Stack:
         request = self.world.ask(number, "groups", JoinGroup("db", client))
         self.world.eventually(lambda: request.done, 5, f"{client} has joined")
         assert request.error is None, request.error
-        self.cursors[client], self.events[client] = request.result["joined"] - 1, []
+        self.cursors[client], self.events[client] = request.result.joined - 1, []
 
     def broadcast(self, number: int, client: str, text: str) -> Any:
         request = self.world.ask(number, "groups", Broadcast("db", client, text.encode()))
@@ -54,10 +55,11 @@ class Stack:
         """Return the events that a client has not polled yet."""
         request = self.world.ask(number, "groups", Poll("db", self.cursors[client], 0.0))
         self.world.eventually(lambda: request.done, 1)
-        assert request.result["missed"] == 0
-        self.cursors[client] = request.result["to"]
-        self.events[client] += request.result["events"]
-        return list(request.result["events"])
+        assert request.result.missed == 0
+        self.cursors[client] = request.result.to
+        events = [to_event(event) for event in request.result.events]
+        self.events[client] += events
+        return events
 
     def run_until_failed(self, number: int, client: str, dead: str, within: float) -> float:
         def has_failed() -> bool:
@@ -96,7 +98,7 @@ def test_groups_continue_after_the_coordinators_node_restarts(link: Link | None)
         stack.world.start(1)
         stack.run_until_failed(3, "p3", "p1", 15.0)
         after = stack.broadcast(3, "p3", "after")
-        assert after["sequence"] == before["sequence"] + 2
+        assert after.sequence == before.sequence + 2
         stack.world.run(2.0)
         stack.poll(2, "p2")
         stack.poll(3, "p3")

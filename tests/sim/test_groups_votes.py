@@ -26,7 +26,7 @@ def voting_cluster(seed: int, *votes: Any) -> Cluster:
 
 def scripted_votes(script: str) -> Callable[[dict[str, Any]], Any]:
     votes = script.split()
-    return lambda call: votes[min(call["phase"], len(votes)) - 1]
+    return lambda call: votes[min(call.phase, len(votes)) - 1]
 
 
 def tallies(member: SimulatedMember) -> list[Tally]:
@@ -127,7 +127,7 @@ def test_a_group_votes_on_the_operations_that_its_first_member_listed() -> None:
     cluster.world.eventually(lambda: first_join.done, 1.0)
     first = cluster.add_member(1, "p1")
     first.vote_function = lambda call: (
-        "reject" if call["op"] == "state" or call["body"] == b"for no reason" else "approve"
+        "reject" if call.op == "state" or bytes(call.body or b"") == b"for no reason" else "approve"
     )
     second = cluster.add_member(2, "p2")
     cluster.world.eventually(lambda: second.joined is not None, 2.0, "the vote lets it in")
@@ -278,4 +278,4 @@ def test_a_call_for_votes_is_repeated_only_to_nodes_that_have_not_voted() -> Non
     assert request.error is None
     status = cluster.members[0].ask(Show(GROUP))
     cluster.world.run(0.1)
-    assert status.result["phase"] == "idle"
+    assert status.result.phase == "idle"

@@ -106,7 +106,7 @@ def test_a_leader_that_restarts_alone_lists_no_dead_nodes(n: int) -> None:
         cluster.world.run(1)
         status = cluster.world.ask(1, "liveness", StatusRequest())
         assert cluster.converge(6) > 3
-        assert (status.result["view"], status.result["quorate"]) == (None, False)
+        assert (status.result.view, status.result.quorate) == (None, False)
         events = [event.body for event in cluster.world.published[before:] if isinstance(event.body, ViewChanged)]
         assert {tuple(m.number for m in body.members) for body in events} == {(1,)}
 
@@ -258,7 +258,7 @@ def test_a_minority_commits_nothing_loses_quorum_and_rejoins(n: int, servers: tu
             assert machine.chain.id == view_id and not machine.quorate
             request = cluster.world.ask(number, "liveness", StatusRequest())
             cluster.world.run(0.01)
-            assert request.result["frozen"]
+            assert request.result.frozen
         assert all(cluster.machine(number).quorate for number in majority)
         assert [m.number for m in cluster.machine(majority[0]).chain.members] == majority
         cluster.world.run(20)

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ....errors import Busy, NotFound
+from ...interfaces.registry import BackupTransfer, RegistryMethods
 from ..state.records import Encoded
 
 CHUNK_BYTES = 512 * 1024
@@ -17,13 +18,22 @@ IDLE_TIMEOUT_SECONDS = 15.0
 """Seconds without a request after which the download is discarded."""
 
 
-async def download(
-    call: Callable[..., Awaitable[Any]], transfer: dict[str, Any], on_chunk: Callable[[int], None] = lambda _: None
+async def download(call: Callable[..., Awaitable[Any]], transfer: dict[str, Any]) -> bytes:
+    """The untyped form of `download_backup`, which replaces it."""
+    node, token = transfer["node"], transfer["token"]
+    return b"".join([await call("backup_part", node=node, token=token, part=part) for part in range(transfer["parts"])])
+
+
+async def download_backup(
+    registry_on: Callable[[int], RegistryMethods],
+    transfer: BackupTransfer,
+    on_chunk: Callable[[int], None] = lambda _: None,
 ) -> bytes:
-    """Fetch the snapshot that the method `backup` has described. `call(method, …)` calls the registry."""
+    """Fetch the snapshot that the method `backup` has described. `registry_on` returns the methods of a node."""
+    registry = registry_on(transfer.node)
     chunks = []
-    for number in range(transfer["parts"]):
-        chunks.append(await call("backup_part", node=transfer["node"], token=transfer["token"], part=number))
+    for number in range(transfer.parts):
+        chunks.append(await registry.backup_part(token=transfer.token, part=number))
         on_chunk(number)
     return b"".join(chunks)
 
@@ -43,12 +53,12 @@ class BackupDownload:
         if self._token and not self._last_chunk_served:
             raise Busy("another backup is being taken from this server", "try again when it is done")
 
-    def start(self, data: Encoded) -> dict[str, Any]:
-        """Hold `data` for download and return its token, size and chunk count."""
+    def start(self, node: int, data: Encoded) -> BackupTransfer:
+        """Hold `data` for download from this node."""
         self.check_idle()
         self._token, self._data, self._last_chunk_served = secrets.token_hex(8), data, False
         self._restart_idle_timer()
-        return {"token": self._token, "size": len(data), "parts": -(-len(data) // self._chunk_bytes)}
+        return BackupTransfer(node, self._token, len(data), parts=-(-len(data) // self._chunk_bytes))
 
     def read_chunk(self, token: str, number: int) -> bytes:
         """Return a chunk by zero-based number. Raises `NotFound` if it is not available."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from ....errors import CoveyError, DiskFull, NoQuorum
+from ...interfaces.registry import EtcdProblem
 
 Kind = Literal["unreachable", "credentials", "no_space", "rolled_back", "missing", "obsolete", "unconfigured"]
 
@@ -32,6 +33,6 @@ class Fault(Exception):
         error_type = DiskFull if self.kind == "no_space" else NoQuorum
         return error_type(self.message, HINTS[self.kind], etcd=self.kind)
 
-    def to_dict(self) -> dict[str, str]:
+    def to_problem(self) -> EtcdProblem:
         """Return the fault as `registry status` reports it."""
-        return {"kind": self.kind, "message": self.message, "hint": HINTS[self.kind]}
+        return EtcdProblem(self.kind, self.message, HINTS[self.kind])

@@ -11,6 +11,7 @@ import asyncio
 from typing import Any
 
 from ....errors import DiskFull
+from ...interfaces.registry import LeaseResult, RevokeResult
 from ..messages import GrantLease, LeaseQuery, RevokeLease
 from ..requests import leases
 from ..requests.lease_timers import LeaseTimers
@@ -37,7 +38,7 @@ class Leases:
             raise leases.not_found_error(lease_id)
         return self._mirror.etcd_leases[lease_id]
 
-    async def grant(self, request: GrantLease) -> dict[str, Any]:
+    async def grant(self, request: GrantLease) -> LeaseResult:
         """Create a lease. Its id is that of the etcd lease."""
         lease = leases.grant_entry(request, self._mirror.leases, self._mirror.settings).lease
         recorded = self._mirror.outcomes.get(request.id)
@@ -51,9 +52,9 @@ class Leases:
             if outcome.lease != lease_id:
                 await self._etcd.revoke(etcd_lease)
         await self._fence.wait_for_mirror()
-        return {"lease": outcome.lease, "ttl": lease.ttl}
+        return LeaseResult(outcome.lease, lease.ttl)
 
-    async def revoke(self, request: RevokeLease) -> dict[str, Any]:
+    async def revoke(self, request: RevokeLease) -> RevokeResult:
         """End a lease, and wait until its keys are deleted."""
         lease_id, mirror = request.lease, self._mirror
         await self._fence.confirm_epoch()
@@ -64,7 +65,7 @@ class Leases:
         if lease_id in mirror.etcd_leases:
             await self._etcd.revoke(mirror.etcd_leases[lease_id])
             await self._fence.session.control_changed.until(lambda: lease_id not in mirror.etcd_leases)
-        return {"lease": lease_id, "revision": mirror.revision}
+        return RevokeResult(lease_id, mirror.revision)
 
     async def execute_query(self, request: LeaseQuery[Any]) -> Any:
         """Renew, show or list leases."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from ....bus.rpc.client import Client
 from ....errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch, UsageError
+from ...interfaces.registry import AppendResult, WriteResult
 from .. import messages
 from ..messages import RegistryRequest
 from ..requests import leases, queries, validation
@@ -78,7 +79,7 @@ class Primary:
         if not (self._session.writable or system):
             raise ReadOnly(f"writes are closed: {GROUP_NOT_FORMED}", "reads are available; try again in a moment")
 
-    async def _transact(self, request: messages.Transact) -> dict[str, Any]:
+    async def _transact(self, request: messages.Transact) -> WriteResult:
         body, _ = validation.transaction_entry(request)
         self._check_writable(request.id, request.system)
         if not large_writes.writes_reserved(body):
@@ -89,7 +90,7 @@ class Primary:
                 await self.fence.wait_for_mirror()
             return await self._write(request, body, large)
 
-    async def _write(self, request: messages.Transact, body: Transaction, large: bool = False) -> dict[str, Any]:
+    async def _write(self, request: messages.Transact, body: Transaction, large: bool = False) -> WriteResult:
         etcd, mirror = self._etcd, self._mirror
         then: list[Any] = []
         otherwise: list[Any] = []
@@ -113,7 +114,7 @@ class Primary:
             raise leases.not_found_error(
                 next((lease_id for lease_id in lease_ids if lease_id not in mirror.leases), lease_ids[0])
             ) from None
-        return {"revision": revision, "succeeded": outcome.succeeded}
+        return WriteResult(revision, outcome.succeeded)
 
     def _etcd_revision(self, revision: int) -> int:
         """Convert a compared revision. One that etcd cannot have issued becomes -1, which matches no key."""
@@ -133,7 +134,7 @@ class Primary:
         )
         return then, otherwise
 
-    async def _append_system_entry(self, request: messages.AppendSystem) -> dict[str, Any]:
+    async def _append_system_entry(self, request: messages.AppendSystem) -> AppendResult:
         validation.system_entry(request)
         epoch = self.fence.epoch
         if request.epoch != epoch and request.id not in self._mirror.outcomes:
@@ -146,7 +147,7 @@ class Primary:
         async with self._slot_locks.setdefault((request.kind, request.slot), asyncio.Lock()):
             put = self._etcd.put(name, layout.entry_value(header, request.body))
             outcome, index = await self.fence.write(request.id, [put])
-        return {"index": index, "epoch": outcome.epoch}
+        return AppendResult(index, outcome.epoch)
 
     # --- background tasks ---
 

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from ....errors import AlreadyDefined, Busy
+from ...interfaces.registry import RollbackResult
 from ..admin import generation
 from ..state.store import Store
 from . import layout
@@ -120,7 +121,7 @@ def _split_into_batches(operations: Iterator[Any]) -> Iterator[list[Any]]:
         yield batch
 
 
-async def accept_rollback(etcd: Connection, seen: Progress, node: int, now: float) -> dict[str, Any]:
+async def accept_rollback(etcd: Connection, seen: Progress, node: int, now: float) -> RollbackResult:
     """Start a new generation from the data in etcd, with counters beyond any that were issued. Raises Fault."""
     rows, revision = await etcd.read(layout.CLUSTER)
     old_header, header_revision = parse_header(etcd, rows.get(layout.CLUSTER))
@@ -131,7 +132,7 @@ async def accept_rollback(etcd: Connection, seen: Progress, node: int, now: floa
     )
     header = Header(layout.FORMAT, new_generation, index - revision, epoch - revision)
     await etcd.txn([etcd.modified_at(layout.CLUSTER, header_revision)], generation_operations(etcd, header, index))
-    return {"generation": new_generation, "revision": index}
+    return RollbackResult(new_generation, index)
 
 
 def generation_operations(etcd: Connection, header: Header, index: int) -> list[Any]:

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ....bus.counters import TrafficCounters
 from ....bus.machine import Message, Publish, Send
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
@@ -18,8 +19,9 @@ from ....bus.rpc.driver import Outbox, settle
 from ....bus.rpc.retry_delay import RetryDelay, jittered
 from ....bus.rpc.service import Request
 from ....errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
-from ...interfaces.registry import Phase
+from ...interfaces.registry import EtcdStatus, Phase, RegistryStatus, RollbackResult, TransferResult
 from .. import messages
+from ..client import NodeNames
 from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
 from ..raft.states import STALE_HINT
 from ..requests import queries
@@ -85,6 +87,7 @@ class EtcdEngine:
         self._other_tasks: set[asyncio.Task[Any]] = set()
         self._announcer = Announcer(self._settings.max_pollers, self._settings.poller_expiry_seconds)
         self._outbox = Outbox(bus)
+        self._names = NodeNames()
 
     # --- state ---
 
@@ -128,16 +131,15 @@ class EtcdEngine:
         """Return why this server knows no primary."""
         if self._current_fault:
             return self._current_fault.to_error()
-        reason = self.read_only_reason or f"etcd names node {self.leading.primary}, which does not respond"
-        return NoQuorum(f"node {self._node} cannot reach a primary: {reason}", STALE_HINT)
+        reason = self.read_only_reason or f"etcd names node {self._names[self.leading.primary]}, which does not respond"
+        return NoQuorum(f"node {self._names[self._node]} cannot reach a primary: {reason}", STALE_HINT)
 
-    async def status(self, request: messages.Status, rpc: Request) -> dict[str, Any]:
+    async def status(self, request: messages.Status, rpc: Request) -> RegistryStatus:
         """Return this server's status."""
         etcd, fault = self._etcd, self._current_fault
-        connection = {"endpoints": list(etcd.options.endpoints), "endpoint": etcd.endpoint, "prefix": etcd.root}
-        return status.build_report(self._node, self._mirror, self.leading, self.read_only_reason, fault) | {
-            "etcd": connection | {"problem": fault and fault.to_dict()}
-        }
+        problem = fault.to_problem() if fault else None
+        connection = EtcdStatus(list(etcd.options.endpoints), etcd.endpoint, etcd.root, problem)
+        return status.build_report(self._node, self._mirror, self.leading, self.read_only_reason, connection)
 
     # --- sessions ---
 
@@ -258,7 +260,7 @@ class EtcdEngine:
             isinstance(request, messages.Get | messages.List | messages.StaleBackup) and request.consistency == "stale"
         ):
             if self._mirror is None:
-                on_result(NotPrimary(f"node {self._node} has no data: {self.read_only_reason}", primary=0))
+                on_result(NotPrimary(f"node {self._names[self._node]} has no data: {self.read_only_reason}", primary=0))
             else:
                 self._start_task(
                     self._other_tasks, self._read_stale(request), partial(self._on_request_done, on_result)
@@ -314,8 +316,10 @@ class EtcdEngine:
 
     def _not_primary_error(self, in_doubt: bool) -> NotPrimary:
         primary = 0 if self.leading.primary == self._node else self.leading.primary
-        detail = f"the primary is node {primary}" if primary else self.read_only_reason or "no primary is known"
-        text = f"node {self._node} is not the primary registry server; {detail}"
+        detail = (
+            f"the primary is node {self._names[primary]}" if primary else self.read_only_reason or "no primary is known"
+        )
+        text = f"node {self._names[self._node]} is not the primary registry server; {detail}"
         return NotPrimary(text, primary=primary, in_doubt=in_doubt)
 
     async def _read_stale(self, request: messages.Get | messages.List | messages.StaleBackup) -> Any:
@@ -328,7 +332,7 @@ class EtcdEngine:
             return await take_snapshot(self._mirror)
         return queries.execute(self._mirror, request, self._mirror.epoch, self._settings.max_list_bytes)
 
-    async def _transfer_leadership(self, primary: Primary, target: int) -> dict[str, Any]:
+    async def _transfer_leadership(self, primary: Primary, target: int) -> TransferResult:
         if target != self._node:
             # A retry of the transaction that resigned finds that this server is no longer the primary.
             with contextlib.suppress(NotPrimary):
@@ -340,9 +344,9 @@ class EtcdEngine:
                 raise Refused(
                     f"no other server took over within {self._settings.transfer_timeout_seconds:g} s"
                 ) from None
-        return {"primary": self.leading.primary, "epoch": self.leading.epoch}
+        return TransferResult(self.leading.primary, self.leading.epoch)
 
-    async def accept_rollback(self) -> dict[str, Any]:
+    async def accept_rollback(self) -> RollbackResult:
         """Start a new generation from the older data that etcd was restored to."""
         if self._fault is None or self._fault.kind != "rolled_back":
             raise Refused("etcd has not been rolled back", "nothing was changed; see `covey registry status`")
@@ -377,11 +381,12 @@ class EtcdEngine:
             self._session.notify()
 
     def configure(self, local: Local) -> None:
-        """Do nothing: a change of the `registry` section needs a restart."""
+        """Learn the nodes' names. A change of the `registry` section needs a restart."""
+        self._names = NodeNames.from_local(local)
 
     def handle_message(self, message: Message, rpc: Request) -> None:
         """Ignore a Raft message, which a former server of the embedded engine may send."""
 
-    def traffic(self) -> list[dict[str, Any]]:
+    def traffic(self) -> list[TrafficCounters]:
         """Return nothing: there are no direct links."""
         return []

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, NotFound, NotPrimary, NoVerb, Refused
+from ...interfaces.registry import ServersResult, call_registry
 from ..keys import SERVERS_KEY, unpack_value
-from ..messages import SERVICE, ChangeServers
+from ..messages import ChangeServers
 from ..raft import membership
 from ..state.entries import Configuration
 from . import layout
@@ -68,12 +68,12 @@ class Servers:
 
     async def _is_reachable(self, number: int) -> bool:
         try:
-            await self._bus.call(SERVICE, "engines", node=number, timeout=REACHABILITY_TIMEOUT_SECONDS)
+            await call_registry(self._bus, node=number, timeout=REACHABILITY_TIMEOUT_SECONDS).engines()
         except CoveyError:
             return False
         return True
 
-    async def change(self, request: ChangeServers) -> dict[str, Any]:
+    async def change(self, request: ChangeServers) -> ServersResult:
         """Add, remove, start or stop a server."""
         number, mirror = request.server, self._mirror
         if request.change == "define":
@@ -94,7 +94,7 @@ class Servers:
                 raise NotPrimary(f"node {number} is handing over; the next primary changes the list", primary=0)
             if updated is not None:
                 await self._write_server_list(updated)
-            return {"index": mirror.index, **membership.to_dict(updated or servers)}
+            return membership.to_result(updated or servers, mirror.index)
 
     async def reconcile(self) -> None:
         """Record this server as the primary, and promote the learners that have connected."""
@@ -115,7 +115,7 @@ class Servers:
         if number == self._node:
             return
         try:
-            engines = await self._bus.call(SERVICE, "engines", node=number, timeout=PROBE_TIMEOUT_SECONDS)
+            engines = await call_registry(self._bus, node=number, timeout=PROBE_TIMEOUT_SECONDS).engines()
         except NoVerb:
             engines = []
         except CoveyError:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from typing import Any
 
 from ....bus.rpc.deadlines import clamp_wait
 from ....bus.rpc.retry_delay import RetryDelay
 from ....errors import Compacted, Overloaded, UsageError
+from ...interfaces.registry import WatchResult
 from ..keys import check_prefixes
 from ..messages import Watch
 from ..requests import queries
@@ -34,7 +34,7 @@ class Watches:
         self._futures: dict[int, asyncio.Future[WatchBatch]] = {}
         self._last_retained = (0, float("-inf"))  # A revision, and when etcd was last seen to retain it.
 
-    async def watch(self, request: Watch) -> dict[str, Any]:
+    async def watch(self, request: Watch) -> WatchResult:
         """Return the next batch of changes, waiting for one if necessary."""
         prefixes, mirror = check_prefixes(request.prefix), self._mirror
         await self._fence.wait_for_mirror()

@@ -14,16 +14,23 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import Timer
 from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, UsageError
-from ..client import read_all
-from ..messages import SERVICE
+from ...interfaces.registry import RegistryMethods, call_registry
+from ..client import read_prefix
 from .clock import lease_clock
 from .lease_machine import (
     FIRST_RETRY_SECONDS,
     RESEND_SECONDS,
     TRANSIENT_RETRY_SECONDS,
+    WATCH_SECONDS,
     Call,
     CallResult,
+    Enqueue,
+    Grant,
     LeaseMachine,
+    ListQueue,
+    Outcome,
+    Renew,
+    WatchKeys,
     is_transient,
 )
 from .lock_machine import LockMachine
@@ -109,8 +116,9 @@ class Renewal:
                 self.machine.end(CoveyError(f"on_renew raised {error!r}"))
 
     async def _perform(self, call: Call) -> None:
+        result: Outcome
         try:
-            result = await self.call(call.method, call.arguments, call.timeout)
+            result = await _send(self.registry(call.timeout), call)
         except CoveyError as error:
             result = error
         if self.machine.state == "held" or not isinstance(result, CoveyError):
@@ -119,10 +127,10 @@ class Renewal:
             self.machine.retry_delay = self._retry.take()
         self.step(CallResult(call, result))
 
-    async def call(self, method: str, arguments: dict[str, Any], timeout: float) -> Any:
-        """Call the registry of the lease's cluster. After a node move, its id could name somebody else's lease."""
+    def registry(self, timeout: float) -> RegistryMethods:
+        """Return the registry of the lease's cluster. After a node move, its id could name somebody else's lease."""
         self._cluster = self._cluster or self.bus.node.cluster_id
-        return await self.bus.call(SERVICE, method, arguments, timeout=timeout, cluster=self._cluster)
+        return call_registry(self.bus, timeout=timeout, cluster=self._cluster)
 
     def stop(self, error: CoveyError | None = None) -> None:
         """Stop renewing. A deadline that has already passed still counts as a loss."""
@@ -144,12 +152,26 @@ class Renewal:
     async def _revoke(self) -> None:
         while True:
             try:
-                await self.call("lease_revoke", {"lease": self.machine.lease}, RELEASE_TIMEOUT_SECONDS)
+                await self.registry(RELEASE_TIMEOUT_SECONDS).lease_revoke(lease=self.machine.lease)
                 return
             except CoveyError as error:
                 if not is_transient(error):
                     return
             await self._retry.wait()
+
+
+async def _send(registry: RegistryMethods, call: Call) -> Outcome:
+    match call:
+        case Grant():
+            return await registry.lease_grant(ttl=call.ttl)
+        case Renew():
+            return await registry.lease_renew(lease=call.lease)
+        case Enqueue():
+            return await registry.put(key=call.key, value=call.value, lease=call.lease, if_revision=0)
+        case ListQueue():
+            return await registry.ls(prefix=call.prefix)
+        case WatchKeys():
+            return await registry.watch(prefix=call.keys, from_revision=call.from_revision, wait=WATCH_SECONDS)
 
 
 class Held:
@@ -250,10 +272,8 @@ class Lease(Held):
     async def put(self, key: str, value: Any) -> int:
         """Write a key that is deleted when the lease ends, and return its revision."""
         self.check()
-        written = await self._renewal.call(
-            "put", {"key": key, "value": value, "lease": self.id}, TRANSIENT_RETRY_SECONDS
-        )
-        return int(written["revision"])
+        written = await self._renewal.registry(TRANSIENT_RETRY_SECONDS).put(key=key, value=value, lease=self.id)
+        return written.revision
 
 
 class Lock(Held):
@@ -307,4 +327,4 @@ def describe_contender(bus: Client, value: Any) -> dict[str, Any]:
 
 async def read_holders(bus: Client, prefix: str) -> list[LockHolder]:
     """Return the holders of the locks under a registry prefix."""
-    return holders(await read_all(bus, prefix))
+    return holders(await read_prefix(bus, prefix))

@@ -7,12 +7,13 @@ renewal and subtracts a margin, so it gives up first, however late the response 
 from __future__ import annotations
 
 from math import inf
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import msgspec
 
 from .... import errors
 from ....errors import BadArguments, CoveyError, LeaseNotFound, LeasesUnavailable, NoVerb
+from ...interfaces.registry import LeaseResult, ListResult, WatchResult, WriteResult
 from ..keys import check_lease_id, check_ttl
 
 MAX_CLOCK_DRIFT = 0.01
@@ -29,6 +30,9 @@ RESEND_SECONDS = 1.0
 
 CALL_TIMEOUT_SECONDS = 10.0
 """Timeout in seconds for one request."""
+
+WATCH_SECONDS = 10.0
+"""Seconds per long poll."""
 
 TRANSIENT_RETRY_SECONDS = 10.0
 """Seconds for which transient errors are retried when the caller does not want to wait."""
@@ -49,20 +53,54 @@ TRANSIENT_ERRORS = (
 )
 
 
-class Call(msgspec.Struct, frozen=True):
+class _Call(msgspec.Struct, frozen=True):
     """An effect: call a method of the registry, and feed the outcome back as `CallResult`."""
 
-    method: str
-    arguments: dict[str, Any]
     sent_at: float
-    timeout: float = CALL_TIMEOUT_SECONDS
+    lease: str
+    timeout: ClassVar[float] = CALL_TIMEOUT_SECONDS
+
+
+class Grant(_Call, frozen=True):
+    """Obtain a lease. `lease` is empty."""
+
+    ttl: float
+
+
+class Renew(_Call, frozen=True):
+    """Renew the lease."""
+
+
+class Enqueue(_Call, frozen=True):
+    """Write a contender's key under the lease, unless it exists."""
+
+    key: str
+    value: Any
+
+
+class ListQueue(_Call, frozen=True):
+    """List a lock's queue."""
+
+    prefix: str
+
+
+class WatchKeys(_Call, frozen=True):
+    """Wait up to `WATCH_SECONDS` for a change of some keys."""
+
+    keys: tuple[str, ...]
+    from_revision: int
+    timeout = WATCH_SECONDS + CALL_TIMEOUT_SECONDS
+
+
+Call = Grant | Renew | Enqueue | ListQueue | WatchKeys
+Outcome = LeaseResult | WriteResult | ListResult | WatchResult | CoveyError
 
 
 class CallResult(msgspec.Struct, frozen=True):
-    """An input: the result of a call, or its CoveyError."""
+    """An input: the result of a call, or its error."""
 
     call: Call
-    result: Any
+    result: Outcome
 
 
 def default_margin(ttl: float) -> float:
@@ -152,25 +190,27 @@ class LeaseMachine:
             return
         if self.lease:
             self._renew_at = now + min(RESEND_SECONDS, self._renewal_interval)
-            self._calls.append(Call("lease_renew", {"lease": self.lease}, now))
+            self._calls.append(Renew(now, self.lease))
         else:
             self._renew_at = inf
-            self._calls.append(Call("lease_grant", {"ttl": self.ttl}, now))
+            self._calls.append(Grant(now, self.lease, self.ttl))
 
     @property
     def _renewal_interval(self) -> float:
         return (self.ttl - self.margin) / RENEWALS_PER_TTL
 
-    def _handle_result(self, now: float, call: Call, result: Any) -> None:
-        if call.arguments.get("lease", "") != self.lease:
+    def _handle_result(self, now: float, call: Call, result: Outcome) -> None:
+        if call.lease != self.lease:
             return  # The result concerns a lease that has been replaced.
         if isinstance(result, CoveyError):
             self._renew_at = min(self._renew_at, now + self.retry_delay)
             self._handle_error(now, result)
-        elif result["ttl"] < self.ttl:
-            self.end(BadArguments(f"lease {result['lease']} has a time to live of only {result['ttl']:g} s"))
+            return
+        assert isinstance(result, LeaseResult)
+        if result.ttl < self.ttl:
+            self.end(BadArguments(f"lease {result.lease} has a time to live of only {result.ttl:g} s"))
         elif call.sent_at + self.ttl > self.expires:
-            self.lease, self.expires, self.error = result["lease"], call.sent_at + self.ttl, None
+            self.lease, self.expires, self.error = result.lease, call.sent_at + self.ttl, None
             self._renew_at = call.sent_at + self._renewal_interval
 
     def _handle_error(self, now: float, error: CoveyError) -> None:

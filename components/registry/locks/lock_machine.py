@@ -11,12 +11,10 @@ from math import inf
 from typing import Any
 
 from ....errors import Compacted, CoveyError, LockBusy, TooLarge
+from ...interfaces.registry import ListResult, WatchResult
 from ..keys import pack_value
-from .lease_machine import CALL_TIMEOUT_SECONDS, Call, LeaseMachine
+from .lease_machine import Call, Enqueue, Grant, LeaseMachine, ListQueue, Outcome, Renew, WatchKeys
 from .queue import MAX_LOCK_VALUE_BYTES, LockHolder, contenders, holders, lock_prefix
-
-WATCH_SECONDS = 10.0
-"""Seconds per long poll."""
 
 
 class LockMachine(LeaseMachine):
@@ -81,19 +79,14 @@ class LockMachine(LeaseMachine):
     def _next_call(self, now: float) -> Call:
         # The key is written only once, because another put would move it to the end of the queue.
         if not self._written:
-            return Call("put", {"key": self.key, "value": self.contender, "lease": self.lease, "if_revision": 0}, now)
+            return Enqueue(now, self.lease, self.key, self.contender)
         if not self._watch_from:
-            return Call("ls", {"prefix": self.prefix}, now)
+            return ListQueue(now, self.lease, self.prefix)
         keys = (self._predecessor_key, self.key) if self._predecessor_key else (self.key,)
-        return Call(
-            "watch",
-            {"prefix": keys, "from_revision": self._watch_from, "wait": WATCH_SECONDS},
-            now,
-            WATCH_SECONDS + CALL_TIMEOUT_SECONDS,
-        )
+        return WatchKeys(now, self.lease, keys, self._watch_from)
 
-    def _handle_result(self, now: float, call: Call, result: Any) -> None:
-        if call.method in ("lease_grant", "lease_renew"):
+    def _handle_result(self, now: float, call: Call, result: Outcome) -> None:
+        if isinstance(call, Grant | Renew):
             super()._handle_result(now, call, result)
             return
         if call is not self._pending:
@@ -104,23 +97,27 @@ class LockMachine(LeaseMachine):
         elif isinstance(result, CoveyError):
             self._retry_at = now + self.retry_delay
             self._handle_error(now, result)
-        elif call.method == "put":
-            self._written = True
-        elif call.method == "ls":
+        elif isinstance(result, ListResult):
             self._handle_listing(now, result)
-        elif any(event["key"] == self.key for event in result["events"]):
+        elif isinstance(result, WatchResult):
+            self._handle_changes(now, result)
+        else:
+            self._written = True
+
+    def _handle_changes(self, now: float, result: WatchResult) -> None:
+        if any(event.key == self.key for event in result.events):
             self._on_key_lost(now)
         else:
-            self._watch_from = 0 if result["events"] else result["to"] + 1
+            self._watch_from = 0 if result.events else result.to + 1
 
-    def _handle_listing(self, now: float, result: Any) -> None:
-        queue = contenders(result["items"])
-        position = next((position for position, item in enumerate(queue) if item["key"] == self.key), None)
-        if position is None or self.token not in (0, queue[position]["mod_revision"]):
+    def _handle_listing(self, now: float, result: ListResult) -> None:
+        queue = contenders(result.items)
+        position = next((position for position, item in enumerate(queue) if item.key == self.key), None)
+        if position is None or self.token not in (0, queue[position].mod_revision):
             self._on_key_lost(now)
             return
-        self.token, self._watch_from = queue[position]["mod_revision"], result["revision"] + 1
-        self._predecessor_key = queue[position - 1]["key"] if position else ""
+        self.token, self._watch_from = queue[position].mod_revision, result.revision + 1
+        self._predecessor_key = queue[position - 1].key if position else ""
         self.holder = holders(queue)[0] if position else None
 
     def _on_key_lost(self, now: float) -> None:

@@ -5,20 +5,19 @@ The key with the lowest revision holds the lock, and that revision is the fencin
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
 
 from ....errors import BadArguments
+from ...interfaces.registry import RegistryEntry
 from ..keys import USER_PREFIX
 
 LOCKS_PREFIX = f"{USER_PREFIX}locks/"
 MAX_NAME_BYTES = 256
 MAX_LOCK_VALUE_BYTES = 4096
 """Maximum packed size of a contender's value. Each contender reads the whole queue."""
-
-Item = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
@@ -52,22 +51,22 @@ def escape_name(name: str) -> str:
     return name.replace("%", "%25").replace("/", "%2F")
 
 
-def contenders(items: Iterable[Item]) -> list[Item]:
+def contenders(items: Iterable[RegistryEntry]) -> list[RegistryEntry]:
     """Return the queue entries among listed items, oldest first. Keys not named after their lease are ignored."""
-    queued = (item for item in items if item["key"].removeprefix(LOCKS_PREFIX).split("/")[1:] == [item.get("lease")])
-    return sorted(queued, key=lambda item: item["mod_revision"])
+    queued = (item for item in items if item.key.removeprefix(LOCKS_PREFIX).split("/")[1:] == [item.lease])
+    return sorted(queued, key=lambda item: item.mod_revision)
 
 
-def holders(items: Iterable[Item]) -> list[LockHolder]:
+def holders(items: Iterable[RegistryEntry]) -> list[LockHolder]:
     """Return the holder of each lock among listed items, by name."""
-    queues: dict[str, list[Item]] = {}
+    queues: dict[str, list[RegistryEntry]] = {}
     for item in contenders(items):
-        queues.setdefault(unquote(item["key"].removeprefix(LOCKS_PREFIX).split("/")[0]), []).append(item)
+        queues.setdefault(unquote(item.key.removeprefix(LOCKS_PREFIX).split("/")[0]), []).append(item)
     return [_parse_holder(name, queue[0], len(queue) - 1) for name, queue in sorted(queues.items())]
 
 
-def _parse_holder(name: str, item: Item, waiting: int) -> LockHolder:
-    contender = item["value"] if isinstance(item["value"], dict) else {}
+def _parse_holder(name: str, item: RegistryEntry, waiting: int) -> LockHolder:
+    contender = item.value if isinstance(item.value, dict) else {}
     node, pid = str(contender.get("node", "")), contender.get("pid")
     pid = pid if isinstance(pid, int) else 0
-    return LockHolder(name, item["mod_revision"], contender.get("value"), node, pid, item["lease"], waiting)
+    return LockHolder(name, item.mod_revision, contender.get("value"), node, pid, item.lease or "", waiting)

@@ -10,6 +10,7 @@ servers that an operator has taken offline. They remain voters or learners, so s
 from __future__ import annotations
 
 from ....errors import Refused
+from ...interfaces.registry import ServersResult
 from ..keys import SERVERS_KEY, unpack_server_list
 from ..messages import Change
 from ..state.entries import Configuration
@@ -45,6 +46,11 @@ def to_dict(servers: Configuration) -> dict[str, list[int]]:
         "learners": list(servers.learners),
         "stopped": list(servers.stopped),
     }
+
+
+def to_result(servers: Configuration, index: int) -> ServersResult:
+    """Return the response to a membership change that was committed at `index`."""
+    return ServersResult(index, list(servers.voters), list(servers.learners), list(servers.stopped))
 
 
 def apply_change(servers: Configuration, change: Change, number: int) -> Configuration | None:

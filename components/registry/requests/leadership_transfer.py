@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from ....errors import Refused
+from ...interfaces.registry import TransferResult
 from ..raft.node import Raft
 from .pending_writes import Waiter
 
@@ -25,11 +24,11 @@ class PendingTransfers:
         """Queue a request."""
         self.waiting.append((now + self._timeout, waiter))
 
-    def pop_finished(self, now: float, raft: Raft) -> list[tuple[Waiter, Any]]:
+    def pop_finished(self, now: float, raft: Raft) -> list[tuple[Waiter, TransferResult | Refused]]:
         """Remove and return the finished requests with their results."""
-        result: Any = None
+        result = None
         if not raft.is_leader and raft.leader and raft.leader_status.phase != "stale":
-            result = {"primary": raft.leader, "epoch": raft.current_term}
+            result = TransferResult(raft.leader, raft.current_term)
         finished = [waiter for deadline, waiter in self.waiting if result or now >= deadline]
         self.waiting = [pending for pending in self.waiting if pending[1] not in finished]
         timed_out = Refused(f"no other server took over within {self._timeout:g} s")

@@ -7,6 +7,7 @@ from typing import Any
 
 from ....bus.messages import Role
 from ....errors import BadArguments, Denied, LeaseNotFound, LeasesUnavailable, Overloaded, TooLarge
+from ...interfaces.registry import LeaseDetails, LeaseResult, LeaseSummary
 from ..keys import check_lease_id, check_ttl
 from ..messages import Caller, GrantLease, LeasedTransact, LeaseQuery, ListLeases, RenewLease, RevokeLease, ShowLease
 from ..raft import membership
@@ -99,14 +100,16 @@ def not_found_error(lease_id: str) -> LeaseNotFound:
     )
 
 
-def execute_query(now: float, request: LeaseQuery[Any], leases: LeaseTable, timers: LeaseTimers) -> Any:
+def execute_query(
+    now: float, request: LeaseQuery[Any], leases: LeaseTable, timers: LeaseTimers
+) -> LeaseResult | list[LeaseSummary]:
     """Execute a request that writes no log entry. Raises BadArguments, Denied or LeaseNotFound."""
     if isinstance(request, ListLeases):
         alive = [
             (lease_id, remaining) for lease_id in leases if (remaining := timers.remaining(now, lease_id)) is not None
         ]
         return [
-            _describe(lease_id, leases[lease_id], remaining) | {"key_count": leases.key_count(lease_id)}
+            LeaseSummary(*_describe(lease_id, leases[lease_id], remaining), leases.key_count(lease_id))
             for lease_id, remaining in alive
         ]
     assert isinstance(request, RenewLease | ShowLease)
@@ -114,11 +117,12 @@ def execute_query(now: float, request: LeaseQuery[Any], leases: LeaseTable, time
     if lease_id not in leases or (remaining := timers.remaining(now, lease_id)) is None:
         raise not_found_error(lease_id)
     if isinstance(request, ShowLease):
-        return _describe(lease_id, leases[lease_id], remaining) | {"keys": leases.keys_of(lease_id)}
+        return LeaseDetails(*_describe(lease_id, leases[lease_id], remaining), leases.keys_of(lease_id))
     _check_owner(request.caller, lease_id, leases)
     timers.renew(now, lease_id, leases[lease_id].ttl)
-    return {"lease": lease_id, "ttl": leases[lease_id].ttl}
+    return LeaseResult(lease_id, leases[lease_id].ttl)
 
 
-def _describe(lease_id: str, lease: Lease, remaining: float) -> dict[str, Any]:
-    return {"lease": lease_id, "ttl": lease.ttl, "remaining": round(remaining, 3), "uid": lease.uid, "node": lease.node}
+def _describe(lease_id: str, lease: Lease, remaining: float) -> tuple[str, float, float, int, int]:
+    """Return the fields that `LeaseSummary` and `LeaseDetails` share."""
+    return lease_id, lease.ttl, round(remaining, 3), lease.uid, lease.node

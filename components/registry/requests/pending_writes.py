@@ -7,7 +7,9 @@ from typing import Any
 import msgspec
 
 from ....bus.machine import Address
-from ....errors import RequestExpired
+from ....bus.rpc.results import Result
+from ....errors import CoveyError, RequestExpired
+from ...interfaces.registry import AppendResult, LeaseResult, RevokeResult, WriteResult
 from ..messages import DiskSpaceExhausted, Transact, TransactionBatch
 from ..raft import membership
 from ..state import entries
@@ -144,7 +146,7 @@ class PendingWrites:
         return list(self._by_id)
 
 
-def client_result(body: entries.Body, outcome: Outcome) -> Any:
+def client_result(body: entries.Body, outcome: Outcome) -> Result | CoveyError:
     """Return the client's result for an applied entry."""
     if outcome.expired:
         return RequestExpired(
@@ -155,11 +157,11 @@ def client_result(body: entries.Body, outcome: Outcome) -> Any:
     if outcome.missing_lease:
         return not_found_error(outcome.missing_lease)
     if isinstance(body, entries.LeaseGrant):
-        return {"lease": lease_id_at(outcome.index), "ttl": body.lease.ttl}
+        return LeaseResult(lease_id_at(outcome.index), body.lease.ttl)
     if isinstance(body, entries.LeaseRevocation):
-        return {"lease": body.leases[0], "revision": outcome.revision}
+        return RevokeResult(body.leases[0], outcome.revision)
     if isinstance(body, entries.Transaction):
-        return {"revision": outcome.revision, "succeeded": outcome.succeeded}
+        return WriteResult(outcome.revision, outcome.succeeded)
     if isinstance(body, entries.Configuration):
-        return {"index": outcome.index, **membership.to_dict(body)}
-    return {"index": outcome.index, "epoch": outcome.epoch}
+        return membership.to_result(body, outcome.index)
+    return AppendResult(outcome.index, outcome.epoch)

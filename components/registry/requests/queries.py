@@ -5,14 +5,27 @@ from __future__ import annotations
 from itertools import chain
 from typing import Any
 
+from msgspec import UNSET
+
 from ....errors import KeyNotFound, TooLarge, UsageError
+from ...interfaces.registry import (
+    GetResult,
+    ListResult,
+    RegistryEntry,
+    RetainedEntries,
+    RetainedEntry,
+    WatchEvent,
+    WatchResult,
+)
 from ..keys import check_key, check_prefixes, unpack_value
 from ..messages import Get, List, ListSystem, StoreQuery
 from ..state.store import Store, WatchBatch
 from ..state.watch_history import EVENT_OVERHEAD_BYTES
 
 
-def execute(store: Store, request: StoreQuery[Any], epoch: int, max_bytes: int) -> dict[str, Any]:
+def execute(
+    store: Store, request: StoreQuery[Any], epoch: int, max_bytes: int
+) -> GetResult | ListResult | RetainedEntries:
     """Execute a read request. Raises BadKey, KeyNotFound or TooLarge."""
     match request:
         case Get():
@@ -24,7 +37,7 @@ def execute(store: Store, request: StoreQuery[Any], epoch: int, max_bytes: int) 
     raise UsageError(f"unsupported registry request {type(request).__name__}")
 
 
-def _get(store: Store, request: Get) -> dict[str, Any]:
+def _get(store: Store, request: Get) -> GetResult:
     """Return one key with its value. Raises BadKey or KeyNotFound."""
     item = store.get(check_key(request.key))
     if item is None:
@@ -33,25 +46,15 @@ def _get(store: Store, request: Get) -> dict[str, Any]:
             key=request.key,
             revision=store.revision,
         )
-    result = {
-        "key": request.key,
-        "value": unpack_value(item.value),
-        "revision": store.revision,
-        "mod_revision": item.mod_revision,
-        "consistency": request.consistency,
-    }
-    return _with_lease(result, store.leases.attached.get(request.key))
+    lease = store.leases.attached.get(request.key) or UNSET
+    return GetResult(
+        request.key, unpack_value(item.value), store.revision, item.mod_revision, request.consistency, lease
+    )
 
 
-def _with_lease(result: dict[str, Any], lease: str | None) -> dict[str, Any]:
-    if lease is not None:
-        result["lease"] = lease
-    return result
-
-
-def _list(store: Store, request: List, max_bytes: int) -> dict[str, Any]:
+def _list(store: Store, request: List, max_bytes: int) -> ListResult:
     """List the keys under the prefixes, with `more` set if the list is partial. Raises BadKey or TooLarge."""
-    items: list[dict[str, Any]] = []
+    items: list[RegistryEntry] = []
     size, more = 0, False
     prefixes = check_prefixes(request.prefix)
     for key, item in chain.from_iterable(store.ls(prefix, request.after) for prefix in prefixes):
@@ -67,35 +70,28 @@ def _list(store: Store, request: List, max_bytes: int) -> dict[str, Any]:
                 f"the keys under {', '.join(prefixes)} exceed {max_bytes} bytes",
                 "paginate with limit= and after=",
             )
-        result = {"key": key, "value": unpack_value(item.value), "mod_revision": item.mod_revision}
-        items.append(_with_lease(result, store.leases.attached.get(key)))
-    return {"items": items, "revision": store.revision, "consistency": request.consistency, "more": more}
+        items.append(RegistryEntry(key, unpack_value(item.value), item.mod_revision, store.leases.attached.get(key)))
+    return ListResult(items, store.revision, request.consistency, more)
 
 
-def watch_result(batch: WatchBatch, start: int) -> dict[str, Any]:
+def watch_result(batch: WatchBatch, start: int) -> WatchResult:
     """Return a watch response from revision `start`. Revisions before the batch had no matching events."""
     events = [
-        _with_lease(
-            {
-                "type": "delete" if event.value is None else "put",
-                "key": event.key,
-                "value": None if event.value is None else unpack_value(event.value),
-                "revision": revision,
-            },
-            event.lease,
-        )
+        WatchEvent("delete", event.key, None, revision, event.lease or UNSET)
+        if event.value is None
+        else WatchEvent("put", event.key, unpack_value(event.value), revision, event.lease or UNSET)
         for revision, event in batch.events
     ]
-    return {"from": start, "to": max(batch.end, start - 1), "events": events}
+    return WatchResult(start, max(batch.end, start - 1), events)
 
 
-def _list_system(store: Store, request: ListSystem, epoch: int, max_bytes: int) -> dict[str, Any]:
+def _list_system(store: Store, request: ListSystem, epoch: int, max_bytes: int) -> RetainedEntries:
     """Return about `max_bytes` of system entries. If `more` is set, resume from the last index."""
-    entries: list[dict[str, Any]] = []
+    entries: list[RetainedEntry] = []
     rows = store.system_entries(request.kind, request.since_index)
     for slot, entry in rows:
-        entries.append({"index": entry.index, "epoch": entry.epoch, "slot": slot, "body": entry.body})
+        entries.append(RetainedEntry(entry.index, entry.epoch, slot, entry.body))
         max_bytes -= len(entry.body) + len(slot) + 50
         if max_bytes <= 0:
             break
-    return {"entries": entries, "epoch": epoch, "more": len(entries) < len(rows)}
+    return RetainedEntries(entries, epoch, more=len(entries) < len(rows))

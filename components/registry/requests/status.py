@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from msgspec import UNSET
+
+from ....bus.rpc.results import Maybe
 from ....errors import DiskFull, NotPrimary, ReadOnly
-from ...interfaces.registry import Phase
+from ...interfaces.registry import FileDamage, Phase, RegistryStatus, ServerStatus
 from ..messages import Leading
 from ..raft import membership
 from ..raft.node import Raft
@@ -63,71 +65,71 @@ def build_report(
     reason: str,
     damaged: Sequence[Damage],
     repaired: Sequence[Damage],
-) -> dict[str, Any]:
+) -> RegistryStatus:
     """Return this server's status. Unknown values are null, and only the primary knows the other servers' state."""
     is_intact = raft.state is not State.DAMAGED
     servers = raft.log.configuration
-    return {
-        "phase": leading.phase,
-        "writable": leading.writable,
-        "closed_because": reason or None,
-        "incarnation": _log_position(raft, raft.log.last_index) if is_intact else None,
-        "epoch": raft.current_term,
-        "revision": store.revision if is_intact else None,
-        "history_start": store.history_start,
-        "keys": len(store),
-        "size_bytes": estimate_size(store) if is_intact else None,
-        "quota_bytes": read_quota(store) if is_intact else None,
-        "format": store.format,
-        "state_hash": f"{store.state_hash:032x}",
-        "primary": leading.primary or None,
-        "servers": [_describe_server(now, raft, number) for number in membership.all_servers(servers) or (raft.node,)],
-        "tolerates": membership.fault_tolerance(servers) if servers.voters else 0,
-        "damaged": [_describe_damage(damage) for damage in damaged],
-        "repaired": [_describe_damage(damage) for damage in repaired],
-    }
+    return RegistryStatus(
+        phase=leading.phase,
+        writable=leading.writable,
+        closed_because=reason or None,
+        incarnation=_log_position(raft, raft.log.last_index) if is_intact else None,
+        epoch=raft.current_term,
+        revision=store.revision if is_intact else None,
+        history_start=store.history_start,
+        keys=len(store),
+        size_bytes=estimate_size(store) if is_intact else None,
+        quota_bytes=read_quota(store) if is_intact else None,
+        format=store.format,
+        state_hash=f"{store.state_hash:032x}",
+        primary=leading.primary or None,
+        servers=[_describe_server(now, raft, number) for number in membership.all_servers(servers) or (raft.node,)],
+        tolerates=membership.fault_tolerance(servers) if servers.voters else 0,
+        damaged=[_describe_damage(damage) for damage in damaged],
+        repaired=[_describe_damage(damage) for damage in repaired],
+    )
 
 
-def merge_reports(listed: Iterable[int], reports: Mapping[int, dict[str, Any]]) -> dict[str, Any]:
+def merge_reports(listed: Iterable[int], reports: Mapping[int, RegistryStatus]) -> tuple[list[ServerStatus], int]:
     """Build `servers` and `tolerates` from each server's own report, for use without a primary.
 
     The voter list comes from the newest intact replica, or from `listed` if there is none.
     """
     newest = newest_report(reports.values())
-    if newest and newest["incarnation"]:
-        voters, tolerates = {server["number"]: server["voter"] for server in newest["servers"]}, newest["tolerates"]
+    if newest and newest.incarnation:
+        voters = {server.number: server.voter for server in newest.servers}
+        tolerates, last_index = newest.tolerates, newest.incarnation[2]
     else:
         voters = dict.fromkeys(listed, True)
-        tolerates = max(len(voters) - 1, 0) // 2
+        tolerates, last_index = max(len(voters) - 1, 0) // 2, 0
+    own_rows = {row.number: row for number, report in reports.items() for row in report.servers if row.number == number}
     servers = []
     for number, voter in voters.items():
-        row = {"number": number, "state": "offline", "voter": voter, "incarnation": None, "lag": None}
-        for entry in reports[number]["servers"] if number in reports else ():
-            if entry["number"] == number:
-                row |= {"state": entry["state"] if voter else "learner", "incarnation": entry["incarnation"]}
-                row |= {"disk_full": entry["disk_full"]} if "disk_full" in entry else {}
-        if newest and row["incarnation"]:
-            row["lag"] = max(newest["incarnation"][2] - row["incarnation"][2], 0)
-        servers.append(row)
-    return {"servers": servers, "tolerates": tolerates}
+        if (own := own_rows.get(number)) is None:
+            servers.append(ServerStatus(number, "offline", voter, None, None))
+            continue
+        state = own.state if voter else "learner"
+        lag = max(last_index - own.incarnation[2], 0) if own.incarnation else None
+        servers.append(ServerStatus(number, state, voter, own.incarnation, lag, disk_full=own.disk_full))
+    return servers, tolerates
 
 
-def blocked_election_reason(servers: Sequence[Mapping[str, Any]]) -> str:
+def blocked_election_reason(servers: Sequence[ServerStatus], names: Mapping[int, str]) -> str:
     """Return why no primary can be elected if free disk space would be enough to elect one, or ""."""
-    voters = [server for server in servers if server["voter"]]
-    running = [server for server in voters if server["state"] in ("primary", "follower")]
-    full = {server["number"]: server["disk_full"] for server in running if "disk_full" in server}
+    voters = [server for server in servers if server.voter]
+    running = [server for server in voters if server.state in ("primary", "follower")]
+    full = [names.get(server.number, server.number) for server in running if server.disk_full]
     if 2 * (len(running) - len(full)) <= len(voters) < 2 * len(running):
         return f"no primary can be elected, because {_format_full_disks(full)}"
     return ""
 
 
-def newest_report(reports: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
+def newest_report(reports: Iterable[RegistryStatus]) -> RegistryStatus | None:
     """Return the status of the most up-to-date replica. Damaged replicas rank last."""
-    return max(reports, key=lambda report: report["incarnation"] or [], default=None)
+    return max(reports, key=lambda report: report.incarnation or [], default=None)
 
 
-def _describe_server(now: float, raft: Raft, number: int) -> dict[str, Any]:
+def _describe_server(now: float, raft: Raft, number: int) -> ServerStatus:
     """Return a server's row of the status. A stopped server is offline at once, but has a position until it exits."""
     servers, log = raft.log.configuration, raft.log
     match_index: int | None = None
@@ -148,19 +150,21 @@ def _describe_server(now: float, raft: Raft, number: int) -> dict[str, Any]:
         state != "offline" or (raft.leadership and number in raft.leadership.presumed_live_servers(now))
     ):
         state = "learner"
-    row = {
-        "number": number,
-        "state": state,
-        "voter": number not in servers.learners,
-        "incarnation": None if match_index is None else _log_position(raft, match_index),
-        "lag": None if match_index is None or state == "offline" else log.last_index - match_index,
-    }
     leadership = raft.leadership
+    outdated: Maybe[bool] = UNSET
     if leadership and leadership.format > BASE_FORMAT and state != "offline" and number not in raft.upgraded_servers:
-        row["outdated"] = True
+        outdated = True
     if leadership and leadership.format == BASE_FORMAT and state == "offline" and number in raft.upgraded_servers:
-        row["outdated"] = False  # The first lease need not wait for this server.
-    return row | {"disk_full": disk_full_reason} if disk_full_reason else row
+        outdated = False  # The first lease need not wait for this server.
+    return ServerStatus(
+        number,
+        state,
+        voter=number not in servers.learners,
+        incarnation=None if match_index is None else _log_position(raft, match_index),
+        lag=None if match_index is None or state == "offline" else log.last_index - match_index,
+        outdated=outdated,
+        disk_full=disk_full_reason or UNSET,
+    )
 
 
 def _log_position(raft: Raft, index: int) -> list[int] | None:
@@ -168,8 +172,8 @@ def _log_position(raft: Raft, index: int) -> list[int] | None:
     return [raft.generation, position.term, index] if position else None
 
 
-def _describe_damage(damage: Damage) -> dict[str, Any]:
-    return {"path": damage.path, "position": damage.position, "reason": damage.reason}
+def _describe_damage(damage: Damage) -> FileDamage:
+    return FileDamage(damage.path, damage.position, damage.reason)
 
 
 def not_primary_error(raft: Raft, in_doubt: bool) -> NotPrimary:
@@ -186,6 +190,6 @@ def disk_full_error(full_disks: Mapping[int, str]) -> DiskFull:
     return DiskFull(f"{_format_full_disks(full_disks)}, nothing was written: {'; '.join(full_disks.values())}", hint)
 
 
-def _format_full_disks(full_disks: Mapping[int, str]) -> str:
+def _format_full_disks(full_disks: Collection[int | str]) -> str:
     nodes = ", ".join(map(str, full_disks))
     return f"the disks of nodes {nodes} are full" if len(full_disks) > 1 else f"the disk of node {nodes} is full"

@@ -10,10 +10,12 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from ....bus.counters import TrafficCounters
 from ....bus.machine import Message
 from ....bus.rpc.component_context import Local
 from ....bus.rpc.service import Request
 from ....errors import CoveyError
+from ...interfaces.registry import RegistryStatus, RollbackResult
 from .. import messages
 from ..messages import Leading, RegistryRequest, TransactionBatch
 
@@ -71,13 +73,13 @@ class Engine(Protocol):
     ) -> None:
         """Like `execute`, but pass the result or CoveyError to `on_result`, which saves a turn of the event loop."""
 
-    async def status(self, request: messages.Status, rpc: Request) -> dict[str, Any]:
-        """Return this server's status, as described by the schema of `covey registry status`."""
+    async def status(self, request: messages.Status, rpc: Request) -> RegistryStatus:
+        """Return this server's status."""
 
-    async def accept_rollback(self) -> dict[str, Any]:
+    async def accept_rollback(self) -> RollbackResult:
         """Continue from external data that was restored to an older state. Raises Refused if it was not."""
 
-    def traffic(self) -> list[dict[str, Any]]:
+    def traffic(self) -> list[TrafficCounters]:
         """Return the engine's own traffic between nodes, by network."""
 
     # --- events on this node ---

@@ -15,10 +15,11 @@ from pathlib import Path
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
 from ....errors import CoveyError
+from ...interfaces.registry import call_registry
 from ..etcd import progress
 from ..etcd.faults import Fault
 from ..etcd.options import Options, parse_options
-from ..messages import SERVICE, Leading
+from ..messages import Leading
 from .engine import Engine
 from .server import EmbeddedEngine
 
@@ -58,10 +59,10 @@ def _etcd_options(local: Local) -> Options | None:
 async def _others_are_embedded(bus: Client, local: Local) -> bool:
     for server in set(local.servers) - {local.node}:
         try:
-            status = await bus.call(
-                SERVICE, "status", node=server, timeout=PROBE_TIMEOUT_SECONDS, cluster=local.cluster_id
-            )
+            status = await call_registry(
+                bus, node=server, timeout=PROBE_TIMEOUT_SECONDS, cluster=local.cluster_id
+            ).status()
         except CoveyError:
             continue
-        return bool(status.get("engine", "embedded") == "embedded")
+        return (status.engine or "embedded") == "embedded"
     return False

@@ -11,10 +11,14 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
 
+from ....bus import models
+from ....bus.counters import TrafficCounters
 from ....bus.machine import Address, Effect, Message, Notify, Publish, Received, Send
 from ....bus.messages import PEER_TOPIC
 from ....bus.rpc.client import Client
@@ -38,7 +42,9 @@ from ....errors import (
     Timeout,
     Unreachable,
 )
+from ...interfaces.registry import RegistryStatus, RollbackResult, TransferResult, call_registry, failures_tolerated_now
 from .. import messages
+from ..client import NodeNames
 from ..messages import SERVICE, AnyMessage, FindPrimary, Leading, RegistryRequest
 from ..raft.peer_messages import DirectEndpoints, PeerMessage
 from ..requests import status
@@ -47,6 +53,8 @@ from . import older_nodes
 from .engine import Engine
 from .leader_discovery import LeaderDiscovery, OtherNodesChanged, PollNow, ReplicaClosed, ReplicaOpened, ReplicaReported
 from .remote_call import ForwardedCall, RequestIds
+
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 _message_decoder = msgspec.msgpack.Decoder(AnyMessage | PeerMessage | DirectEndpoints)
@@ -88,6 +96,7 @@ class RequestRouter:
         self.discovery = LeaderDiscovery(node, servers, settings)
         self.local_engine: Engine | None = None
         self.engine_name = "embedded"  # As last reported by a server, or else as configured.
+        self.names = NodeNames()
         self._loop = asyncio.get_running_loop()
         self._bus = bus
         self._cluster_id = cluster_id
@@ -127,47 +136,51 @@ class RequestRouter:
         """The highest index this node knows to be committed, or 0."""
         return max(self.discovery.commit_index, self.local_engine.index if self.local_engine else 0)
 
-    async def accept_rollback(self) -> dict[str, Any]:
+    async def accept_rollback(self) -> RollbackResult:
         """Have this node's server continue from data that was restored to an older state."""
         if self.local_engine is None:
-            raise Refused(
-                f"node {self.discovery.node} is not a registry server", f"run this on one of: {self._format_servers()}"
-            )
+            name = self.names[self.discovery.node]
+            raise Refused(f"node {name} is not a registry server", f"run this on one of: {self._format_servers()}")
         return await self.local_engine.accept_rollback()
 
-    def traffic(self) -> list[dict[str, Any]]:
+    def traffic(self) -> list[TrafficCounters]:
         """Return direct-link traffic by network."""
         return self.local_engine.traffic() if self.local_engine else []
 
     def execute(self, request: RegistryRequest[Any], rpc: Request) -> Awaitable[Any]:
-        """Route a request. Raises CoveyError. Local requests create no task, which would double the cost of a read."""
+        """Route a request. Raises CoveyError. Local requests create no task, which would double the cost of a read.
+
+        Another node's result is passed on as plain data. Use `fetch` to read it.
+        """
         defines_server = type(request) is messages.ChangeServers and request.change == "define"
         if defines_server and self.local_engine is not None and self.local_engine.format >= LEASE_FORMAT:
             return self._define_server(request, rpc)
         return self._route(request, rpc)
 
+    async def fetch(self, request: RegistryRequest[T], rpc: Request, result_type: type[T]) -> T:
+        """Like `execute`, but return a `result_type` from whichever node."""
+        return models.convert(await self.execute(request, rpc), result_type, f"the result of '{request.method}'")
+
     async def check_lease_support(self, rpc: Request) -> None:
         """Raise LeasesUnavailable unless all servers can store leases."""
-        await older_nodes.check_lease_support(self._bus, await self._route(messages.Status(), rpc))
+        await older_nodes.check_lease_support(self._bus, await self.fetch(messages.Status(), rpc, RegistryStatus))
 
     async def _define_server(self, request: Any, rpc: Request) -> Any:
-        await older_nodes.check_new_server(self._bus, request.server)
+        await older_nodes.check_new_server(self._bus, request.server, self.names[request.server])
         return await self._route(request, rpc)
 
     def _route(self, request: RegistryRequest[Any], rpc: Request) -> Awaitable[Any]:
         engine, node = self.local_engine, self.discovery.node
         if (rpc.service == SERVICE and rpc.node != node) or isinstance(request, messages.AppendSystem):
             if engine is None:
-                raise NotPrimary(
-                    f"node {node} is not a registry server",
-                    f"the primary is node {self.leading.primary}" if self.leading.primary else "no primary is known",
-                    primary=self.leading.primary,
-                )
+                primary = self.leading.primary
+                hint = f"the primary is node {self.names[primary]}" if primary else "no primary is known"
+                raise NotPrimary(f"node {self.names[node]} is not a registry server", hint, primary=primary)
             if isinstance(request, messages.Status):
                 return engine.status(request, rpc)
             return engine.execute(request, rpc)
         if isinstance(request, messages.Status):
-            return self._collect_status(request, rpc)
+            return self._report_status(request, rpc)
         if getattr(request, "consistency", "linear") == "stale":
             local_result = engine.execute(request, rpc) if engine is not None else None
             if local_result is not None and not (
@@ -244,8 +257,7 @@ class RequestRouter:
         if len(self.discovery.servers) > 1 or engine.needs_request_ids:  # This is `_with_request_id` for a whole batch.
             generate_id, since = self._request_ids.generate, self.commit_index
             transactions = [
-                msgspec.structs.replace(transaction, id=transaction.id or generate_id(), since=since)
-                for transaction in transactions
+                replace(transaction, id=transaction.id or generate_id(), since=since) for transaction in transactions
             ]
         future = self._loop.create_future()
         on_result = partial(self._on_batch_result, future, transactions, rpc_at, self._loop.time())
@@ -335,12 +347,12 @@ class RequestRouter:
                 # No attempt can have been applied, so the request expired only because this node's commit index was
                 # outdated. Retry once with a new id.
                 generated_id = False
-                renewed = msgspec.structs.replace(call.request, id=self._request_ids.generate())
-                call.request = msgspec.structs.replace(renewed, since=error.details["index"])
+                renewed = replace(call.request, id=self._request_ids.generate())
+                call.request = replace(renewed, since=error.details["index"])
 
     async def _handle_failed_attempt(
         self, call: ForwardedCall, primary: int, error: CoveyError
-    ) -> dict[str, Any] | None:
+    ) -> TransferResult | None:
         """Back off after a failed attempt. Return a result if a leadership transfer succeeded regardless."""
         call.was_rejected = True
         if isinstance(error, Busy):  # An earlier membership change is not committed yet, or a transfer is in progress.
@@ -353,7 +365,7 @@ class RequestRouter:
         await self._back_off(call, primary, error)
         moved = call.unknown_outcome is not None and self.leading.primary not in (0, primary)
         if moved and isinstance(call.request, messages.TransferLeadership):
-            return {"primary": self.leading.primary, "epoch": self.leading.epoch}
+            return TransferResult(self.leading.primary, self.leading.epoch)
         return None
 
     async def _call_remote(self, call: ForwardedCall, primary: int) -> Any:
@@ -367,11 +379,10 @@ class RequestRouter:
                 self._remote_calls[timeout] = primary
                 return await call.send_to(primary)
         except TimeoutError:
-            raise NotPrimary(
-                f"node {primary} did not respond; the primary is now node {self.leading.primary}", in_doubt=True
-            ) from None
+            old, new = self.names[primary], self.names[self.leading.primary]
+            raise NotPrimary(f"node {old} did not respond; the primary is now node {new}", in_doubt=True) from None
         except (NoVerb, BadArguments) as error:
-            raise older_nodes.explain_rejection(call.request, primary, error) from None
+            raise older_nodes.explain_rejection(call.request, self.names[primary], error) from None
         finally:
             self._remote_calls.pop(timeout, None)
             self._prompt_calls -= is_prompt
@@ -397,8 +408,8 @@ class RequestRouter:
             return request
         request_id = request.id or self._request_ids.generate()
         if isinstance(request, messages.Transact):
-            return msgspec.structs.replace(request, id=request_id, since=self.commit_index)
-        return msgspec.structs.replace(request, id=request_id)
+            return replace(request, id=request_id, since=self.commit_index)
+        return replace(request, id=request_id)
 
     async def _back_off(self, call: ForwardedCall, primary: int, error: CoveyError) -> None:
         """Prompt discovery to check the primary, and pause before the next attempt."""
@@ -460,8 +471,15 @@ class RequestRouter:
             "stale reads need a replica; retry on a registry server",
         )
 
-    async def _collect_status(self, request: Any, rpc: Request) -> Any:
-        """Return the registry's status. The primary reports on all servers; without one, each server is asked."""
+    async def _report_status(self, request: messages.Status, rpc: Request) -> RegistryStatus:
+        """Return the registry's status with the nodes' names and the failures that it still tolerates."""
+        report = await self._collect_status(request, rpc)
+        servers = [replace(server, name=self.names.get(server.number, UNSET)) for server in report.servers]
+        report = replace(report, servers=servers, primary_name=self.names.get(report.primary or 0))
+        return replace(report, tolerates_now=failures_tolerated_now(report))
+
+    async def _collect_status(self, request: messages.Status, rpc: Request) -> RegistryStatus:
+        """Combine the servers' reports. The primary reports on all servers; without one, each server is asked."""
         call = ForwardedCall(self._bus, self._cluster_id, request, rpc)
         local_report = await self.local_engine.status(request, rpc) if self.local_engine is not None else None
         leading, node = self.leading, self.discovery.node
@@ -474,7 +492,7 @@ class RequestRouter:
             else PEER_STATUS_TIMEOUT_SECONDS
         )
         remote_report = await self._fetch_status(call, primary, max_seconds) if primary else None
-        if remote_report is not None and remote_report["primary"] != primary:  # That node is no longer the primary.
+        if remote_report is not None and remote_report.primary != primary:  # That node is no longer the primary.
             self._driver.feed(PollNow())
             remote_report, primary = None, 0
         if remote_report is None:
@@ -483,34 +501,35 @@ class RequestRouter:
             reports = {server: report for server, report in zip(servers, responses, strict=True) if report is not None}
             if local_report is not None:
                 reports[node] = local_report
-            remote_report = (
-                status.newest_report(reports.values()) or self._unreachable_status()
-            ) | status.merge_reports(self.discovery.servers, reports)
-            if not primary and (reason := status.blocked_election_reason(remote_report["servers"])):
-                (local_report or remote_report)["closed_because"] = reason
+            rows, tolerates = status.merge_reports(self.discovery.servers, reports)
+            newest = status.newest_report(reports.values()) or self._unreachable_status()
+            remote_report = replace(newest, servers=rows, tolerates=tolerates)
+            if not primary and (reason := status.blocked_election_reason(rows, self.names)):
+                remote_report = replace(remote_report, closed_because=reason)
+                local_report = local_report and replace(local_report, closed_because=reason)
         if local_report is None:
-            self.engine_name = remote_report.get("engine", "embedded")  # Release 0.1.0 has only this engine.
-            return {"engine": self.engine_name, **remote_report}
-        remote_fields = ["servers", "tolerates"]
-        if primary:
-            local_report |= {
-                "primary": primary,
-                "epoch": leading.epoch,
-                "phase": leading.phase,
-                "writable": leading.writable,
-            }
-            remote_fields.append("closed_because")
-            local_report["quota_bytes"] = remote_report.get("quota_bytes")  # An older primary enforces none.
-        return local_report | {name: remote_report[name] for name in remote_fields}
+            self.engine_name = remote_report.engine or "embedded"  # Release 0.1.0 has only this engine.
+            return replace(remote_report, engine=self.engine_name)
+        report = replace(local_report, servers=remote_report.servers, tolerates=remote_report.tolerates)
+        if not primary:
+            return report
+        return replace(
+            report,
+            primary=primary,
+            epoch=leading.epoch,
+            phase=leading.phase,
+            writable=leading.writable,
+            closed_because=remote_report.closed_because,
+            quota_bytes=remote_report.quota_bytes or None,  # An older primary enforces none.
+        )
 
-    async def _fetch_status(self, call: ForwardedCall, server: int, max_seconds: float) -> dict[str, Any] | None:
+    async def _fetch_status(self, call: ForwardedCall, server: int, max_seconds: float) -> RegistryStatus | None:
         """Return a server's own status, or None if it does not respond."""
         try:
-            report: dict[str, Any] = await call.send_to(server, max_seconds)
+            return models.convert(await call.send_to(server, max_seconds), RegistryStatus, "the server's status")
         except CoveyError as error:
             self._log_failure(server, error)
             return None
-        return report
 
     async def _call_any_server(self, call: ForwardedCall, order: Iterable[int]) -> Any:
         """Try the other servers in order, and return the first result, or None if none responds."""
@@ -522,29 +541,32 @@ class RequestRouter:
                 self._log_failure(server, error)
         return None
 
-    def _unreachable_status(self) -> dict[str, Any]:
+    def _unreachable_status(self) -> RegistryStatus:
         """Return the status, apart from the server list, for when no server responds. Unknown values are null."""
-        return {
-            "engine": self.engine_name,
-            "phase": "offline",
-            "writable": False,
-            "closed_because": f"no registry server is reachable; tried: {self._format_servers()}",
-            "incarnation": None,
-            "epoch": self.leading.epoch,
-            "revision": None,
-            "primary": None,
-            "damaged": [],
-            "repaired": [],
-        }
+        return RegistryStatus(
+            engine=self.engine_name,
+            phase="offline",
+            writable=False,
+            closed_because=f"no registry server is reachable; tried: {self._format_servers()}",
+            incarnation=None,
+            epoch=self.leading.epoch,
+            revision=None,
+            primary=None,
+            damaged=[],
+            repaired=[],
+            servers=[],
+            tolerates=0,
+        )
 
     def _log_failure(self, node: int, error: CoveyError) -> None:
         """Log a server's failure once per error code, because clients may retry a hundred times a second."""
         level = logging.INFO if self._last_logged_codes.get(node) != error.code else logging.DEBUG
         self._last_logged_codes[node] = error.code
-        log.log(level, "node %d did not respond: %s", node, error)
+        log.log(level, "node %s did not respond: %s", self.names[node], error)
 
     def _format_servers(self) -> str:
-        return ", ".join(f"node {number}" for number in self.discovery.servers) or "none (the server list is empty)"
+        servers = ", ".join(f"node {self.names[number]}" for number in self.discovery.servers)
+        return servers or "none (the server list is empty)"
 
     # --- effects of leader discovery ---
 
@@ -578,10 +600,10 @@ class RequestRouter:
             return
         self._polls_in_flight.add(node)
         try:
-            response = await self._bus.call(SERVICE, "message", node=node, timeout=POLL_TIMEOUT_SECONDS, body=body)
+            response = await call_registry(self._bus, node=node, timeout=POLL_TIMEOUT_SECONDS).message(body=body)
         except CoveyError as error:
-            log.debug("polling node %d for the primary failed: %s", node, error)  # Discovery polls again.
-            return
+            log.debug("polling node %s for the primary failed: %s", self.names[node], error)
+            return  # Discovery polls again.
         finally:
             self._polls_in_flight.discard(node)
         if response is not None:

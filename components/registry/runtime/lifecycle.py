@@ -15,6 +15,8 @@ from ....bus.messages import CLIENT_TOPIC
 from ....bus.rpc.component_context import ComponentContext
 from ....config.atomic_files import sync_directory
 from ....errors import CoveyError
+from ...interfaces.groups import call_groups
+from ..client import NodeNames
 from ..etcd.faults import Fault
 from ..storage.layout import registry_directory
 from .engine import Engine
@@ -107,6 +109,7 @@ class ReplicaLifecycle:
     async def _apply_local_configuration(self) -> None:
         local = self._context.local
         servers = local.registry_servers
+        self._router.names = NodeNames.from_local(local)
         self._router.update_nodes(servers, sorted(set(local.nodes) - {*servers, local.node}), local.server_order)
         directory = registry_directory(Path(local.folder))
         if local.node in servers:
@@ -148,7 +151,7 @@ class ReplicaLifecycle:
         self._joined.set()
         await engine.close()
         try:
-            await self._context.bus.call("groups", "leave", group=GROUP)
+            await call_groups(self._context.bus).leave(group=GROUP)
         except CoveyError as error:
             log.info("cannot leave group %s: %s", GROUP, error)
 
@@ -176,7 +179,7 @@ class ReplicaLifecycle:
         while True:
             await self._context.need("groups")
             try:
-                await self._context.bus.call("groups", "join", group=GROUP)
+                await call_groups(self._context.bus).join(group=GROUP)
                 return
             except CoveyError as error:
                 log.info("the group %s cannot be joined yet: %s", GROUP, error)

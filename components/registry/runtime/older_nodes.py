@@ -3,39 +3,39 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from typing import Any
 
 from ....bus.rpc.client import Client
 from ....errors import BadArguments, CoveyError, LeasesUnavailable, NoVerb, Refused
-from ..messages import SERVICE, RegistryRequest
+from ...interfaces.registry import RegistryStatus, call_registry
+from ..messages import RegistryRequest
 from ..requests.leases import require_upgraded
 from ..settings import BASE_FORMAT, LEASE_FORMAT
 
 PROBE_TIMEOUT_SECONDS = 2.0
 
 
-def explain_rejection(request: RegistryRequest[Any], primary: int, error: NoVerb | BadArguments) -> CoveyError:
+def explain_rejection(request: RegistryRequest[Any], primary_name: str, error: NoVerb | BadArguments) -> CoveyError:
     """Return the error to report when the primary rejects a forwarded request."""
     # Release 0.1.0 has no error code for an unknown field, so only its message identifies that release.
     is_unsupported = isinstance(error, NoVerb) or "unknown field" in error.message
     if not (is_unsupported and request.needs_leases):
         return error
     return LeasesUnavailable(
-        f"leases and locks need all registry servers upgraded; an older release runs on node {primary}",
+        f"leases and locks need all registry servers upgraded; an older release runs on node {primary_name}",
         "finish the upgrade, then try again",
     )
 
 
-async def check_lease_support(bus: Client, status: Mapping[str, Any]) -> None:
+async def check_lease_support(bus: Client, status: RegistryStatus) -> None:
     """Raise LeasesUnavailable unless a registry with this status would grant a lease."""
-    if status.get("engine") == "etcd" or status.get("format", BASE_FORMAT) >= LEASE_FORMAT:
+    if status.engine == "etcd" or (status.format or BASE_FORMAT) >= LEASE_FORMAT:
         return
-    servers = [row["number"] for row in status["servers"] if row.get("outdated") is not False]
+    servers = [row.number for row in status.servers if row.outdated is not False]
 
     async def probe(server: int) -> CoveyError | None:
         try:
-            await bus.call(SERVICE, "newest_format", node=server, timeout=PROBE_TIMEOUT_SECONDS)
+            await call_registry(bus, node=server, timeout=PROBE_TIMEOUT_SECONDS).newest_format()
         except CoveyError as error:
             return error
         return None
@@ -45,13 +45,13 @@ async def check_lease_support(bus: Client, status: Mapping[str, Any]) -> None:
     require_upgraded(outdated, [server for server, error in errors.items() if error is not None])
 
 
-async def check_new_server(bus: Client, node: int) -> None:
+async def check_new_server(bus: Client, node: int, name: str) -> None:
     """Raise Refused if a node cannot replicate leases. The primary sends it no data even if it evades this check."""
     try:
-        await bus.call(SERVICE, "newest_format", node=node, timeout=PROBE_TIMEOUT_SECONDS)
+        await call_registry(bus, node=node, timeout=PROBE_TIMEOUT_SECONDS).newest_format()
     except NoVerb:
         raise Refused(
-            f"node {node} runs an older release that cannot store this cluster's leases",
+            f"node {name} runs an older release that cannot store this cluster's leases",
             "upgrade the node before making it a registry server",
         ) from None
     except CoveyError:

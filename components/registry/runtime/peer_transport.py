@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 
 from ....bus import codec
+from ....bus.counters import TrafficCounters
 from ....bus.machine import Send
 from ....bus.messages import CUT_TOPIC, REFUSED_TOPIC, TAP_TOPIC, Header, Kind, NodeInfo, Peer, Role
 from ....bus.peers.direct_links import DirectLinks
@@ -32,6 +33,8 @@ from ....bus.transport.compression import compress
 from ....bus.transport.keys import Keys, load_keys
 from ....bus.transport.trust import Refusal
 from ....errors import CoveyError, KeyMismatch, Malformed, UsageError
+from ...interfaces.registry import DirectLink
+from ..client import NodeNames
 from ..messages import SERVICE
 from ..raft.peer_messages import DirectEndpoints, InstallSnapshot, PeerMessage
 
@@ -74,6 +77,7 @@ class PeerTransport:
         self._loop = asyncio.get_running_loop()
         self._direct: DirectLinks | None = None
         self._node = NodeInfo()
+        self.names = NodeNames()
         self._stats: defaultdict[int, LinkStats] = defaultdict(LinkStats)
         self._announced_at: dict[int, float] = {}
         self._announced_endpoints: dict[int, tuple[str, ...]] = {}
@@ -85,6 +89,7 @@ class PeerTransport:
 
     async def open(self, local: Local) -> None:
         """Start listening if there are other servers. On failure, log a warning and keep using the brokers."""
+        self.names = NodeNames.from_local(local)
         self._is_lab = bool(local.settings.get("lab"))
         addresses = _own_addresses(local)
         if self._opening or not _other_servers(local) or "security" not in local.settings or not addresses:
@@ -118,6 +123,7 @@ class PeerTransport:
 
     def configure(self, local: Local) -> None:
         """Apply a change of nodes, keys or servers."""
+        self.names = NodeNames.from_local(local)
         if self._direct is None:
             self._background.start(self.open(local), "links to the other registry servers")
             return
@@ -163,23 +169,23 @@ class PeerTransport:
             tasks.create_task(self._track_taps())
             tasks.create_task(self._track_lab_partitions())
 
-    def link_status(self) -> list[dict[str, Any]]:
-        """Return each peer's link state and counters. `silence` is the seconds since the link last received data."""
+    def link_status(self) -> list[DirectLink]:
+        """Return each peer's link state and counters."""
         rows = []
         if direct := self._direct:
             for number, stats in sorted(self._stats.items()):
-                silence, link_state = direct.silence(number), direct.state(number)
-                row = {"number": number, "up": silence is not None, "silence": silence}
-                rows.append({**row, **msgspec.structs.asdict(stats), "resent": link_state.get("resent", 0)})
+                silence, resent = direct.silence(number), direct.state(number).get("resent", 0)
+                counters = msgspec.structs.asdict(stats)
+                rows.append(DirectLink(number, silence is not None, silence, **counters, resent=resent))
         return rows
 
     def refusal_counts(self) -> dict[str, int]:
         """Return the counts of rejected connections and malformed messages, by reason."""
         return dict(sorted(self._direct.refused.items())) if self._direct else {}
 
-    def traffic(self) -> list[dict[str, Any]]:
+    def traffic(self) -> list[TrafficCounters]:
         """Return direct-link traffic by network."""
-        return self._direct.traffic.state() if self._direct else []
+        return self._direct.traffic.counters() if self._direct else []
 
     async def close(self) -> None:
         """Close the links."""
@@ -208,7 +214,7 @@ class PeerTransport:
             direct.send(number, [header_frame, body])
         except CoveyError as error:  # Raft treats this like any lost message.
             stats.lost += 1
-            log.debug("cannot send to node %d: %s", number, error)
+            log.debug("cannot send to node %s: %s", self.names[number], error)
             return
         stats.messages_out += 1
         stats.bytes_out += len(body)
@@ -221,7 +227,7 @@ class PeerTransport:
             message = _decoder.decode(codec.unpack_body(body, header.compressed))
         except (Malformed, *codec.DECODE_ERRORS) as error:
             if not stats.malformed:
-                log.warning("malformed registry message from node %d: %s", number, error)
+                log.warning("malformed registry message from node %s: %s", self.names[number], error)
             stats.malformed += 1
             if self._direct:
                 count_malformed(self._direct.counters, "body")
@@ -260,7 +266,9 @@ class PeerTransport:
             stats.downs += 1
             stats.reason = reason
             self._announced_at.pop(number, None)
-        log.info("the direct link with registry server %d %s", number, "is up" if up else f"is down: {reason}")
+        log.info(
+            "the direct link with registry server %s %s", self.names[number], "is up" if up else f"is down: {reason}"
+        )
 
     def _on_refusal(self, refusal: Refusal) -> None:
         """Publish a refused connection on the broker's topic for them, so that it reaches the audit log."""

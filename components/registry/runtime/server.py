@@ -16,6 +16,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import msgspec
+
+from ....bus.counters import TrafficCounters
 from ....bus.machine import Address, Effect, Message, Notify, Persist, Persisted, Publish, Received, Send
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
@@ -23,6 +26,7 @@ from ....bus.rpc.driver import Background, Driver
 from ....bus.rpc.service import Request
 from ....bus.rpc.wakeups import Signal
 from ....errors import CoveyError, NoQuorum, NotPrimary, Refused
+from ...interfaces.registry import RegistryStatus, RollbackResult
 from .. import messages
 from ..machine import RegistryMachine
 from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
@@ -134,7 +138,8 @@ class EmbeddedEngine:
         ):
             log.info("no other server took over within %g s", SHUTDOWN_TRANSFER_SECONDS)
         else:
-            log.info("node %d took over as the primary registry server", self.machine.leading.primary)
+            successor = self._transport.names[self.machine.leading.primary]
+            log.info("node %s took over as the primary registry server", successor)
 
     async def close(self) -> None:
         """Stop the state machine, finish pending writes and close the files."""
@@ -172,9 +177,10 @@ class EmbeddedEngine:
 
     def no_primary_error(self) -> CoveyError:
         """Return why this server knows no primary."""
-        return NoQuorum(f"node {self.machine.node} cannot reach a primary: {self.read_only_reason}", STALE_HINT)
+        name = self._transport.names[self.machine.node]
+        return NoQuorum(f"node {name} cannot reach a primary: {self.read_only_reason}", STALE_HINT)
 
-    async def accept_rollback(self) -> dict[str, Any]:
+    async def accept_rollback(self) -> RollbackResult:
         """Refuse, since only etcd can be rolled back."""
         hint = "on the embedded engine, use `covey registry force` or `covey registry restore`"
         raise Refused("this cluster does not use etcd", hint)
@@ -189,13 +195,13 @@ class EmbeddedEngine:
         """Like `execute`, but pass the result or CoveyError to `on_result`."""
         self._driver.submit(request, cause, on_result)
 
-    async def status(self, request: messages.Status, rpc: Request) -> dict[str, Any]:
+    async def status(self, request: messages.Status, rpc: Request) -> RegistryStatus:
         """Return this replica's status, including its direct links."""
-        report = await self.execute(request, rpc)
-        links = {"direct": self._transport.link_status(), "direct_refused": self._transport.refusal_counts()}
-        return {"engine": self.name, **report, **links}
+        report: RegistryStatus = await self.execute(request, rpc)
+        links, refusals = self._transport.link_status(), self._transport.refusal_counts()
+        return msgspec.structs.replace(report, engine=self.name, direct=links, direct_refused=refusals)
 
-    def traffic(self) -> list[dict[str, Any]]:
+    def traffic(self) -> list[TrafficCounters]:
         """Return direct-link traffic by network."""
         return self._transport.traffic()
 

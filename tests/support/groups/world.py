@@ -18,14 +18,14 @@ from covey.components.groups.messages import (
     Announce,
     ClientGone,
     Decision,
-    Default,
     Entry,
     Event,
     FetchResponse,
-    Vote,
+    Member,
     VoteRules,
 )
 from covey.components.groups.requests import AwaitVote, Broadcast, CastVote, Expel, JoinGroup, Poll, ProposeVote
+from covey.components.interfaces.groups import Default, PolledEvent, PollResult, Vote, VoteCall
 from covey.components.liveness.messages import Member as LivenessMember
 from covey.components.liveness.messages import ViewChanged
 from covey.components.registry.messages import (
@@ -130,6 +130,12 @@ class FakeLiveness:
         pass
 
 
+def to_event(polled: PolledEvent) -> Event:
+    """Return a received event in the form of the log, without the fields that clients do not get."""
+    who = tuple(Member(member.node, member.boot_id, member.member, member.joined) for member in polled.who)
+    return Event(polled.kind, polled.sequence, polled.view, who, bytes(polled.body or b""), fast=polled.fast)
+
+
 class SimulatedMember:
     """A client that joins a group, polls it, sends to it, and records the events that it receives."""
 
@@ -145,7 +151,7 @@ class SimulatedMember:
         self.streams: dict[int, list[str]] = {}
         self.frozen = False
         self.alive = True
-        self.vote_function: Callable[[dict[str, Any]], Vote | None] | None = None
+        self.vote_function: Callable[[VoteCall], Vote | None] | None = None
         self.vote_poll: Operation | None = None
         self.casts: dict[tuple[int, int], Vote | None] = {}
         self.proposals: list[tuple[str, Operation]] = []
@@ -176,10 +182,10 @@ class SimulatedMember:
             self.vote_poll is not None
             and self.vote_poll.done
             and not self.vote_poll.error
-            and self.vote_poll.result["vote"]
+            and self.vote_poll.result.vote
         ):
-            call = self.vote_poll.result["vote"]
-            round_id = (call["protocol"], call["phase"])
+            call = self.vote_poll.result.vote
+            round_id = (call.protocol, call.phase)
             if self.vote_function is not None and round_id not in self.casts:
                 self.casts[round_id] = self.vote_function(call)
             if self.vote_function is not None:
@@ -195,9 +201,9 @@ class SimulatedMember:
             self.vote()
         if self.joined is None:
             if self.join_request.done and not self.join_request.error:
-                self.joined = self.join_request.result["joined"]
+                self.joined = self.join_request.result.joined
                 self.cursor = self.joined - 1
-                self.fast = self.join_request.result["fast"]
+                self.fast = self.join_request.result.fast
             elif self.join_request.done or self.join_request.unknown:
                 self.join_request = self.ask(JoinGroup(self.group, self.name))
         elif self.event_poll is None or self.event_poll.unknown:
@@ -207,12 +213,12 @@ class SimulatedMember:
             self.event_poll = self.ask(Poll(self.group, self.cursor, 2.0, self.frozen, self.fast))
         self.cluster.world.after(0.01, self.poll_loop)
 
-    def handle_poll_result(self, result: dict[str, Any]) -> None:
-        if result["missed"]:  # Only fast messages can be missed; the sequence of the others is checked below.
+    def handle_poll_result(self, result: PollResult) -> None:
+        if result.missed:  # Only fast messages can be missed; the sequence of the others is checked below.
             assert self.fast is not None
-            self.views_with_losses.update(range(self.fast[0], result["fast"][0] + 1))
-        self.frozen, self.fast = result["frozen"], result["fast"]
-        for event in result["events"]:
+            self.views_with_losses.update(range(self.fast[0], result.fast[0] + 1))
+        self.frozen, self.fast = result.frozen, result.fast
+        for event in map(to_event, result.events):
             if event.kind in ("frozen", "thawed"):
                 self.events.append(event)
                 continue

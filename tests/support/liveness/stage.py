@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 from covey.bus.machine import Effect, Notify, Publish, Send
 from covey.components.liveness.messages import Alert, LeaveRequest, Member, ViewChanged
 
@@ -85,7 +86,7 @@ class Stage:
     def do_leave(self, n: str) -> None:
         request = self.world.ask(int(n), "liveness", LeaveRequest())
         self.world.eventually(lambda: request.done, 10)
-        self.record(f"node {n} gets the response {request.result}")
+        self.record(f"node {n} gets the response {msgspec.to_builtins(request.result)}")
 
     def do_views(self, n: str) -> None:
         for view in self.machine(n).chain.views:

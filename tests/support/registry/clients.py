@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -20,6 +21,8 @@ from covey.components.interfaces.registry import Comparison, Operation
 from covey.components.registry.messages import AppendSystem, Get, List, ListSystem, Transact, TransactionBatch, Watch
 from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
 from covey.errors import Compacted, CoveyError, KeyNotFound, NoQuorum, NotPrimary, RequestExpired
+
+from support.registry.results import to_plain
 
 SERVICE = "registry"
 KEYS = [f"/app/{name}" for name in ("a", "b", "b/c", "d", "e", "f")]
@@ -65,7 +68,7 @@ class Clients:
     def _on_step(self, node: int, service: str, event: Any, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Reply) and (callback := self._waiting.pop(effect.request, None)):
-                self.world.after(0.0, lambda t=callback, r=effect.result: t(r))  # type: ignore[misc]
+                self.world.after(0.0, partial(callback, to_plain(effect.result)))
 
     # --- one call ---
 

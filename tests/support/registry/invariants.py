@@ -19,6 +19,7 @@ from covey.components.registry.state.jobs import Job
 from covey.errors import CoveyError, KeyNotFound, NotPrimary
 
 from support.registry.reference_model import ReferenceModel
+from support.registry.results import to_plain
 from support.registry.simulated_disk import ReplicaDisk, ReplicaModel
 
 
@@ -343,7 +344,7 @@ class InvariantChecker:
 
     def _check_reply(self, effect: Reply) -> None:
         """INV-7, INV-9, INV-14: an acknowledged write is committed with this outcome. INV-10: a read is current."""
-        request, result = self.requests.get(effect.request), effect.result
+        request, result = self.requests.get(effect.request), to_plain(effect.result)
         if (min_revision := self._min_revisions.pop(effect.request, 0)) and isinstance(result, dict | KeyNotFound):
             revision = (result if isinstance(result, dict) else result.details).get("revision", min_revision)
             assert revision >= min_revision, f"INV-10: a read at revision {revision} arrived after {min_revision}"

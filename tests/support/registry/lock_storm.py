@@ -16,8 +16,18 @@ from typing import Any
 import msgspec
 from covey.bus.machine import Effect
 from covey.bus.sim.simulation import Link
+from covey.components.interfaces.registry import LeaseResult, ListResult, WatchResult, WriteResult
 from covey.components.registry import messages
-from covey.components.registry.locks.lease_machine import MAX_CLOCK_DRIFT, Call, CallResult
+from covey.components.registry.locks.lease_machine import (
+    MAX_CLOCK_DRIFT,
+    Call,
+    CallResult,
+    Enqueue,
+    Grant,
+    ListQueue,
+    Renew,
+    WatchKeys,
+)
 from covey.components.registry.locks.lock_machine import LockMachine
 from covey.components.registry.machine import RegistryMachine
 from covey.errors import Timeout
@@ -32,6 +42,14 @@ COMPACTING_SETTINGS = msgspec.structs.replace(SETTINGS, snapshot_interval_bytes=
 """Settings with frequent snapshots and compacted watches."""
 
 CALLER = messages.Caller(1000, 1, 1)
+
+RESULT_TYPES = {
+    Grant: LeaseResult,
+    Renew: LeaseResult,
+    Enqueue: WriteResult,
+    ListQueue: ListResult,
+    WatchKeys: WatchResult,
+}
 
 
 class DriftingServer(RegistryMachine):
@@ -115,25 +133,27 @@ class Contender:
 
     def _on_call_done(self, machine: LockMachine, call: Call, sent: float, finished: clients.Call) -> None:
         result = Timeout("no response") if finished.result is None else finished.result
-        if isinstance(result, dict) and "ttl" in result:
-            self.locks.record_promise(result["lease"], sent + result["ttl"] / FASTEST_RATE)
+        if isinstance(result, dict):
+            result = msgspec.convert(result, RESULT_TYPES[type(call)])
+        if isinstance(result, LeaseResult):
+            self.locks.record_promise(result.lease, sent + result.ttl / FASTEST_RATE)
         self.world.after(0.0, partial(self._step, machine, CallResult(call, result)))
 
     def _to_request(self, call: Call) -> Any:
         """Translate a call as `RegistryService` does."""
-        arguments, request_id = call.arguments, self.locks.clients.new_request_id()
-        match call.method:
-            case "lease_grant":
-                return messages.GrantLease(request_id, arguments["ttl"], CALLER)
-            case "lease_renew":
-                return messages.RenewLease(arguments["lease"], CALLER)
-            case "put":
-                compare = messages.Comparison(arguments["key"], arguments["if_revision"])
-                put = messages.Operation("put", arguments["key"], request_id, arguments["lease"])
+        request_id = self.locks.clients.new_request_id()
+        match call:
+            case Grant():
+                return messages.GrantLease(request_id, call.ttl, CALLER)
+            case Renew():
+                return messages.RenewLease(call.lease, CALLER)
+            case Enqueue():
+                compare = messages.Comparison(call.key, 0)
+                put = messages.Operation("put", call.key, request_id, call.lease)
                 return messages.LeasedTransact(request_id, (compare,), (put,), caller=CALLER)
-            case "ls":
-                return messages.List(arguments["prefix"])
-        return messages.Watch(arguments["prefix"], arguments["from_revision"], 1.5)
+            case ListQueue():
+                return messages.List(call.prefix)
+        return messages.Watch(call.keys, call.from_revision, 1.5)
 
 
 class LockCluster(RegistryCluster):

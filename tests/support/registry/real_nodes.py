@@ -17,6 +17,7 @@ from covey.bus.rpc.component_context import ComponentContext, Local
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.transport.keys import Keys
+from covey.components.interfaces.groups import GroupMember, GroupPosition, JoinResult
 from covey.components.registry import administration, create
 from covey.components.registry.service import main
 from covey.components.registry.settings import Settings
@@ -64,11 +65,14 @@ class FakeGroups:
     def __init__(self) -> None:
         self.joined: list[str] = []
 
-    async def join(self, *, group: str) -> None:
+    async def join(self, *, group: str) -> JoinResult:
         self.joined.append(group)
+        member = GroupMember(1, "boot", "registry", joined=1)
+        return JoinResult(group, 1, 1, 1, member, (member,), None, (1, 0, 0))
 
-    async def leave(self, *, group: str) -> None:
+    async def leave(self, *, group: str) -> GroupPosition:
         self.joined.remove(group)
+        return GroupPosition(group, 2, 2)
 
 
 class Node:

@@ -24,6 +24,7 @@ from covey.errors import CoveyError, NotPrimary
 from support.registry.cluster import initial_snapshot
 from support.registry.invariants import InvariantChecker
 from support.registry.reference_model import ReferenceModel
+from support.registry.results import to_plain
 from support.registry.simulated_disk import CORRUPT_LOG, ReplicaDisk
 
 SERVICE = "registry"
@@ -180,7 +181,7 @@ class Stepper:
                 self.disks[number].pending.append((effect.number, effect.data))
             elif isinstance(effect, Reply):
                 assert effect.request not in self.responses, f"request {effect.request} was answered twice"
-                self.responses[effect.request] = effect.result
+                self.responses[effect.request] = to_plain(effect.result)
             elif isinstance(effect, Notify) and effect.what == "snapshot":
                 snapshots.append(bytes(effect.body))
         if number not in self.manual_sync:

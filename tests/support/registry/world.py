@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 from covey.bus.machine import Effect, Reply
+from covey.bus.rpc.results import Result
 from covey.bus.sim.simulation import Birth, Link, Operation, World
 from covey.components.interfaces.registry import Comparison
 from covey.components.interfaces.registry import Operation as Change
@@ -26,6 +27,7 @@ from covey.components.registry.state import entries, records
 from covey.components.registry.storage.contents import Identity, Loaded
 from covey.errors import Compacted, CoveyError, NoQuorum, NotPrimary, ReadOnly, StaleEpoch
 
+from support.registry.results import to_plain
 from support.registry.simulated_disk import SingleServerDisk
 
 SERVER = 1
@@ -167,7 +169,7 @@ class SingleServerWorld:
                 poll(self.world.ask(SERVER, "registry", Watch(prefix, start, 0.5)), start)
 
         def poll(operation: Operation, start: int) -> None:
-            result = operation.result
+            result = to_plain(operation.result)
             if isinstance(result, Compacted):
                 batches.append({"compacted": result.details["compacted"], "from": start})
                 self.world.after(0.01, lambda: send(result.details["compacted"]))
@@ -217,7 +219,7 @@ class SingleServerWorld:
             return
         written = self.model().ids
         for effect in effects:
-            if isinstance(effect, Reply) and isinstance(effect.result, dict):
+            if isinstance(effect, Reply) and isinstance(effect.result, Result):
                 request = self.world.history[effect.request - 1].question
                 if isinstance(request, Transact | AppendSystem):
                     assert request.id in written, f"INV-7: {request.id} was acknowledged but is not on disk"
@@ -269,7 +271,7 @@ class SingleServerWorld:
 
     @staticmethod
     def _revision(operation: Operation) -> int:
-        result = operation.result
+        result = to_plain(operation.result)
         revision = (
             result.get("revision", 0) if isinstance(result, dict) else getattr(result, "details", {}).get("revision", 0)
         )
@@ -336,7 +338,7 @@ class SingleServerModel:
 
     def check(self, operation: Operation) -> None:
         """Check one response."""
-        request, result = operation.question, operation.result
+        request, result = operation.question, to_plain(operation.result)
         if isinstance(request, Transact):
             assert not isinstance(result, CoveyError), result
             assert (result["revision"], result["succeeded"]) == self.ids[request.id], f"INV-9, INV-14: {operation}"

@@ -13,7 +13,6 @@ from covey import errors
 from covey.bus.messages import NodeInfo
 from covey.bus.rpc.client import find_endpoint
 from covey.cli.diagnostics.explain import _first_sentence
-from covey.cli.registry.commands import _format_tolerance
 
 
 @pytest.mark.parametrize(
@@ -116,7 +115,7 @@ def test_missing_daemon_exits_with_9(covey, tmp_path) -> None:
 
 
 def test_internal_error_shows_no_traceback(covey, bus) -> None:
-    bus.responses["liveness", "status"] = {"view": 7}
+    bus.responses["liveness", "status"] = lambda: 1 / 0
     result = covey("liveness", "status")
     assert result.exit_code == 1
     assert "error[core.internal]" in result.stderr
@@ -125,7 +124,7 @@ def test_internal_error_shows_no_traceback(covey, bus) -> None:
 
 
 def test_internal_error_shows_traceback_with_covey_debug(covey, bus) -> None:
-    bus.responses["liveness", "status"] = {"view": 7}
+    bus.responses["liveness", "status"] = lambda: 1 / 0
     assert "Traceback" in covey("liveness", "status", env={"COVEY_DEBUG": "1"}).stderr
 
 
@@ -195,27 +194,6 @@ def test_parent_of_state_directory_suggests_the_child(tmp_path: Path) -> None:
 def test_late_discovery_exits_with_timeout(covey, bus) -> None:
     bus.responses["resources", "refresh"] = [{"name": "disk", "state": "late", "reason": "not in time"}]
     assert covey("resource", "refresh").exit_code == 7
-
-
-def test_tolerance_accounts_for_offline_full_and_damaged_servers() -> None:
-    servers = [
-        {"number": number, "state": state} for number, state in ((1, "follower"), (2, "offline"), (3, "offline"))
-    ]
-    assert (
-        _format_tolerance({"tolerates": 1, "servers": servers})
-        == "too many servers have failed (2 offline); 1 must recover"
-    )
-    assert _format_tolerance({"tolerates": 1, "servers": servers[:2]}) == "no more server failures (1 offline)"
-    full = {"number": 2, "state": "primary", "disk_full": "no space"}
-    text = _format_tolerance({"tolerates": 1, "servers": [servers[0], full]})
-    assert text == "no more server failures (1 with a full disk)"
-    learner = {"number": 4, "state": "offline", "voter": False}
-    assert _format_tolerance({"tolerates": 1, "servers": [servers[0], learner]}) == "1 server failure"
-    damaged = [{"number": number, "state": "damaged"} for number in (4, 5)]
-    text = _format_tolerance({"tolerates": 2, "servers": [*servers[:2], damaged[0]]})
-    assert text == "no more server failures (1 offline and 1 damaged)"
-    text = _format_tolerance({"tolerates": 1, "servers": [servers[0], *damaged]})
-    assert text.startswith("too many servers have failed (2 damaged); run `covey doctor`")
 
 
 def test_duration_is_rejected_as_line_count(covey) -> None:

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+from support.liveness.results import liveness_status
 
 COMMAND_LINES = [
     ["-o", "json", "--state", "S", "liveness", "status"],
@@ -14,7 +15,7 @@ COMMAND_LINES = [
     ["--output=json", "liveness", "status", "--state=S"],
     ["-ojson", "liveness", "--state", "S", "status"],
 ]
-VIEW = {"view": {"id": [3, 1], "members": []}, "quorate": True, "frozen": False}
+VIEW = liveness_status()
 
 
 @pytest.mark.parametrize("words", COMMAND_LINES)

@@ -5,10 +5,15 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import msgspec
 import pytest
 from covey.bus.messages import NodeInfo
 from covey.cli.registry.commands import MAX_INPUT_BYTES
+from covey.components.interfaces.registry import Comparison, Operation
+from covey.components.registry.runtime.peer_transport import LinkStats
 from covey.errors import Compacted, CompareFailed, ConnectionLost, KeyNotFound, NoQuorum
+from support.registry.results import registry_status
+from support.status import server_status
 
 STATUS = {
     "phase": "writes",
@@ -57,7 +62,12 @@ def test_a_stale_read_is_marked(covey, bus) -> None:
 
 def test_get_of_missing_key_suggests_a_similar_key(covey, bus) -> None:
     bus.responses["registry", "get"] = KeyNotFound("no key /app/x")
-    bus.responses["registry", "ls"] = {"items": [{"key": "/app/greeting"}]}
+    bus.responses["registry", "ls"] = {
+        "items": [{"key": "/app/greeting", "value": 1, "mod_revision": 1}],
+        "revision": 1,
+        "consistency": "linear",
+        "more": False,
+    }
     result = covey("registry", "get", "/app/greting")
     assert result.exit_code == 4 and "did you mean /app/greeting?" in result.stderr
     assert "covey registry ls /app/" in covey("registry", "get", "/app/other").stderr
@@ -101,7 +111,7 @@ def test_failed_revision_check_exits_with_3(outcome: Any, covey, bus) -> None:
 
 def test_ls_prints_one_row_per_key(covey, bus) -> None:
     items = [{"key": "/app/a", "value": "x" * 300, "mod_revision": 3}, {"key": "/app/b", "value": 1, "mod_revision": 4}]
-    bus.responses["registry", "ls"] = {"items": items, "revision": 9, "consistency": "linear"}
+    bus.responses["registry", "ls"] = {"items": items, "revision": 9, "consistency": "linear", "more": False}
     text = covey("registry", "ls", "/app/").stdout.splitlines()
     assert text[0].split() == ["KEY", "REVISION", "VALUE"]
     assert len(text) == 3
@@ -118,9 +128,10 @@ def test_txn_reads_yaml_and_json(covey, bus, tmp_path) -> None:
         "then": [{"op": "put", "key": "/app/a", "value": "hi"}],
         "otherwise": [],
     }
-    assert bus.calls[-1][2] == arguments
+    sent = {"compare": (Comparison("/app/a", 0),), "then": (Operation("put", "/app/a", "hi"),), "otherwise": ()}
+    assert bus.calls[-1][2] == sent
     assert covey("registry", "txn", "-", input=json.dumps(arguments)).exit_code == 0
-    assert bus.calls[-1][2] == arguments
+    assert bus.calls[-1][2] == sent
 
 
 @pytest.mark.parametrize("text", ["[1, 2]", "when: []", "then: {op: put}", "then: [", "then: [put]"])
@@ -182,24 +193,65 @@ def test_watch_fails_when_the_registry_stays_unavailable(covey, bus) -> None:
     assert covey("registry", "watch", "--from", "1", "--timeout", "1ms").exit_code == 6
 
 
+OFFLINE, DAMAGED = server_status(2, "offline"), server_status(3, "damaged")
+
+
+def direct_link(number: int, up: bool) -> dict[str, Any]:
+    return {"number": number, "up": up, "silence": None, "resent": 0, **msgspec.structs.asdict(LinkStats())}
+
+
+def test_registry_status_names_the_nodes(covey, bus) -> None:
+    servers = [server_status(1, name="a", outdated=True), server_status(2, "primary", name="c", disk_full="no space")]
+    links = [direct_link(1, True)]
+    bus.responses["registry", "status"] = registry_status(primary=2, servers=servers, direct=links)
+    lines = [" ".join(line.split()) for line in covey("registry", "status").stdout.splitlines()]
+    assert {"primary c", "direct links to a", "a follower - -", "c primary - -"} <= set(lines)
+    assert "disk full: node c cannot write until space is freed: no space" in lines
+    assert "outdated: node a receives no data until it runs a release with leases" in lines
+
+
+@pytest.mark.parametrize(
+    ("tolerates", "others", "text"),
+    [
+        (1, [OFFLINE, OFFLINE], "too many servers have failed (2 offline); 1 must recover"),
+        (1, [OFFLINE], "no more server failures (1 offline)"),
+        (1, [server_status(2, disk_full="no space")], "no more server failures (1 with a full disk)"),
+        (1, [OFFLINE | {"voter": False}], "1 server failure"),
+        (2, [OFFLINE], "1 more server failure (1 offline)"),
+        (2, [OFFLINE, DAMAGED], "no more server failures (1 offline and 1 damaged)"),
+        (1, [DAMAGED, DAMAGED], "too many servers have failed (2 damaged); run `covey doctor`"),
+    ],
+)
+def test_the_tolerance_of_an_older_node_accounts_for_failed_servers(tolerates, others, text, covey, bus) -> None:
+    bus.responses["registry", "status"] = registry_status(tolerates=tolerates, servers=[server_status(1), *others])
+    assert f"tolerates    {text}\n" in covey("registry", "status").stdout
+
+
+def test_registry_status_shows_the_tolerance_that_the_daemon_reports(covey, bus) -> None:
+    bus.responses["registry", "status"] = registry_status(tolerates=2, tolerates_now=1)
+    assert "tolerates    1 server failure\n" in covey("registry", "status").stdout
+
+
 def test_registry_status_shows_tolerance_links_and_damage(covey, bus) -> None:
-    bus.responses["registry", "status"] = STATUS
+    bus.responses["registry", "status"] = registry_status()
     text = covey("registry", "status").stdout
     assert "tolerates    no server failures" in text
-    assert json.loads(covey("registry", "status", "-o", "json").stdout)["data"] == STATUS
-    bus.responses["registry", "status"] = {
-        **STATUS,
-        "writable": False,
-        "closed_because": "no group yet",
-        "damaged": [{"path": "/x/log", "position": 17, "reason": "bad digest"}],
-        "direct": [{"number": 2, "up": True}, {"number": 3, "up": False}, {"number": 4, "up": True}],
-        "direct_refused": {"malformed version": 2, "refused_stranger": 1},
-    }
+    assert json.loads(covey("registry", "status", "-o", "json").stdout)["data"] == registry_status()
+    bus.responses["registry", "status"] = registry_status(
+        writable=False,
+        closed_because="no group yet",
+        damaged=[
+            {"path": "/x/log", "position": 17, "reason": "bad digest"},
+            {"path": "/x", "position": None, "reason": "lost"},
+        ],
+        direct=[direct_link(2, True), direct_link(3, False), direct_link(4, True)],
+        direct_refused={"malformed version": 2, "refused_stranger": 1},
+    )
     text = covey("registry", "status").stdout
     assert "direct links    to 2, 4; via brokers to 3" in text
     assert "rejected        malformed version 2, refused_stranger 1" in text
     assert "closed because  no group yet" in text
-    assert "damaged: /x/log at byte 17: bad digest" in text
+    assert "damaged: /x/log at byte 17: bad digest\ndamaged: /x: lost" in text
 
 
 @pytest.mark.parametrize(

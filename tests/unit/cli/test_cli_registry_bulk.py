@@ -10,6 +10,7 @@ import pytest
 import yaml
 from covey.cli.registry import bulk, recovery
 from covey.cli.registry.file_formats import format_export, read_export
+from covey.components.interfaces.registry import Operation
 from covey.components.registry.admin import backup
 from covey.components.registry.keys import pack_value
 from covey.components.registry.raft.replay import encode_snapshot
@@ -142,7 +143,7 @@ def test_txn_does_not_substitute_or_coerce_values(covey, bus) -> None:
     bus.responses["registry", "txn"] = {"revision": 5, "succeeded": True}
     text = "then: [{op: put, key: /app/a, value: '${env:HOME}'}, {op: put, key: /app/b, value: [no, 012, 1e2]}]"
     assert covey("registry", "txn", "-", input=text).exit_code == 0
-    values = [operation["value"] for operation in bus.calls[-1][2]["then"]]
+    values = [operation.value for operation in bus.calls[-1][2]["then"]]
     assert json.dumps(values) == json.dumps(["${env:HOME}", ["no", 12, 100.0]])
 
 
@@ -163,7 +164,7 @@ class FakeRegistry:
         self.values, self.revision = dict(values), 10
         self.events: list[dict[str, Any]] = []
         self.pending_changes: list[tuple[str, Any]] = []  # One change is applied after each page; None deletes the key.
-        self.transactions: list[list[dict[str, Any]]] = []
+        self.transactions: list[tuple[Operation, ...]] = []
         self.fail_after: int | None = None
         bus.responses["registry", "ls"] = self.ls
         bus.responses["registry", "watch"] = self.watch
@@ -182,7 +183,7 @@ class FakeRegistry:
     def ls(self, prefix: str, after: str, limit: int) -> Any:
         rows = [key for key in sorted(self.values) if key.startswith(prefix) and key > after]
         items = [{"key": key, "value": self.values[key], "mod_revision": 1} for key in rows[:3]]
-        page = {"items": items, "revision": self.revision, "more": len(rows) > 3}
+        page = {"items": items, "revision": self.revision, "consistency": "linear", "more": len(rows) > 3}
         if self.pending_changes:
             key, value = self.pending_changes.pop(0)
             self.delete(key) if value is None else self.put(key, value)
@@ -194,12 +195,12 @@ class FakeRegistry:
         to = events[-1]["revision"] if len(events) == 2 else self.revision
         return {"from": from_revision, "to": to, "events": events}
 
-    def txn(self, then: list[dict[str, Any]]) -> Any:
+    def txn(self, then: tuple[Operation, ...]) -> Any:
         if self.fail_after is not None and len(self.transactions) >= self.fail_after:
             return NoQuorum("the primary is gone")
         self.transactions.append(then)
         for operation in then:
-            self.put(operation["key"], operation["value"])
+            self.put(operation.key, operation.value)
         return {"revision": self.revision, "succeeded": True}
 
 
@@ -280,6 +281,9 @@ def test_values_leave_a_pipe_unaltered(covey, bus) -> None:
     value = "a\r\nb\x1b\x00\x7f\x85\u00a0\u2028"
     bus.responses["registry", "get"] = lambda key, **_: {
         "value": value if key == "/s" else [value],
+        "key": key,
+        "revision": 1,
+        "mod_revision": 1,
         "consistency": "linear",
     }
     assert covey("registry", "get", "/s").stdout_bytes == value.encode() + b"\n"
@@ -307,9 +311,7 @@ def test_import_writes_changed_keys_in_one_transaction(covey, bus, tmp_path) -> 
     result = covey("registry", "import", str(file))
     assert result.exit_code == 0, result.stderr
     assert "1 created, 2 changed, 1 unchanged, revision" in result.stdout
-    assert [[operation["key"] for operation in then] for then in registry.transactions] == [
-        ["/app/b", "/app/c", "/app/d"]
-    ]
+    assert [[operation.key for operation in then] for then in registry.transactions] == [["/app/b", "/app/c", "/app/d"]]
     assert registry.values["/app/other"] == "stays"
     repeated = json.loads(covey("registry", "import", str(file), "-o", "json").stdout)["data"]
     assert (repeated["unchanged"], repeated["transactions"], repeated["revision"]) == (4, 0, None)

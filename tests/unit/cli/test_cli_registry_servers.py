@@ -7,14 +7,18 @@ from typing import Any
 
 import pytest
 from covey.errors import NoQuorum, Refused
+from support.registry import results
+from support.status import node_status, server_status
+
+CHANGED = {"index": 9, "servers": [1], "learners": [2], "stopped": []}
 
 
 def registry_status(*states: str, lag: int | None = 0) -> dict[str, Any]:
     rows = [
-        {"number": number, "state": state, "incarnation": [0, 2, 9] if state != "offline" else None, "lag": lag}
+        server_status(number, state, incarnation=[0, 2, 9] if state != "offline" else None, lag=lag, name=f"n{number}")
         for number, state in enumerate(states, 1)
     ]
-    return {"phase": "writes", "writable": True, "servers": rows}
+    return results.registry_status(servers=rows)
 
 
 def in_sequence(*responses: Any) -> Any:
@@ -30,8 +34,8 @@ def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("fast_polling")
 def test_servers_are_defined_one_after_the_other_and_waited_for(covey, bus) -> None:
-    bus.responses["dcm", "node_ls"] = [{"number": 2, "name": "n2"}]
-    bus.responses["dcm", "registry_define_server"] = {}
+    bus.responses["dcm", "node_ls"] = [node_status(2)]
+    bus.responses["dcm", "registry_define_server"] = CHANGED
     bus.responses["registry", "status"] = in_sequence(
         NoQuorum("electing"),
         registry_status("primary", "learner", lag=7),
@@ -60,7 +64,7 @@ def test_servers_are_defined_one_after_the_other_and_waited_for(covey, bus) -> N
 def test_command_sends_its_request_and_lists_the_servers(
     words: list[str], verb: str, arguments: dict[str, Any], covey, bus
 ) -> None:
-    bus.responses["dcm", verb] = {}
+    bus.responses["dcm", verb] = CHANGED
     bus.responses["registry", "status"] = registry_status("primary", "learner", lag=3)
     result = covey("registry", *words)
     assert result.exit_code == 0, result.output
@@ -68,8 +72,8 @@ def test_command_sends_its_request_and_lists_the_servers(
     lines = [line.split() for line in result.stdout.splitlines()]
     assert lines == [
         ["SERVER", "STATE", "INCARNATION", "LAG"],
-        ["1", "primary", "0.2.9", "3"],
-        ["2", "learner", "0.2.9", "3"],
+        ["n1", "primary", "0.2.9", "3"],
+        ["n2", "learner", "0.2.9", "3"],
     ]
 
 
@@ -78,8 +82,8 @@ def test_a_refusal_and_a_timeout_are_reported_with_their_reasons(covey, bus, mon
     refused = covey("registry", "offline", "2", "-o", "json")
     assert refused.exit_code == 5
     assert json.loads(refused.stdout)["error"]["hint"] == "bring the others back first"
-    bus.responses["dcm", "registry_online"] = {}
+    bus.responses["dcm", "registry_online"] = CHANGED
     bus.responses["registry", "status"] = registry_status("primary", "offline", lag=None)
     monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)  # No second poll fits the timeout.
     timed_out = covey("registry", "online", "2", "--wait")
-    assert timed_out.exit_code == 7 and "registry server 2: offline" in timed_out.stderr
+    assert timed_out.exit_code == 7 and "registry server n2: offline" in timed_out.stderr

@@ -10,6 +10,7 @@ import click
 import pytest
 from covey.cli.core.repeats import warn_of_repeats
 from covey.cli.root import root
+from support.liveness.results import liveness_status
 
 
 def walk_commands(command: click.Command, path: list[str]) -> Iterator[tuple[list[str], click.Command]]:
@@ -108,7 +109,7 @@ def test_equal_values_and_accumulating_options_do_not_warn(covey: Any) -> None:
     ],
 )
 def test_the_last_global_option_wins_at_any_level(line: str, covey: Any, bus: Any) -> None:
-    bus.responses["liveness", "status"] = {"view": {"id": [3, 1], "members": []}, "quorate": True, "frozen": False}
+    bus.responses["liveness", "status"] = liveness_status()
     same = covey("--state", "a", "liveness", "status", "-o", "json", "--state", "a")
     assert (same.exit_code, same.stderr) == (0, "")
     other = covey(*line.split(), "-o", "json")

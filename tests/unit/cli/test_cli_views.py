@@ -8,12 +8,14 @@ from typing import Any
 import pytest
 from covey.cli.core.output import Table
 from covey.errors import BadExpression, NotFound, NoVerb, Unreachable
+from support.liveness.results import liveness_status
 from support.status import node_status
 
+MEMBER = {"node": 2, "boot_id": "b", "member": "a", "joined": 1}
 TALLY = {
     "protocol": 7,
     "op": "message",
-    "proposer": {"node": 1, "member": "a"},
+    "proposer": MEMBER,
     "target": None,
     "body": "x",
     "phases": 1,
@@ -55,8 +57,16 @@ CLASS = {
         }
     ],
 }
-VIEW = {"id": [2, 4], "members": [{"number": 1, "boot_id": "b", "state": "online", "name": "n1"}]}
-GROUP = {"name": "g", "view": 3, "members": [{"node": 1, "member": "registry"}], "state": None, "phase": "idle"}
+GROUP = {
+    "name": "g",
+    "view": 3,
+    "sequence": 9,
+    "members": [MEMBER],
+    "state": None,
+    "voted": [],
+    "fast": [3, 0, 0],
+    "phase": "idle",
+}
 PLUGIN = {
     "name": "host",
     "group": "covey.controllers",
@@ -88,12 +98,12 @@ def cluster(bus: Any) -> Any:
         ("resources", "show"): lambda **_: {**ROWS[0], "warnings": []},
         ("resources", "refresh"): [{"name": "disk", "state": "done", "reason": "slow"}],
         ("resources", "deadline"): 60.0,
-        ("groups", "ls"): [{"name": "g", "view": 3, "members": 2, "sequence": 9}],
+        ("groups", "ls"): [{"name": "g", "view": 3, "members": 2, "sequence": 9, "phase": "idle"}],
         ("groups", "show"): GROUP,
         ("groups", "transcript"): [TALLY],
         ("groups", "propose"): {"group": "g", "view": 3, "sequence": 10},
         ("groups", "broadcast"): {"group": "g", "view": 3, "sequence": 11},
-        ("liveness", "status"): {"view": VIEW, "quorate": True, "frozen": False},
+        ("liveness", "status"): liveness_status(),
         ("dcm", "plugins"): [PLUGIN],
         ("dcm", "plugin_why"): {**PLUGIN, "story": ["found here", "failed there"]},
         ("dcm", "components"): GRAPHS,
@@ -118,12 +128,12 @@ def cluster(bus: Any) -> Any:
         ("resource show Disk a", ["node   n1", "key    Name=a", "Size  5 B"], NAMED_ROWS[0]),
         ("resource refresh", ["disk        done     slow"], [{"name": "disk"}]),
         ("group ls", ["g     2        3     9"], [{"name": "g"}]),
-        ("group show g", ["view   3", "1     registry"], GROUP),
-        ("group transcript g", ["7: message x by a@1: rejected", "1      2     b       reject  full"], [TALLY]),
+        ("group show g", ["view   3", "n2    a"], GROUP | {"members": [MEMBER | {"node_name": "n2"}]}),
+        ("group transcript g", ["7: message x by a@n2: rejected", "1      n2    b       reject  full"], [TALLY]),
         ("group propose g x --phases 2", ["done, event 10 of g"], {"group": "g"}),
         ("group broadcast g hello", ["done, event 11 of g"], {"sequence": 11}),
         ("group state g", ["-"], {"name": "g", "state": GROUP["state"]}),
-        ("liveness status", ["view     2.4, members 1", "1       n1    online  b"], {"view": VIEW}),
+        ("liveness status", ["view     2.4, members n1", "1       n1    online  b"], liveness_status()),
         ("plugin ls", ["host  covey    1        failed  -        import: no such module"], [PLUGIN]),
         ("plugin why host", ["reason   import: no such module", "found here", "failed there"], {"state": "failed"}),
         ("components", ["functions: …"], GRAPHS),
@@ -169,6 +179,13 @@ def test_a_listing_shows_numbers_if_the_names_are_unavailable(covey, cluster) ->
 def test_listing_warnings_appear_in_text_and_json(covey, cluster) -> None:
     assert "warning: node 3 has another Disk" in covey("resource", "classes").stderr
     assert json.loads(covey("resource", "classes", "-o", "json").stdout)["warnings"] == ["node 3 has another Disk"]
+
+
+@pytest.mark.parametrize(("typed", "sent"), [("a", "a"), ("a@2", "a@2"), ("a@n2", "a@2")])
+def test_group_expel_takes_a_node_by_name_or_number(typed: str, sent: str, covey, cluster) -> None:
+    cluster.responses["groups", "expel"] = {"group": "g", "view": 4, "sequence": 10}
+    assert covey("group", "expel", "g", typed, "--yes").exit_code == 0
+    assert cluster.calls[-1][2]["member"] == sent
 
 
 def test_node_option_selects_resources_of_one_node(covey, cluster) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from covey.components.groups.decision_builder import Draft, QueuedProposal, draft_decision
-from covey.components.groups.messages import Decision, Event, Member, Op, Proposal, Settled
+from covey.components.groups.messages import Decision, Event, Member, Proposal, Settled
 from covey.components.groups.replica import Group, Replica
 from covey.components.groups.settings import Settings
+from covey.components.interfaces.groups import Op
 
 NODES = {1: "b1", 2: "b2", 3: "b3"}
 VIEW = (4, 9)

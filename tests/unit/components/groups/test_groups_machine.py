@@ -27,6 +27,7 @@ from covey.components.groups.messages import (
 )
 from covey.components.groups.requests import Broadcast, JoinGroup, LeaveGroup, ListGroups, Poll, SetState, Show
 from covey.components.groups.settings import Settings
+from covey.components.interfaces.groups import GroupMember
 from covey.components.liveness.messages import Member as LivenessMember
 from covey.components.liveness.messages import ViewChanged
 from covey.components.registry.messages import (
@@ -196,7 +197,7 @@ def test_a_decision_is_announced_only_after_its_commit() -> None:
     node.receive(SystemAppended(append.id, 99, 3), "registry", 1)
     (announce,) = node.sent(Announce)
     assert announce.number == 1 and announce.decision.events[0].kind == "joined"
-    assert node.replies[request]["members"][0].key == (1, "b1", "me")
+    assert node.replies[request].members[0] == GroupMember(1, "b1", "me", joined=1)
 
 
 def test_a_takeover_that_is_void_after_a_clock_step_is_repeated_with_a_higher_session() -> None:
@@ -273,7 +274,7 @@ def test_after_a_registry_restore_a_node_loads_the_snapshot_and_renumbers() -> N
     state = GroupState("db", 1, 1, 1, (ME,), frontiers=((1, Frontier(50, 1)),))
     node.receive(FetchResponse(50, 7, 7, 3, True, snapshots=(Snapshot(state, (joined(),), replaces_version=3),)))
     assert node.machine.replica.get("db").version == 1
-    assert (node.replies[poll]["missed"], node.replies[poll]["to"]) == (1, 1)
+    assert (node.replies[poll].missed, node.replies[poll].to) == (1, 1)
     node.request(Broadcast("db", "me", b"heard"))
     (propose,) = node.sent(Propose)
     assert (propose.session, [item.number for item in propose.proposals]) == (51, [1])
@@ -307,7 +308,7 @@ def test_proposals_are_resent_to_a_new_coordinator_with_the_same_numbers() -> No
     node.set_primary(4, 3)
     assert node.sent(Propose) == first
     node.receive(Announce(9, 1, joined()), node=3)
-    assert node.replies[request]["joined"] == 1
+    assert node.replies[request].joined == 1
 
 
 def test_proposals_of_an_outdated_session_are_renumbered_once() -> None:
@@ -336,7 +337,7 @@ def test_overdue_proposals_are_withdrawn_and_their_real_outcome_is_reported() ->
     message = Event("message", 2, 1, (ME,), b"y", 2)
     node.receive(Announce(7, 2, Decision("db", 2, 1, (message,), (Settled(1, 50, 2, (1,)),))))
     assert isinstance(node.replies[void], CoordinatorChanged)
-    assert node.replies[late]["sequence"] == 2, "it was decided before it could be withdrawn"
+    assert node.replies[late].sequence == 2, "it was decided before it could be withdrawn"
     node.receive(Heartbeat(7, 2))
     node.advance(3.0)
     assert isinstance(node.replies[lost], Timeout)
@@ -362,7 +363,7 @@ def test_silence_freezes_the_groups_once_and_a_heartbeat_thaws_them() -> None:
     node.advance(5.1)
     assert isinstance(node.replies[waiting], Frozen)
     result = node.replies[poll]
-    assert result["frozen"] and [event.kind for event in result["events"]] == ["frozen"] and result["to"] == 1
+    assert result.frozen and [event.kind for event in result.events] == ["frozen"] and result.to == 1
     assert [e.body for e in node.effects if isinstance(e, Publish)] == [{"frozen": True}]
     assert all(e.topic == CONTACT_TOPIC for e in node.effects if isinstance(e, Publish))
     assert isinstance(node.replies[node.request(Broadcast("db", "me", b"y"))], Frozen)
@@ -370,8 +371,8 @@ def test_silence_freezes_the_groups_once_and_a_heartbeat_thaws_them() -> None:
     plain = node.request(Poll("db", 1, 60.0))
     assert again not in node.replies and plain not in node.replies
     node.receive(Heartbeat(7, 1))
-    assert [event.kind for event in node.replies[again]["events"]] == ["thawed"]
-    assert [event.kind for event in node.replies[plain]["events"]] == ["thawed"]
+    assert [event.kind for event in node.replies[again].events] == ["thawed"]
+    assert [event.kind for event in node.replies[plain].events] == ["thawed"]
     node.advance(0.6)
     assert [proposal.op for proposal in node.sent(Propose)[-1].proposals] == ["void"], (
         "a proposal that failed as frozen is withdrawn"
@@ -396,18 +397,18 @@ def test_polls_wait_for_events_and_their_number_is_bounded() -> None:
     node.request(JoinGroup("db", "me"))
     node.serve_log()
     first = node.request(Poll("db", 0, 5.0))
-    assert [event.kind for event in node.replies[first]["events"]] == ["joined"]
+    assert [event.kind for event in node.replies[first].events] == ["joined"]
     now = node.request(Poll("db", None, 0.0))
-    assert (node.replies[now]["events"], node.replies[now]["to"]) == ([], 1)
+    assert (node.replies[now].events, node.replies[now].to) == ([], 1)
     waiting = node.request(Poll("db", 1, 5.0))
     other = node.request(Poll("elsewhere", 0, 1.0))
     refused = node.request(Poll("db", 1, 5.0))
     assert isinstance(node.replies[refused], Overloaded)
     node.advance(1.1)
-    assert node.replies[other]["events"] == [] and waiting not in node.replies
+    assert node.replies[other].events == [] and waiting not in node.replies
     node.request(Broadcast("db", "me", b"x"))
     node.serve_log()
-    assert node.replies[waiting]["events"][0].body == b"x"
+    assert bytes(node.replies[waiting].events[0].body) == b"x"
     assert node.machine.pollers.deadline is None
 
 
@@ -418,8 +419,8 @@ def test_a_poller_that_lags_too_far_is_told_how_much_it_missed() -> None:
         node.request(Broadcast("db", "me", b"%d" % number))
         node.serve_log()
     result = node.replies[node.request(Poll("db", 0, 5.0))]
-    assert result["missed"] == 6 - len(result["events"]) > 0
-    assert result["to"] == 6 and [member.client for member in result["members"]] == ["me"]
+    assert result.missed == 6 - len(result.events) > 0
+    assert result.to == 6 and [member.member for member in result.members] == ["me"]
 
 
 @pytest.mark.parametrize(
@@ -448,14 +449,14 @@ def test_a_component_can_join_a_system_group_and_all_groups_are_listed() -> None
     node.request(JoinGroup("sys.registry", "registry", component=True))
     node.request(JoinGroup("db", "me"))
     node.serve_log()
-    assert [(item["name"], item["members"]) for item in node.replies[node.request(ListGroups())]] == [
+    assert [(item.name, item.members) for item in node.replies[node.request(ListGroups())]] == [
         ("db", 1),
         ("sys.registry", 1),
     ]
     status = node.replies[node.request(Show("sys.registry"))]
-    assert (status["members"][0].client, status["phase"]) == ("registry", "idle")
+    assert (status.members[0].member, status.phase) == ("registry", "idle")
     again = node.request(JoinGroup("db", "me"))
-    assert node.replies[again]["joined"] == 1 and not node.sent(AppendSystem), "a second join is answered at once"
+    assert node.replies[again].joined == 1 and not node.sent(AppendSystem), "a second join is answered at once"
 
 
 def test_a_nodes_pending_proposals_are_bounded() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from covey.bus.machine import Send
+from covey.components.interfaces.liveness import ViewReached
 from covey.components.liveness.messages import (
     Alert,
     Configured,
@@ -380,7 +381,7 @@ def test_the_leader_keeps_leading_after_it_leaves_the_view() -> None:
     node.advance_with_acks(0.2, 2, 3)
     assert proposed_numbers(node) == [2, 3]
     node.commit(1)
-    assert node.replies() == [{"view": [1, 2]}] and node.notified() == ["left"]
+    assert node.replies() == [ViewReached([1, 2])] and node.notified() == ["left"]
     assert len(node.sent(ViewsAnnounced, to=2)) == 1
     node.take_effects()
     node.advance(1)

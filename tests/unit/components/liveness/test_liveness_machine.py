@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from covey.bus.machine import ImpossibleTransition, Send
+from covey.components.interfaces.liveness import ViewLeader, ViewMember, ViewReached
 from covey.components.liveness.messages import (
     Alert,
     ClockRead,
@@ -70,11 +71,12 @@ def test_views_from_before_the_join_are_stored_but_not_published() -> None:
     assert [m.number for m in node.published()[0].joined] == [1, 2, 3]
     node.request(ViewsRequest(10))
     (views,) = node.replies()
-    assert [(v["id"], v["joined"], v["left"]) for v in views] == [
+    assert [(v.id, v.joined, v.left) for v in views] == [
         ([1, 1], [1], []),
         ([1, 2], [2], []),
         ([1, 3], [3], []),
     ]
+    assert views[-1].names == {"1": "n1", "2": "n2", "3": "n3"}
 
 
 def test_a_joiner_does_not_start_its_chain_from_a_delta() -> None:
@@ -296,10 +298,10 @@ def test_configured_is_retried_until_the_view_marks_the_node_online() -> None:
     assert len(node.sent(Configured, to=1)) >= 2 and node.replies() == []
     node.take_effects()
     node.announce(node.make_view(1, 2))
-    assert node.replies() == [{"view": [1, 2]}]
+    assert node.replies() == [ViewReached([1, 2])]
     node.take_effects()
     node.request(ConfiguredRequest())
-    assert node.replies() == [{"view": [1, 2]}]
+    assert node.replies() == [ViewReached([1, 2])]
 
 
 def test_a_request_times_out_after_ten_seconds() -> None:
@@ -316,7 +318,7 @@ def test_a_leave_is_retried_until_the_leader_confirms_it() -> None:
     node.advance_with_acks(0.7, 1, 3, leader_epoch=1)
     assert node.sent(Leave, to=1) == [Leave("b2")] * 2
     node.receive(1, Removed("b2", (1, 2)))
-    assert node.replies() == [{"view": [1, 2]}] and node.notified() == ["left"]
+    assert node.replies() == [ViewReached([1, 2])] and node.notified() == ["left"]
     assert node.machine.phase == "left"
     node.take_effects()
     node.advance(3)
@@ -328,7 +330,7 @@ def test_a_node_outside_the_view_leaves_at_once_and_cancels_its_join() -> None:
     node.set_primary(1, 1)
     node.take_effects()
     node.request(LeaveRequest())
-    assert node.replies() == [{"view": [0, 0]}] and node.sent(Leave, to=1) == [Leave("b2")]
+    assert node.replies() == [ViewReached([0, 0])] and node.sent(Leave, to=1) == [Leave("b2")]
 
 
 def test_a_removed_node_reports_it_and_stops_sending() -> None:
@@ -362,11 +364,11 @@ def test_status_reports_the_view_the_leader_and_the_peers() -> None:
     node.feed(ClockRead(0.0))
     node.request(StatusRequest())
     (status,) = node.replies()
-    assert status["view"]["id"] == [1, 1]
-    assert status["view"]["members"][1] == {"number": 2, "boot_id": "b2", "state": "online", "name": "n2"}
-    assert (status["quorate"], status["frozen"], status["suspects"]) == (True, False, [3])
-    assert status["leader"] == {"epoch": 1, "node": 1} and not status["leading"]
-    assert [(p["number"], p["state"]) for p in status["peers"]] == [(1, "alive"), (3, "suspect")]
+    assert status.view.id == [1, 1]
+    assert status.view.members[1] == ViewMember(2, "b2", "online", "n2")
+    assert (status.quorate, status.frozen, status.suspects) == (True, False, [3])
+    assert status.leader == ViewLeader(epoch=1, node=1) and not status.leading
+    assert [(p.number, p.state) for p in status.peers] == [(1, "alive"), (3, "suspect")]
 
 
 def test_foreign_messages_are_ignored_but_unknown_requests_and_events_are_errors() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from covey.bus.machine import Send
+from covey.components.interfaces.liveness import PathObservation
 from covey.components.liveness.backoff import RejoinBackoff
 from covey.components.liveness.messages import (
     Adapters,
@@ -15,7 +16,7 @@ from covey.components.liveness.messages import (
     StatusRequest,
     Suspect,
 )
-from covey.components.liveness.path_states import PathObservation, merge_reports, state_of
+from covey.components.liveness.path_states import merge_reports, state_of
 from covey.components.liveness.settings import Settings
 from support.liveness.stepper import NodeStepper
 
@@ -30,14 +31,14 @@ def observation(number: int, acknowledged: bool | None, received: bool, rtt: flo
 
 def states(reports: dict[int, list[PathObservation]]) -> list[tuple[int, str, bool | None]]:
     rows = merge_reports(reports, NETWORKS)
-    assert [(row["from"], row["to"]) for row in rows] == [("10.1.0.1", "10.1.0.2"), ("10.1.0.2", "10.1.0.1")]
-    return [(row["from_node"], row["state"], row["arrives"]) for row in rows]
+    assert [(row.from_, row.to) for row in rows] == [("10.1.0.1", "10.1.0.2"), ("10.1.0.2", "10.1.0.1")]
+    return [(row.from_node, row.state, row.arrives) for row in rows]
 
 
 def test_the_reports_of_both_ends_are_merged() -> None:
     both = {1: [observation(2, True, True, 0.001)], 2: [observation(1, True, True)]}
     assert states(both) == [(1, "ok", True), (2, "ok", True)]
-    assert [row["rtt_ms"] for row in merge_reports(both, NETWORKS)] == [1.0, None]
+    assert [row.rtt_ms for row in merge_reports(both, NETWORKS)] == [1.0, None]
     one_way = {1: [observation(2, False, True)], 2: [observation(1, False, False)]}
     assert states(one_way) == [(1, "one-way", False), (2, "one-way", True)]
     cut = {1: [observation(2, False, False)], 2: [observation(1, False, False)]}
@@ -98,7 +99,7 @@ def test_status_shows_the_remaining_rejoin_delay() -> None:
     node.receive(1, JoinDelayed("other", 99.0))
     node.take_effects()
     node.request(StatusRequest())
-    assert node.replies()[0]["waits_s"] == 4.5
+    assert node.replies()[0].waits_s == 4.5
 
 
 @pytest.mark.parametrize("ran", [True, False])

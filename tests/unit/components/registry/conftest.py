@@ -19,6 +19,7 @@ from covey.components.registry.state.store import Store
 from covey.components.registry.storage.contents import Loaded
 from covey.components.registry.storage.layout import registry_directory
 from covey.components.registry.storage.write_ahead_log import Disk
+from support.registry.results import to_plain
 from support.registry.world import loaded_from
 
 CLUSTER = "c-1"
@@ -141,7 +142,7 @@ class MachineDriver:
                     self.pending.append(effect)
                 case Reply():
                     assert effect.request not in self.replies, "a request got two responses"
-                    self.replies[effect.request] = effect.result
+                    self.replies[effect.request] = to_plain(effect.result)
                 case Notify(what="snapshot"):
                     self.snapshots.append(bytes(effect.body))
                 case Notify():

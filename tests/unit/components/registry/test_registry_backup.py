@@ -254,21 +254,21 @@ def test_a_new_generation_is_refused_if_a_comparison_fails() -> None:
 def test_a_backup_is_served_in_chunks() -> None:
     async def scenario() -> None:
         downloads = BackupDownload(chunk_bytes=4)
-        download = downloads.start(b"0123456789")
-        assert (download["size"], download["parts"]) == (10, 3)
-        assert downloads.read_chunk(download["token"], 0) == b"0123"
+        download = downloads.start(1, b"0123456789")
+        assert (download.size, download.parts) == (10, 3)
+        assert downloads.read_chunk(download.token, 0) == b"0123"
         with pytest.raises(Busy):
             downloads.check_idle()
         with pytest.raises(Busy):
-            downloads.start(b"other")
-        assert [downloads.read_chunk(download["token"], number) for number in (1, 2, 2)] == [b"4567", b"89", b"89"]
-        for token, number in ((download["token"], 3), (download["token"], -1), ("", 0), ("other", 0)):
+            downloads.start(1, b"other")
+        assert [downloads.read_chunk(download.token, number) for number in (1, 2, 2)] == [b"4567", b"89", b"89"]
+        for token, number in ((download.token, 3), (download.token, -1), ("", 0), ("other", 0)):
             with pytest.raises(NotFound):
                 downloads.read_chunk(token, number)
-        next_download = downloads.start(b"next")
+        next_download = downloads.start(1, b"next")
         with pytest.raises(NotFound):
-            downloads.read_chunk(download["token"], 0)
-        assert downloads.read_chunk(next_download["token"], 0) == b"next"
+            downloads.read_chunk(download.token, 0)
+        assert downloads.read_chunk(next_download.token, 0) == b"next"
         downloads.discard()
 
     asyncio.run(scenario())
@@ -277,7 +277,7 @@ def test_a_backup_is_served_in_chunks() -> None:
 def test_an_idle_download_is_discarded() -> None:
     async def scenario() -> None:
         downloads = BackupDownload(chunk_bytes=4, idle_timeout=0.001)
-        download = downloads.start(b"0123456789")
+        download = downloads.start(1, b"0123456789")
         async with asyncio.timeout(10):
             while True:
                 try:
@@ -287,7 +287,7 @@ def test_an_idle_download_is_discarded() -> None:
                 else:
                     break
         with pytest.raises(NotFound):
-            downloads.read_chunk(download["token"], 0)
+            downloads.read_chunk(download.token, 0)
 
     asyncio.run(scenario())
 

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import Address, Persist, Received
-from covey.components.interfaces.registry import Operation
+from covey.components.interfaces.registry import Operation, RegistryStatus
 from covey.components.registry import messages
 from covey.components.registry.messages import AppendSystem, Get, Status, Transact
 from covey.components.registry.raft.states import State
@@ -444,9 +444,12 @@ def test_a_full_disk_that_prevents_an_election_is_named_and_does_not_raise_the_t
     sim.crash(1)
     sim.run(20.0)
     assert sim.raft(2).current_term == term
-    reports = {number: sim.result_of(sim.submit(number, Status())) for number in (2, 3)}
-    reason = blocked_election_reason(merge_reports((1, 2, 3), reports)["servers"])
-    assert reason == "no primary can be elected, because the disk of node 3 is full"
+    reports = {
+        number: msgspec.convert(sim.result_of(sim.submit(number, Status())), RegistryStatus) for number in (2, 3)
+    }
+    servers, _ = merge_reports((1, 2, 3), reports)
+    reason = blocked_election_reason(servers, {3: "c"})
+    assert reason == "no primary can be elected, because the disk of node c is full"
     sim.disks[3].full = False
     sim.run(5.0)
     assert sim.is_leader(2)

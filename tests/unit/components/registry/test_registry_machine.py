@@ -46,6 +46,7 @@ from covey.errors import (
     TooLarge,
     UsageError,
 )
+from support.registry.results import to_plain
 
 MakeDriver = Callable[..., Any]
 
@@ -162,13 +163,14 @@ def test_a_damaged_replica_serves_only_its_status() -> None:
         assert "/x/log-1 is corrupt at byte 77" in reply.result.message
     (reply,) = machine.step(1.0, Asked(9, Status()))
     assert isinstance(reply, Reply)
-    assert (reply.result["phase"], reply.result["primary"]) == ("offline", None)
-    assert reply.result["servers"] == [
+    status = to_plain(reply.result)
+    assert (status["phase"], status["primary"]) == ("offline", None)
+    assert status["servers"] == [
         {"number": 1, "state": "damaged", "voter": True, "incarnation": None, "lag": None},
     ]
-    assert (reply.result["incarnation"], reply.result["revision"]) == (None, None)
-    assert reply.result["damaged"] == [{"path": "/x/log-1", "position": 77, "reason": "the checksum does not fit"}]
-    assert "damaged: /x/log-1 at byte 77" in reply.result["closed_because"]
+    assert (status["incarnation"], status["revision"]) == (None, None)
+    assert status["damaged"] == [{"path": "/x/log-1", "position": 77, "reason": "the checksum does not fit"}]
+    assert "damaged: /x/log-1 at byte 77" in status["closed_because"]
     machine.step(1.0, messages.GroupFormed())
     (rejection,) = machine.step(1.0, Received(Address("groups"), AppendSystem("i", 0, "k", "s", b"")))
     assert isinstance(rejection, Send) and isinstance(rejection.message, messages.SystemRefused)
@@ -346,7 +348,7 @@ def test_system_entries_are_accepted_before_writes_open_and_fenced_by_the_epoch(
     }
     assert driver.execute(ListSystem("v", since_index=4))["entries"] == retained["entries"][1:]
     part = queries._list_system(driver.machine.store, ListSystem("v"), 2, max_bytes=1)
-    assert part == {"entries": retained["entries"][:1], "epoch": 2, "more": True}
+    assert to_plain(part) == {"entries": retained["entries"][:1], "epoch": 2, "more": True}
     assert driver.execute(Status())["revision"] == 1, "system entries create no revisions"
     restarted = make_driver(driver.disk)
     restarted.step()
