@@ -162,9 +162,9 @@ class Writer:
         return self._generation not in (None, self._verified.file.incarnation[0])
 
     async def _take_backup(self, series: Series) -> None:
-        call = partial(self._context.bus.call, "registry", timeout=TRANSFER_TIMEOUT_SECONDS)
+        registry = partial(call_registry, self._context.bus, timeout=TRANSFER_TIMEOUT_SECONDS)
         taken, taken_at = self._now(), current_timestamp()
-        record = await administration.download(call, await call("backup"))
+        record = await administration.download_backup(lambda node: registry(node=node), await registry().backup())
         file = await self._call(series.write, record, taken_at, Path(self._context.local.state_dir))
         self._files, self._verified = [file, *self._files], _Verified(file, taken)
         log.info("backup schedule %s: wrote %s at revision %d", self._name, file.file, file.revision)
