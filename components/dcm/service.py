@@ -151,6 +151,7 @@ async def main(context: DcmContext) -> None:
             host.run(),
             definer.run(),
             watcher.run(),
+            status.absences.run(),
             history.run(daemon),
             mover.run(),
             relocator.run(),

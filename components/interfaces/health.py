@@ -5,6 +5,7 @@ from typing import Annotated, Literal, Protocol
 import msgspec
 from msgspec import UNSET
 
+from ...bus.rpc.interface import Interface
 from ...bus.rpc.results import Maybe, Result, one_of
 from .registry import RegistrySummary
 
@@ -34,6 +35,15 @@ class NodeStatus(Result, frozen=True):
     port: int
     definition_id: str
     health: Maybe[Annotated[str, one_of("down", "unknown")]] = UNSET
+
+
+class NodeAssessment(Result, frozen=True):
+    """Whether a node is online, offline on purpose or down, and why. `state` is None while it is expected to join."""
+
+    number: int
+    name: str
+    state: Annotated[str, one_of("online", "offline", "down")] | None
+    reason: str
 
 
 class ViewSummary(Result, frozen=True):
@@ -139,8 +149,18 @@ class HealthMethods(Protocol):
     # status.py
     async def cluster_status(self) -> ClusterStatus: ...
     async def node_ls(self) -> list[NodeStatus]: ...
+    async def node_assess(self, *, maintain: bool = ...) -> list[NodeAssessment]: ...
 
     # doctor.py
     async def health(self) -> Health: ...
     async def doctor(self) -> list[Finding]: ...
     async def doctor_report(self) -> DoctorReport: ...
+
+
+class FindingSource(Protocol):
+    """The service of a component that contributes to `doctor`."""
+
+    async def findings(self) -> list[Finding]: ...
+
+
+call_finding_source = Interface("", FindingSource)

@@ -77,6 +77,27 @@ def test_a_planned_departure_is_no_alert_but_a_stopped_daemon_must_return(
     assert [item["key"] for item in first.call("registry", "ls", prefix="/departures/")["items"]] == ["/departures/2"]
 
 
+def health(node: HostedNode) -> dict[str, str]:
+    return {row["name"]: row["health"] for row in node.call("dcm", "node_ls") if "health" in row}
+
+
+def test_the_status_marks_a_node_as_down_only_while_it_has_no_reason_to_be_missing(
+    cluster: Callable[..., HostedCluster], clock: Clock
+) -> None:
+    first, second, third = cluster(3)
+    third.call("dcm", "node_offline", wait=True, operator=False, timeout=60)
+    clock.advance("5s")
+    assert health(first) == {}
+    clock.jump("6m")
+    clock.advance("30s")
+    assert health(first) == health(second) == {"n3": "down"}
+    assert health(third) == {"n1": "unknown", "n2": "unknown"}
+    third.call("dcm", "node_online", timeout=60)
+    advance_until(clock, lambda: third.call("dcm", "node_show")["state"] == "online")
+    third.call("dcm", "node_offline", wait=True, timeout=60)
+    assert health(first) == health(second) == {}
+
+
 def test_a_plugins_class_and_a_users_condition_keep_their_names(
     cluster: Callable[..., HostedCluster], clock: Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

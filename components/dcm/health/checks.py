@@ -56,6 +56,12 @@ class Survey(msgspec.Struct, frozen=True):
         """Return a node's name, or its number if this node does not know the definition."""
         return self.names.get(number, f"node {number}")
 
+    def with_node_name(self, finding: Finding) -> Finding:
+        """Return a finding with the name of its node, if it has one."""
+        if finding.node is None or finding.node not in self.names:
+            return finding
+        return msgspec.structs.replace(finding, node_name=self.names[finding.node])
+
 
 class PreflightFacts(msgspec.Struct, frozen=True):
     """Facts about a member and the node it is about to define. Addresses are ADDRESS/PREFIX."""

@@ -12,7 +12,7 @@ import re
 import resource
 import shutil
 import time
-from collections.abc import Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from itertools import compress
 from pathlib import Path
@@ -23,8 +23,10 @@ import msgspec
 from .... import __version__
 from ....bus.messages import PROTOCOL
 from ....bus.rpc.client import Client
+from ....bus.rpc.interface import ping
 from ....config.host import interfaces
 from ....errors import ConnectionLost, CoveyError, LocalDamaged, Overloaded, Timeout, Unreachable
+from ...interfaces.dcm import DcmMethods, call_dcm
 from ...interfaces.health import Finding, MtuMismatch, NodeReport, ProbeResult
 from ..definitions import NodeDefinition, PendingDefine
 from ..messages import Prepared
@@ -71,12 +73,14 @@ def clock_skew(clock: float, sent_at: float, received_at: float) -> float:
     return clock - sent_at if clock < sent_at else clock - received_at
 
 
-async def probe_endpoint(bus: Client, node: int, target: str, method: str, **arguments: Any) -> ProbeResult:
-    """Probe one endpoint of a node."""
+async def probe_endpoint(
+    bus: Client, node: int, target: str, request: Callable[[DcmMethods], Awaitable[object]]
+) -> ProbeResult:
+    """Probe one endpoint of a node with a request."""
     # The public key after "#" is needed to connect, but is left out of the report, which must be small.
     endpoint = target.partition("#")[0]
     try:
-        await bus.call("dcm", method, node=target, timeout=PROBE_TIMEOUT_SECONDS, **arguments)
+        await request(call_dcm(bus, node=target, timeout=PROBE_TIMEOUT_SECONDS))
     except NO_RESPONSE_ERRORS as error:
         return ProbeResult(node, endpoint, _KEY_SUFFIX.sub("", error.message)[:MAX_PROBLEM_LENGTH])
     except CoveyError:
@@ -90,7 +94,7 @@ async def find_linked_nodes(bus: Client, report: NodeReport) -> tuple[int, ...]:
 
     async def responds(node: int) -> bool:
         try:
-            await bus.call("bus", "ping", node=node, timeout=PROBE_TIMEOUT_SECONDS)
+            await ping(bus, "bus", node=node, timeout=PROBE_TIMEOUT_SECONDS)
         except CoveyError:
             return False
         return True
@@ -105,9 +109,8 @@ async def find_linked_nodes(bus: Client, report: NodeReport) -> tuple[int, ...]:
 
 def probe_members(bus: Client, pending: PendingDefine) -> list[Coroutine[Any, Any, ProbeResult]]:
     """Return probes of the members that can resolve this define if its coordinator fails."""
-    arguments = {"cluster_id": pending.cluster.id, "definition_id": pending.definition_id}
     # All have the node number 0, so they count as one peer and reaching any member is enough.
-    return [probe_endpoint(bus, 0, target, "verdict", **arguments) for target in pending.resolvers]
+    return [_probe_join_port(bus, target, pending.cluster.id, pending.definition_id) for target in pending.resolvers]
 
 
 def probe_new_node(
@@ -115,12 +118,17 @@ def probe_new_node(
 ) -> list[Coroutine[Any, Any, ProbeResult]]:
     """Return probes of the new node's addresses. `address` has already responded."""
     node = NodeDefinition(0, prepared.name, prepared.id, definition_id, prepared.addresses, prepared.port, prepared.key)
-    arguments = {"cluster_id": cluster_id, "definition_id": definition_id}
     targets = zip(node.endpoints(), join_endpoints(node), strict=True)
     others = [
-        probe_endpoint(bus, 0, target, "verdict", **arguments) for endpoint, target in targets if endpoint != address
+        _probe_join_port(bus, target, cluster_id, definition_id) for endpoint, target in targets if endpoint != address
     ]
     return [_already_reached(address), *others]
+
+
+async def _probe_join_port(bus: Client, target: str, cluster_id: str, definition_id: str) -> ProbeResult:
+    return await probe_endpoint(
+        bus, 0, target, lambda dcm: dcm.verdict(cluster_id=cluster_id, definition_id=definition_id)
+    )
 
 
 async def _already_reached(endpoint: str) -> ProbeResult:

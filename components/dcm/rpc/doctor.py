@@ -17,7 +17,7 @@ from ....bus.transport.traffic import host_of
 from ....config.host.adapter_selection import is_fixed
 from ....errors import CoveyError, Timeout
 from ...interfaces.dcm import call_dcm
-from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport
+from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport, call_finding_source
 from ...sections.plan import hidden_sections
 from ..health import checks, probes, systemd_unit, udp_paths
 from ..health.confirmation import confirm_failures
@@ -63,7 +63,7 @@ class DoctorHandlers:
 
     @verb()
     async def doctor(self) -> list[Finding]:
-        """Check the whole cluster. Returns `{code, severity, node, message, hint}` per finding, errors first."""
+        """Check the whole cluster. Errors come first."""
         return (await self.doctor_report()).findings
 
     @verb(Role.COMPONENT)
@@ -87,18 +87,18 @@ class DoctorHandlers:
         errors = [finding for finding in plugin_findings if finding.severity == "error"]
         findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
         findings.sort(key=lambda finding: finding.severity != "error")
-        return DoctorReport(findings, checked)
+        return DoctorReport([survey.with_node_name(finding) for finding in findings], checked)
 
     async def _plugin_findings(self, checked: dict[str, bool]) -> list[Finding]:
         """Call `findings` on the service NAME of each plugin component that has the function `doctor.NAME` ready."""
 
         async def query(service: str) -> list[Finding]:
             try:
-                response = await self._local_node.bus.call(service, "findings", timeout=HEALTH_TIMEOUT_SECONDS)
-                findings = msgspec.convert(response, list[Finding])
+                source = call_finding_source(self._local_node.bus, service=service, timeout=HEALTH_TIMEOUT_SECONDS)
+                findings = await source.findings()
                 checked[service] = True
                 return findings
-            except (CoveyError, msgspec.ValidationError) as error:
+            except CoveyError as error:
                 message = f"{service} could not be checked: {error}"
                 return [Finding("doctor.plugin", "warning", None, message, "see `covey plugin ls`")]
 
@@ -117,14 +117,15 @@ class DoctorHandlers:
         if self._daemon.machine.state != "online" or not (await self._status()).quorate:
             return []
         try:
-            response = await self._local_node.bus.call("resources", "findings", timeout=RESOURCES_TIMEOUT_SECONDS)
+            source = call_finding_source(self._local_node.bus, service="resources", timeout=RESOURCES_TIMEOUT_SECONDS)
+            findings = await source.findings()
         except Timeout as error:
             message = f"conditions and resources could not be checked: {error.message}"
             return [Finding("doctor.condition", "warning", None, message, "run `covey condition ls`")]
         except CoveyError:
             return []
         checked["resources"] = True
-        return msgspec.convert(response, list[Finding])
+        return findings
 
     async def _survey(self) -> checks.Survey:
         """Collect the facts that the checks evaluate, from all nodes at once."""
@@ -210,7 +211,7 @@ class DoctorHandlers:
             higher = [node for node in others if node.number > replica.node.number]
             neighbours = [*higher, *(node for node in others if node not in higher)][:PROBED_NEIGHBOURS]
             path_probes = [
-                probes.probe_endpoint(local_node.bus, node.number, target, "local")
+                probes.probe_endpoint(local_node.bus, node.number, target, lambda dcm: dcm.local())
                 for node in neighbours
                 for target in peer_endpoints(node)
             ]

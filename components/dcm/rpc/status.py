@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ....bus.rpc.service import verb
-from ....errors import CoveyError
-from ...interfaces.health import ClusterStatus, NodeStatus
+from ....bus.messages import Role
+from ....bus.rpc.service import Request, verb
+from ....errors import CoveyError, Denied, NoQuorum
+from ...interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
 from ...interfaces.liveness import call_liveness
 from ...interfaces.registry import call_registry
+from ..health.absences import AbsenceMonitor
 from ..membership.undefine import IDLE_STATES
 from ..node.status import cluster_status
 from ..settings import STATUS_TIMEOUT_SECONDS
@@ -26,10 +28,36 @@ class StatusHandlers:
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._daemon = rpc.daemon
+        self.absences = AbsenceMonitor(rpc.local_node, self._read_status)
 
     @verb()
     async def cluster_status(self) -> ClusterStatus:
-        """Return the cluster as this node sees it."""
+        """Return the cluster as this node sees it. Does not wait for a node outside the view."""
+        return self.absences.mark_down(await self._read_status())
+
+    @verb()
+    async def node_ls(self) -> list[NodeStatus]:
+        """Return the nodes of the cluster with their states."""
+        return (await self.cluster_status()).nodes
+
+    @verb()
+    async def node_assess(self, request: Request, *, maintain: bool = False) -> list[NodeAssessment]:
+        """Find out now why nodes are missing, which also renews `health` in the status. Raises NoQuorum.
+
+        With `maintain`, which one component of the cluster passes, the departures in the registry are updated too.
+        """
+        if maintain and request.role < Role.COMPONENT:
+            raise Denied("only a component may update the departures")
+        status = await self._read_status()
+        if not status.quorate:
+            raise NoQuorum("this node has no quorum")
+        return await self.absences.assess(status, maintain)
+
+    def enrolment_wait_reason(self) -> str:
+        """Return what keeps this node from entering a cluster. A member's wait for promotion does not count."""
+        return self._rpc.waiting_for if self._daemon.machine.state == "undefined" else ""
+
+    async def _read_status(self) -> ClusterStatus:
         local_node = self._local_node
         liveness, registry = await asyncio.gather(
             self._query(call_liveness(local_node.bus, timeout=STATUS_TIMEOUT_SECONDS).status),
@@ -45,15 +73,6 @@ class StatusHandlers:
             local_node.boot_id,
             enrolling=bool(enrolment_wait),
         )
-
-    @verb()
-    async def node_ls(self) -> list[NodeStatus]:
-        """Return the nodes of the cluster with their states."""
-        return (await self.cluster_status()).nodes
-
-    def enrolment_wait_reason(self) -> str:
-        """Return what keeps this node from entering a cluster. A member's wait for promotion does not count."""
-        return self._rpc.waiting_for if self._daemon.machine.state == "undefined" else ""
 
     async def _query(self, status: Callable[[], Awaitable[T]]) -> T | None:
         """Return a component's status, or None if the component does not run or respond."""

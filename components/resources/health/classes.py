@@ -9,6 +9,7 @@ from ....bus.rpc.client import Client
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.description import load_builtin_description
 from ....errors import CoveyError
+from ...interfaces.registry import call_registry
 from ..messages import PREFIX
 from ..model.class_table import VersionTable
 from ..model.health_classes import HEALTH_CLASSES
@@ -44,8 +45,7 @@ class HealthClasses:
         if cls not in HEALTH_CLASSES:
             return False
         with suppress(CoveyError):
-            stored = await self._bus.call(
-                "registry", "ls", prefix=f"{PREFIX}{cls}/", limit=1, consistency="stale", timeout=LOOKUP_TIMEOUT_SECONDS
-            )
-            self._hidden = self._hidden | {cls} if stored["items"] else self._hidden - {cls}
+            registry = call_registry(self._bus, timeout=LOOKUP_TIMEOUT_SECONDS)
+            stored = await registry.ls(prefix=f"{PREFIX}{cls}/", limit=1, consistency="stale")
+            self._hidden = self._hidden | {cls} if stored.items else self._hidden - {cls}
         return cls in self.available()

@@ -9,12 +9,15 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import Received, Send
-from covey.components.liveness.departures import Departure
+from covey.components.failover import FINDINGS
+from covey.components.failover.interface import Service
+from covey.components.interfaces.health import Finding, NodeAssessment
+from covey.components.interfaces.registry import RegistrySummary
 from covey.components.resources.health.classes import load_descriptions
 from covey.components.resources.health.listings import (
     Listing,
     finding_listing,
-    node_row,
+    node_listing,
     registry_listing,
     service_listing,
 )
@@ -25,6 +28,7 @@ from covey.components.resources.model.health_classes import CLUSTER_CLASSES
 from covey.components.resources.settings import Settings
 from covey.config.conditions import load_conditions
 from covey.controllers.schema.selection import field_types
+from support.status import registry_summary, server_status
 
 DEFINITIONS = ConditionsChanged(
     {name: (condition, 0) for name, condition in BUILT_IN_CONDITIONS.items()}
@@ -67,35 +71,18 @@ class Evaluating:
 
 
 def nodes(state: str) -> Listing:
-    return Listing([node_row({"name": "n2", "number": 2, "state": state}, None, False, 0.0)])
+    return node_listing([NodeAssessment(2, "n2", state, "")])
 
 
 def service(state: str, enabled: bool = True) -> Listing:
-    row = {"name": "web", "state": state, "node": None, "reason": "", "failures": 0, "resources": [{}]}
-    return service_listing([row | {"enabled": enabled}], {})
+    row = {"name": "web", "state": state, "node": None, "reason": "", "failures": 0, "enabled": enabled}
+    row |= {"paused": False, "token": None, "nodes": [], "resources": [{"class": "Unit", "key": "web"}]}
+    return service_listing([msgspec.convert(row | {"lease_s": 10, "stop_timeout_s": 5}, Service)], {})
 
 
-def findings(*found: tuple[str, int | None], unchecked: tuple[str, ...] = ()) -> Listing:
-    rows = [{"code": code, "severity": "error", "node": node, "message": "m", "hint": "h"} for code, node in found]
-    return finding_listing(rows, {2: "n2"}, unchecked)
-
-
-@pytest.mark.parametrize(
-    ("kind", "age", "is_expected", "state"),
-    [
-        (None, 0, False, "down"),
-        (None, 0, True, None),
-        ("offline", 1e6, False, "offline"),
-        ("moved", 1e6, False, "offline"),
-        ("stopped", 299, False, "offline"),
-        ("stopped", 301, False, "down"),
-        ("stopped", -1e6, False, "down"),
-    ],
-)
-def test_an_absent_node_is_down_unless_it_has_a_reason(kind: Any, age: float, is_expected: bool, state: Any) -> None:
-    departure = Departure(kind, "", "", 0.0) if kind else None
-    row = node_row({"name": "n2", "number": 2, "state": "offline"}, departure, is_expected, age)
-    assert row.values is not None and row.values["State"] == state
+def findings(*found: tuple[str, int | None], unchecked: dict[str, Any] | None = None) -> Listing:
+    rows = [Finding(code, "error", node, "m", "h", f"n{node}" if node else msgspec.UNSET) for code, node in found]
+    return finding_listing(rows, unchecked or {})
 
 
 @pytest.mark.parametrize(
@@ -112,11 +99,10 @@ def test_an_absent_node_is_down_unless_it_has_a_reason(kind: Any, age: float, is
 def test_the_registry_is_at_risk_only_after_a_failure(tolerates: int, states: list[str], fires: bool) -> None:
     servers = [{"state": "follower", "disk_full": "full"} if state == "full" else {"state": state} for state in states]
     node = Evaluating()
-    numbered = [server | {"number": number} for number, server in enumerate(servers, 1)]
+    numbered = [server_status(number, **server) for number, server in enumerate(servers, 1)]
+    registry = msgspec.convert(registry_summary(servers=numbered, tolerates=tolerates), RegistrySummary)
     for _ in range(2):
-        node.read(
-            "ClusterRegistry", registry_listing({"servers": numbered, "tolerates": tolerates, "writable": True}), 31
-        )
+        node.read("ClusterRegistry", registry_listing(registry, {}), 31)
     assert node.history("registry-at-risk", "registry") == (["fired"] if fires else [])
 
 
@@ -140,7 +126,7 @@ def test_a_service_that_keeps_failing_to_start_is_down_until_it_runs() -> None:
 
 def test_an_alert_stays_while_its_source_fails_and_resolves_when_its_row_disappears() -> None:
     node = Evaluating()
-    node.read("ClusterNode", nodes("offline"))
+    node.read("ClusterNode", nodes("down"))
     node.read("ClusterNode", Listing.failed("no quorum"))
     (row,) = node.machine.tables["ClusterNode"].rows(node.now)
     assert (row.unreadable, row.attributes["State"], row.node) == (True, None, 2)
@@ -153,11 +139,11 @@ def test_the_next_node_neither_repeats_an_alert_nor_resolves_it_on_an_old_listin
     first = Evaluating()
     second = Evaluating(first.records, assigned=False)
     second.read("ClusterNode", nodes("online"))
-    first.read("ClusterNode", nodes("offline"))
+    first.read("ClusterNode", nodes("down"))
     second.now = 5.0
     second.feed(Assigned(CLUSTER_CLASSES, DEFINITIONS))
     second.feed(Listed("ClusterNode", 4.0, nodes("online")))
-    second.read("ClusterNode", nodes("offline"))
+    second.read("ClusterNode", nodes("down"))
     assert second.history("node-down", "n2") == ["fired"]
     second.read("ClusterNode", nodes("online"))
     assert second.history("node-down", "n2") == ["fired", "rearmed"]
@@ -169,8 +155,8 @@ def test_the_next_node_neither_repeats_an_alert_nor_resolves_it_on_an_old_listin
     [
         (("doctor.disk", 2), "doctor.disk:n2", findings(("doctor.silent", 2))),
         (("doctor.disk", 2), "doctor.disk:n2", findings(("doctor.no_quorum", None))),
-        (("doctor.failover_blocked", None), "doctor.failover_blocked", findings(unchecked=("failover",))),
-        (("doctor.gone", 2), "doctor.gone:n2", findings(unchecked=("resources",))),
+        (("doctor.failover_blocked", None), "doctor.failover_blocked", findings(unchecked={"failover": FINDINGS})),
+        (("doctor.gone", 2), "doctor.gone:n2", findings(unchecked={"resources": ()})),
     ],
 )
 def test_a_finding_resolves_only_once_it_was_checked(found: Any, name: str, blind: Listing, handed_over: bool) -> None:
@@ -179,7 +165,7 @@ def test_a_finding_resolves_only_once_it_was_checked(found: Any, name: str, blin
     node = Evaluating(node.records) if handed_over else node
     node.read("Finding", blind)
     assert node.history("error", name) == ["fired"]
-    node.read("Finding", findings())
+    node.read("Finding", findings(unchecked={"other": ["doctor.other"]}))
     assert node.history("error", name) == ["fired", "rearmed"]
 
 
