@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -20,6 +20,17 @@ from .balance import parse_local_time, run_balance
 from .node_changes import undefine_option
 from .settings_file import apply_file, dump_file
 
+if TYPE_CHECKING:
+    from ...components.interfaces.health import ClusterStatus, NodeStatus
+    from ...components.interfaces.liveness import PastView
+    from ...components.interfaces.nodes import (
+        ClusterDefinition,
+        DefinedCluster,
+        ListedCluster,
+        NodeOutcome,
+        UndefinedCluster,
+    )
+
 command = CommandGroup(
     "cluster",
     help="Create, inspect and manage clusters.\n\n"
@@ -30,14 +41,6 @@ command = CommandGroup(
 for subcommand in (drift.command, history.history, history.diff, history.rollback, secret.command):
     command.add_command(subcommand)
 
-NODE_COLUMNS = ("number", "name", "state", "addresses", "id")
-
-
-def node_rows(nodes: list[dict[str, Any]]) -> list[tuple[Any, ...]]:
-    """Return nodes as rows under `NODE_COLUMNS`."""
-    shown = [node | {"state": node["health"]} if "health" in node else node for node in nodes]
-    return [tuple(node.get(column) for column in NODE_COLUMNS) for node in shown]
-
 
 @command.subcommand("status", examples=["covey cluster status", "covey --state covey-lab/n2 cluster status -o json"])
 def status() -> int:
@@ -47,65 +50,64 @@ def status() -> int:
     with the reason.
     """
     with permanent_imports():
-        import asyncio
+        from .overview import Overview, fetch_overview, render_overview
 
-        from .overview import add_node_health, fetch_overview, render_overview
-
-    async def request(session: Session) -> Any:
-        data = await session.call("dcm", "cluster_status")
-        if data.get("node_state") == "failed":
-            session.warnings.append(f"this node has failed: {data['reason']}")
+    async def request(session: Session) -> Overview:
+        status = await session.dcm().cluster_status()
+        if status.node_state == "failed":
+            session.warnings.append(f"this node has failed: {status.reason}")
         elif session.bus.node.number == 0:
-            session.warnings.append(f"this node is not in a cluster: {_enrolment_wait(data) or NOT_IN_CLUSTER_HINT}")
-        elif data.get("node_state") == "offline":
+            session.warnings.append(f"this node is not in a cluster: {_enrolment_wait(status) or NOT_IN_CLUSTER_HINT}")
+        elif status.node_state == "offline":
             session.warnings.append("this node is offline: the state of other nodes is unknown")
-        elif not data["quorate"]:
+        elif not status.quorate:
             session.warnings.append("this node has no quorum: the state of other nodes may be stale")
-        elif data["registry"]["phase"] in ("offline", "stale"):
-            reason = data["registry"].get("closed_because") or "its servers are not responding"
+        elif status.registry.phase in ("offline", "stale"):
+            reason = status.registry.closed_because or "its servers are not responding"
             session.warnings.append(f"the registry is unavailable ({reason}): node states may be stale")
-        nodes, overview = await asyncio.gather(add_node_health(session, data), fetch_overview(session, data))
-        return data | {"nodes": nodes} | overview
+        return await fetch_overview(session, status)
 
-    def render(data: dict[str, Any]) -> list[Block]:
+    def render(data: Overview) -> list[Block]:
         return [*render_status(data), *render_overview(data)]
 
-    return run_query(request, render, code=lambda data: 0 if data["quorate"] else 3)
+    return run_query(request, render, code=lambda data: 0 if data.quorate else 3)
 
 
-def _enrolment_wait(data: dict[str, Any]) -> str:
+def _enrolment_wait(status: ClusterStatus) -> str:
     """Return what this node's enrolment is waiting for, or an empty string."""
-    reason: str = data.get("reason") or ""
+    if isinstance(status.enrolling, bool):
+        return status.reason if status.enrolling else ""
     # Earlier releases have no `enrolling` field, and can be recognised only by the wording of the reason.
-    return reason if data.get("enrolling", reason.startswith("waiting for ")) else ""
+    return status.reason if status.reason.startswith("waiting for ") else ""
 
 
-def render_status(data: dict[str, Any]) -> list[Block]:
+def render_status(status: ClusterStatus) -> list[Block]:
     """Render the cluster status."""
-    view = data.get("view") or {}
-    states = [node.get("health", node["state"]) for node in data["nodes"]]
+    names = status.node_names()
+    view = view_text(status.view.id, [names.get(number, str(number)) for number in status.view.members])
+    states = [node.health or node.state for node in status.nodes]
+    rows = [(node.number, node.name, node.health or node.state, node.addresses, node.id) for node in status.nodes]
     others = "".join(f", {states.count(state)} {state}" for state in ("down", "unknown") if state in states)
     summary = [
-        ("quorate", data["quorate"]),
+        ("quorate", status.quorate),
         ("nodes", f"{states.count('online')} of {len(states)} online{others}"),
-        ("view", "none: this node is offline" if data.get("node_state") == "offline" else view_text(view)),
+        ("view", "none: this node is offline" if status.node_state == "offline" else view),
     ]
     return [
         Fields(summary),
         "",
-        Table(NODE_COLUMNS, node_rows(data["nodes"]), "no nodes"),
+        Table(("number", "name", "state", "addresses", "id"), rows, "no nodes"),
         "",
         "registry",
-        *render_registry_status(data["registry"]),
+        *render_registry_status(status.registry),
     ]
 
 
-def view_text(view: dict[str, Any]) -> str:
-    """Format a view's id and members."""
-    if not view.get("id"):
+def view_text(view_id: Sequence[int] | None, members: Iterable[str]) -> str:
+    """Format a view's id and the names of its members."""
+    if not view_id:
         return "none yet"
-    members = [str(member["number"] if isinstance(member, dict) else member) for member in view.get("members", [])]
-    return f"{'.'.join(str(part) for part in view['id'])}, members {', '.join(members) or 'none'}"
+    return f"{'.'.join(map(str, view_id))}, members {', '.join(members) or 'none'}"
 
 
 @command.subcommand("define", examples=["covey --state ./n1 cluster define lab"])
@@ -119,14 +121,16 @@ def define(name: str, if_absent: bool) -> int:
     a name creates a different cluster. Add nodes with `covey node define`.
     """
 
-    def request(session: Session) -> Any:
-        return session.call("dcm", "cluster_define", name=name, **({"if_absent": True} if if_absent else {}))
+    async def request(session: Session) -> DefinedCluster:
+        if if_absent:
+            return await session.dcm().cluster_define(name=name, if_absent=True)
+        return await session.dcm().cluster_define(name=name)  # Earlier releases reject the other argument.
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        pairs = [("name", data["name"]), ("id", data["id"])]
-        first = data.get("node")
-        fields = Fields([*pairs, ("node", f"{first['name']} ({first['number']})")] if first else pairs)
-        return [fields] if data.get("created", True) else [fields, "no changes: the cluster is already defined"]
+    def render(data: DefinedCluster) -> list[Block]:
+        pairs = [("name", data.name), ("id", data.id)]
+        first = data.node
+        fields = Fields([*pairs, ("node", f"{first.name} ({first.number})")] if first else pairs)
+        return [fields] if data.created is not False else [fields, "no changes: the cluster is already defined"]
 
     return run_query(request, render, timeout=30)
 
@@ -144,22 +148,19 @@ def undefine(name: str, force: bool, yes: bool) -> int:
     """
     confirm(f"Delete cluster {name} and its registry from all nodes?", yes)
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        rows = [
-            (node["number"], node["name"], "erased" if node["erased"] else "kept (unreachable)")
-            for node in data["nodes"]
-        ]
+    def render(data: UndefinedCluster) -> list[Block]:
+        rows = [(node.number, node.name, "erased" if node.erased else "kept (unreachable)") for node in data.nodes]
         return [Table(("number", "name", "local data"), rows)]
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> UndefinedCluster:
         async with session.allowing_for_stops(*await _node_numbers(session)):
-            return await session.call("dcm", "cluster_undefine", which=name, force=force)
+            return await session.dcm().cluster_undefine(which=name, force=force)
 
     return run_query(request, render, timeout=120)
 
 
 async def _node_numbers(session: Session) -> list[int]:
-    return [node["number"] for node in await session.call("dcm", "node_ls")]
+    return [node.number for node in await session.dcm().node_ls()]
 
 
 @command.subcommand("modify", examples=["covey cluster modify --name night"])
@@ -171,10 +172,10 @@ def modify(name: str) -> int:
     The id does not change. Online nodes are updated immediately, others when they next join.
     """
 
-    def render(data: dict[str, Any]) -> list[Block]:
-        return [Fields(list(data.items()))]
+    def render(data: ClusterDefinition) -> list[Block]:
+        return [Fields([("name", data.name), ("id", data.id)])]
 
-    return run_query(lambda session: session.call("dcm", "cluster_modify", name=name), render)
+    return run_query(lambda session: session.dcm().cluster_modify(name=name), render)
 
 
 @command.subcommand("online", examples=["covey cluster online --wait"])
@@ -184,20 +185,22 @@ def online(wait: bool | None) -> int:
 
     Prints each node's result. Exits with code 1 if the request failed for any node.
     """
+    from msgspec.structs import replace
 
-    async def request(session: Session) -> Any:
-        results = await session.call("dcm", "cluster_online")
-        if should_wait(wait):
-            requested = {result["number"] for result in results if result["error"] is None}
-            await poll_until(
-                session,
-                lambda: session.call("dcm", "node_ls"),
-                lambda nodes: ", ".join(f"{node['name']} {node['state']}" for node in nodes),
-                lambda nodes: requested <= {node["number"] for node in nodes if node["state"] == "online"},
-                "the nodes to be online",
-            )
-            results = [result if result["error"] else {**result, "state": "online"} for result in results]
-        return results
+    def describe(nodes: list[NodeStatus]) -> str:
+        return ", ".join(f"{node.name} {node.state}" for node in nodes)
+
+    async def request(session: Session) -> list[NodeOutcome]:
+        results = await session.dcm().cluster_online()
+        if not should_wait(wait):
+            return results
+        requested = {result.number for result in results if result.error is None}
+
+        def are_online(nodes: list[NodeStatus]) -> bool:
+            return requested <= {node.number for node in nodes if node.state == "online"}
+
+        await poll_until(session, session.dcm().node_ls, describe, are_online, "the nodes to be online")
+        return [result if result.error else replace(result, state="online") for result in results]
 
     return run_query(request, _render_node_results, timeout=60, code=_node_results_exit_code)
 
@@ -209,33 +212,32 @@ def offline(wait: bool | None) -> int:
 
     The daemons keep running. Prints each node's result. Exits with code 1 if the request failed for any node.
     """
+    from msgspec.structs import replace
 
-    async def request(session: Session) -> Any:
+    async def request(session: Session) -> list[NodeOutcome]:
         async with session.allowing_for_stops(*await _node_numbers(session)):
-            results = await session.call("dcm", "cluster_offline")
+            results = await session.dcm().cluster_offline()
             if should_wait(wait):
                 await poll_until(
                     session,
-                    lambda: session.call("dcm", "cluster_status"),
-                    lambda status: f"this node is {status['node_state']}",
-                    lambda status: status["node_state"] == "offline",
+                    session.dcm().cluster_status,
+                    lambda status: f"this node is {status.node_state}",
+                    lambda status: status.node_state == "offline",
                     "this node to be offline",
                 )
-                results[-1]["state"] = "offline"
+                results[-1] = replace(results[-1], state="offline")
         return results
 
     return run_query(request, _render_node_results, timeout=60, code=_node_results_exit_code)
 
 
-def _render_node_results(data: list[dict[str, Any]]) -> list[Block]:
-    rows = [
-        (result["number"], result["name"], result["state"], (result["error"] or {}).get("message")) for result in data
-    ]
+def _render_node_results(data: list[NodeOutcome]) -> list[Block]:
+    rows = [(result.number, result.name, result.state, result.error and result.error.message) for result in data]
     return [Table(("number", "name", "state", "error"), rows)]
 
 
-def _node_results_exit_code(data: list[dict[str, Any]]) -> int:
-    return 1 if any(result["error"] for result in data) else 0
+def _node_results_exit_code(data: list[NodeOutcome]) -> int:
+    return 1 if any(result.error for result in data) else 0
 
 
 @command.subcommand(
@@ -296,11 +298,11 @@ def ls() -> int:
     CURRENT marks the cluster the node is online in or will join. TARGET differs from it only during a move.
     """
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
-        rows = [(cluster["name"], cluster["id"], cluster["current"], cluster["target"]) for cluster in data]
+    def render(data: list[ListedCluster]) -> list[Block]:
+        rows = [(cluster.name, cluster.id, cluster.current, cluster.target) for cluster in data]
         return [Table(("name", "id", "current", "target"), rows, "this node is not defined in any cluster")]
 
-    return run_query(lambda session: session.call("dcm", "cluster_ls"), render)
+    return run_query(lambda session: session.dcm().cluster_ls(), render)
 
 
 @command.subcommand("views", examples=["covey cluster views --last 5", "covey cluster views -o json"])
@@ -311,22 +313,25 @@ def views(last: int) -> int:
     All members see the same sequence. Nodes that fail together are removed in one view change.
     """
 
-    def render(data: list[dict[str, Any]]) -> list[Block]:
-        rows = [
-            (".".join(map(str, view["id"])), view["members"], view["joined"], view["left"], view["at"]) for view in data
-        ]
+    def row(view: PastView) -> list[Any]:
+        names = view.names or {}
+        nodes = [[names.get(str(number), number) for number in each] for each in (view.members, view.joined, view.left)]
+        return [".".join(map(str, view.id)), *nodes, view.at]
+
+    def render(data: list[PastView]) -> list[Block]:
+        rows = [row(view) for view in data]
         return [Table(("view", "members", "joined", "left", "at"), rows, "no views yet")]
 
-    return run_query(lambda session: session.call("liveness", "views", last=last), render)
+    return run_query(lambda session: session.liveness().views(last=last), render)
 
 
-def _all_online(data: dict[str, Any]) -> bool:
-    return bool(data["nodes"]) and all(node["state"] == "online" for node in data["nodes"])
+def _all_online(data: ClusterStatus) -> bool:
+    return bool(data.nodes) and all(node.state == "online" for node in data.nodes)
 
 
-def _count_working_servers(data: dict[str, Any]) -> int:
-    servers = data["registry"]["servers"]
-    return sum(server.get("voter", True) and server["state"] in ("primary", "follower") for server in servers)
+def _count_working_servers(data: ClusterStatus) -> int:
+    servers = data.registry.servers
+    return sum(server.voter and server.state in ("primary", "follower") for server in servers)
 
 
 READY = "ready"
@@ -340,13 +345,13 @@ class ClusterPredicate(Converter):
     """
 
     name = "predicate"
-    simple: dict[str, Callable[[dict[str, Any]], bool]] = {
-        "online": lambda data: bool(data["quorate"]) and _all_online(data),
-        "quorate": lambda data: bool(data["quorate"]),
-        "writable": lambda data: bool(data["registry"]["writable"]),
+    simple: dict[str, Callable[[ClusterStatus], bool]] = {
+        "online": lambda data: data.quorate and _all_online(data),
+        "quorate": lambda data: data.quorate,
+        "writable": lambda data: data.registry.writable,
     }
-    counts: dict[str, Callable[[dict[str, Any]], int]] = {
-        "members": lambda data: len((data.get("view") or {}).get("members", [])),
+    counts: dict[str, Callable[[ClusterStatus], int]] = {
+        "members": lambda data: len(data.view.members),
         "servers": _count_working_servers,
     }
 
@@ -359,11 +364,11 @@ class ClusterPredicate(Converter):
         if match is None:
             self.fail(f"{value!r} is not one of {READY}, {', '.join(self.simple)}, members=N, servers=N", param, ctx)
         count, number = self.counts[match[1]], int(match[2])
-        return _with_name(value, lambda data: data["quorate"] and count(data) == number)
+        return _with_name(value, lambda data: data.quorate and count(data) == number)
 
 
-def _with_name(name: str, test: Callable[[dict[str, Any]], bool]) -> Any:
-    def predicate(data: dict[str, Any]) -> bool:
+def _with_name(name: str, test: Callable[[ClusterStatus], bool]) -> Any:
+    def predicate(data: ClusterStatus) -> bool:
         return test(data)
 
     predicate.__name__ = name
@@ -389,7 +394,7 @@ def _complete_predicate(_: click.Context, __: click.Parameter, prefix: str) -> l
     metavar="ready|online|quorate|writable|members=N|servers=N",
     shell_complete=_complete_predicate,
 )
-def wait_for(predicate: Callable[[dict[str, Any]], bool] | str) -> int:
+def wait_for(predicate: Callable[[ClusterStatus], bool] | str) -> int:
     """Wait for the cluster to reach a state, then print its status.
 
     \b
@@ -409,23 +414,19 @@ def wait_for(predicate: Callable[[dict[str, Any]], bool] | str) -> int:
     if isinstance(predicate, str):
         return run_query(_wait_for_ready, render_status, timeout=60)
 
-    def describe(data: dict[str, Any]) -> str:
-        if not data["nodes"] and (reason := _enrolment_wait(data)):
+    def describe(data: ClusterStatus) -> str:
+        if not data.nodes and (reason := _enrolment_wait(data)):
             return f"this node is {reason}"
-        nodes = (
-            ", ".join(f"{node['name']} {node['state']}" for node in data["nodes"]) or "this node is not in a cluster"
-        )
-        return f"{nodes}; registry {data['registry']['phase']}; {'' if data['quorate'] else 'not '}quorate"
+        nodes = ", ".join(f"{node.name} {node.state}" for node in data.nodes) or "this node is not in a cluster"
+        return f"{nodes}; registry {data.registry.phase}; {'' if data.quorate else 'not '}quorate"
 
     def request(session: Session) -> Any:
-        return poll_until(
-            session, lambda: session.call("dcm", "cluster_status"), describe, predicate, predicate.__name__
-        )
+        return poll_until(session, session.dcm().cluster_status, describe, predicate, predicate.__name__)
 
     return run_query(request, render_status, timeout=60)
 
 
-async def _wait_for_ready(session: Session) -> Any:
+async def _wait_for_ready(session: Session) -> ClusterStatus:
     with permanent_imports():
         from .readiness import poll_until_ready
 

@@ -295,7 +295,7 @@ answers:
     (services): [text]}],
     (plugins): [{name: text, group: text, change: added|removed|updated, (services): [text]}],
     (actions): [{controller: text, id: text, class: text, key: any, action: text, seconds: number}]}
-  doctor: [{code: text, severity: error|warning, node~: int, message: text, hint: text}]
+  doctor: [{code: text, severity: error|warning, node~: int, message: text, hint: text, (node_name): text}]
   support-bundle: {file: text, bytes: int, files: [text], missing: [{file: text, reason: text}], not_searched_for: [text]}
   explain: [&meaning {code: text, exit_code: int, meaning: text}]
   explain CODE: {<<: *meaning, (errors): [text]}

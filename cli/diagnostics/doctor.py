@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from ...errors import NoDaemon, Overloaded
 from ..core.command_types import standalone_command
 from ..core.options import settings
 from ..core.output import Block
-from ..core.session import Session, print_local_result, run_query
+from ..core.session import print_local_result, run_query
+
+if TYPE_CHECKING:
+    from ...components.interfaces.health import Finding
 
 ERROR_EXIT_CODE = 3
 """Exit code when any finding is an error."""
@@ -26,41 +29,33 @@ def command() -> int:
     warnings.
     """
 
-    def request(session: Session) -> Any:
-        return session.call("dcm", "doctor")
-
     try:
-        return run_query(request, _render, timeout=30, code=_exit_code)
+        return run_query(lambda session: session.dcm().doctor(), _render, timeout=30, code=_exit_code)
     except NoDaemon:
-        from ...components.dcm.health.probes import stopped_node_findings
+        from ...components.dcm.health.probes import check_stopped_node
 
-        findings = stopped_node_findings(settings().state_directory)
+        findings = check_stopped_node(settings().state_directory)
     except Overloaded as error:
         if "open_files" not in error.details:
             raise
-        findings = [
-            {
-                "code": "doctor.open_files",
-                "severity": "error",
-                "node": None,
-                "message": error.message,
-                "hint": error.hint,
-            }
-        ]
+        from ...components.interfaces.health import Finding
+
+        findings = [Finding("doctor.open_files", "error", None, error.message, error.hint)]
     return print_local_result(findings, _render, code=_exit_code(findings))
 
 
-def _exit_code(data: list[dict[str, Any]]) -> int:
-    return ERROR_EXIT_CODE if any(finding["severity"] == "error" for finding in data) else 0
+def _exit_code(data: list[Finding]) -> int:
+    return ERROR_EXIT_CODE if any(finding.severity == "error" for finding in data) else 0
 
 
-def _render(data: list[dict[str, Any]]) -> list[Block]:
+def _render(data: list[Finding]) -> list[Block]:
     lines: list[Block] = []
     for finding in data:
-        prefix = f"node {finding['node']}: " if finding["node"] else ""
-        lines.append(f"{finding['severity']}[{finding['code']}]: {prefix}{finding['message']}")
-        lines += [f"    = {finding['hint']}"] if finding["hint"] else []
-    errors = sum(finding["severity"] == "error" for finding in data)
+        name = finding.node_name or f"node {finding.node}"
+        prefix = f"{name}: " if finding.node else ""
+        lines.append(f"{finding.severity}[{finding.code}]: {prefix}{finding.message}")
+        lines += [f"    = {finding.hint}"] if finding.hint else []
+    errors = sum(finding.severity == "error" for finding in data)
     counts = [_pluralize(errors, "error"), _pluralize(len(data) - errors, "warning")]
     lines.append(" and ".join(count for count in counts if count) or "no problems found")
     return lines

@@ -7,15 +7,16 @@ import shutil
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
-from ...bus.rpc.large_results import fetch_complete
+from msgspec import UNSET
+
 from ...components.backups import SCHEDULES_PREFIX
+from ...components.backups.interface import call_backups
+from ...components.failover.interface import STATES, call_failover
 from ...components.failover.messages import SERVICES
-from ...components.resources.health.listings import registry_listing
-from ...components.resources.model.health_classes import CLUSTER_NODE, CLUSTER_SCOPE
-from ...controllers.schema.classes import from_wire
+from ...components.interfaces.health import ClusterStatus
+from ...components.interfaces.registry import failures_tolerated_now
 from ...errors import CoveyError, NoService
 from ..core.options import Settings
 from ..core.session import Session, open_session
@@ -24,6 +25,8 @@ from .naming import derive_metrics
 from .resource_samples import add_resources
 from .series import Samples
 
+T = TypeVar("T")
+
 DAEMON_TIMEOUT_SECONDS = 5.0
 """Time for the daemon to report its status, after which it counts as down."""
 
@@ -31,7 +34,6 @@ COLLECTOR_TIMEOUT_SECONDS = 3.0
 """Time for the collectors, which then run concurrently. The sum stays below Prometheus's default timeout of 10 s."""
 
 PLUGIN_STATES = ("found", "running", "blocked", "failed", "incompatible")
-SERVICE_STATES = ("running", "failing", "starting", "stopping", "waiting", "stopped", "paused", "blocked", "unknown")
 
 
 class Selection(NamedTuple):
@@ -55,7 +57,7 @@ async def scrape(settings: Settings, selection: Selection) -> Samples:
             asyncio.timeout(settings.timeout_or(DAEMON_TIMEOUT_SECONDS)) as timer,
             open_session(settings, DAEMON_TIMEOUT_SECONDS) as session,
         ):
-            status = await session.call_with_timeout("dcm", "cluster_status", None)
+            status = await session.dcm(timeout=None).cluster_status()
             timer.reschedule(None)
             results = await _Scrape(session, status, selection).run()
     except (CoveyError, TimeoutError):
@@ -69,13 +71,14 @@ async def scrape(settings: Settings, selection: Selection) -> Samples:
     return samples
 
 
-def _add_node_status(samples: Samples, status: dict[str, Any]) -> None:
-    samples.add("covey_online", status["node_state"] == "online")
-    samples.add("covey_quorate", status["quorate"])
-    samples.add("covey_registry_writable", status["registry"]["writable"])
-    states = Counter(node["state"] for node in status["nodes"])
-    if not status["quorate"]:  # Without a quorum the view cannot change, so it still lists failed nodes.
+def _add_node_status(samples: Samples, status: ClusterStatus) -> None:
+    samples.add("covey_online", status.node_state == "online")
+    samples.add("covey_quorate", status.quorate)
+    samples.add("covey_registry_writable", status.registry.writable)
+    states = Counter(node.state for node in status.nodes)
+    if not status.quorate:  # Without a quorum the view cannot change, so it still lists failed nodes.
         states["unknown"] = states.pop("online", 0)
+    states["down"] = sum(node.health == "down" for node in status.nodes)  # They count as offline too.
     for state in sorted({*states, "online", "offline", "unknown"}):
         samples.add("covey_nodes", states[state], state)
 
@@ -83,10 +86,13 @@ def _add_node_status(samples: Samples, status: dict[str, Any]) -> None:
 class _Scrape:
     """One scrape of a node whose `cluster status` is known."""
 
-    def __init__(self, session: Session, status: dict[str, Any], selection: Selection) -> None:
+    def __init__(self, session: Session, status: ClusterStatus, selection: Selection) -> None:
         self._session = session
         self._status = status
         self._selection = selection
+        self._timeout = session.settings.timeout_or(COLLECTOR_TIMEOUT_SECONDS)
+        self._dcm = session.dcm(timeout=self._timeout)
+        self._resources = session.resources(timeout=self._timeout)
 
     async def run(self) -> dict[str, Samples | None]:
         """Return the samples of each collector, or None for one that failed."""
@@ -107,7 +113,7 @@ class _Scrape:
         }
         # Without a quorum, the node's knowledge of the cluster is outdated, and its requests would only wait.
         skipped: dict[str, Samples | None] = {}
-        if self._selection.cluster and self._status["quorate"]:
+        if self._selection.cluster and self._status.quorate:
             collectors |= cluster_collectors
         elif self._selection.cluster:
             skipped = dict.fromkeys(cluster_collectors)
@@ -117,38 +123,31 @@ class _Scrape:
     async def _run_collector(self, collect: Callable[[Samples], Awaitable[None]]) -> Samples | None:
         samples = Samples()
         with suppress(CoveyError, TimeoutError, OSError):
-            async with asyncio.timeout(self._session.settings.timeout_or(COLLECTOR_TIMEOUT_SECONDS)):
+            async with asyncio.timeout(self._timeout):
                 await collect(samples)
             return samples
         return None
 
-    async def _call(self, service: str, method: str, /, **arguments: Any) -> Any:
-        timeout = self._session.settings.timeout_or(COLLECTOR_TIMEOUT_SECONDS)
-
-        def call(method: str, **arguments: Any) -> Awaitable[Any]:
-            return self._session.call_with_timeout(service, method, timeout, **arguments)
-
-        return await fetch_complete(call(method, **arguments), call)
-
     # --- this node ------------------------------------------------------------------------------------------------
 
     async def _collect_bus(self, samples: Samples) -> None:
-        for row in latency_rows([await self._call("bus", "latencies")]):
+        broker = self._session.broker(timeout=self._timeout)
+        for row in latency_rows([await broker.latencies()]):
             samples.add("covey_requests", row["count"], row["topic"])
             samples.add("covey_request_errors", row["errors"], row["topic"])
             samples.add("covey_requests_unanswered", row["unanswered"], row["topic"])
             for field, quantile in (("p50_ms", "0.5"), ("p99_ms", "0.99")):
                 samples.add("covey_request_seconds", row[field] and row[field] / 1000, row["topic"], quantile)
             samples.add_count("covey_request_seconds", row["count"], row["topic"])
-        for kind, count in (await self._call("bus", "status"))["losses"].items():
+        for kind, count in (await broker.status()).losses.items():
             samples.add("covey_bus_lost", count, kind)
 
     async def _collect_network(self, samples: Samples) -> None:
-        for row in await self._call("dcm", "network_traffic"):
-            for unit in ("messages", "bytes"):
-                for direction in ("out", "in"):
-                    value = row[f"{unit}_{direction}"]
-                    samples.add(f"covey_network_{unit}", value, row["network"], row["service"], direction)
+        for row in await self._dcm.network_traffic():
+            samples.add("covey_network_messages", row.messages_out, row.network, row.service, "out")
+            samples.add("covey_network_messages", row.messages_in, row.network, row.service, "in")
+            samples.add("covey_network_bytes", row.bytes_out, row.network, row.service, "out")
+            samples.add("covey_network_bytes", row.bytes_in, row.network, row.service, "in")
 
     async def _collect_disk(self, samples: Samples) -> None:
         samples.add("covey_node_info", 1, self._session.bus.node.name)
@@ -158,84 +157,83 @@ class _Scrape:
 
     async def _collect_plugins(self, samples: Samples) -> None:
         # Several packages can offer a plugin of the same name, and a series must be unique.
-        rows = await self._call("dcm", "plugins")
-        states = {(row["group"], row["name"]): row["state"] for row in rows if row["state"] != "shadowed"}
+        rows = await self._dcm.plugins()
+        states = {(row.group, row.name): row.state for row in rows if row.state != "shadowed"}
         for (group, name), state in states.items():
             samples.add_states("covey_plugin_state", PLUGIN_STATES, state, group, name)
 
     async def _collect_resources(self, samples: Samples) -> None:
         """Export the values in the Resource Manager's memory, which needs neither the registry nor a controller."""
-        local = {cls for controller in await self._call("resources", "controllers") for cls in controller["classes"]}
+        local = {cls for controller in await self._resources.controllers() for cls in controller.classes}
         selected = sorted(filter(self._selection.includes, local))
         # All classes are named, so that a selection does not change which of two colliding metrics keeps its name.
-        describe = partial(self._call, "resources", "class", here=True)
-        descriptions = await asyncio.gather(*(describe(cls=cls) for cls in local))
-        select = partial(self._call, "resources", "select_local", select="true")
-        listings = await asyncio.gather(*(select(cls=cls) for cls in selected))
-        rows = {
-            cls: each["items"] for cls, each in zip(selected, listings, strict=True) if not each.get("undiscovered")
-        }
+        classes = await asyncio.gather(*(self._resources.class_(cls=cls, here=True) for cls in local))
+        listings = await asyncio.gather(*(self._resources.select_local(cls=cls, select="true") for cls in selected))
+        rows = {cls: each.items for cls, each in zip(selected, listings, strict=True) if not each.undiscovered}
         for cls in sorted({*selected, *self._selection.classes} - self._selection.excluded):
             samples.add("covey_class_listed", cls in rows, cls)
-        by_name = {each.description.name: each for each in derive_metrics(map(from_wire, descriptions))}
+        by_name = {each.description.name: each for each in derive_metrics(cls.to_description() for cls in classes)}
         add_resources(samples, [(by_name[cls], rows[cls]) for cls in rows], self._selection.max_series)
 
     # --- the cluster ----------------------------------------------------------------------------------------------
 
     async def _collect_membership(self, samples: Samples) -> None:
-        for node in self._status["nodes"]:
-            samples.add("covey_node_online", node["state"] == "online", node["name"])
+        for node in self._status.nodes:
+            samples.add("covey_node_online", node.state == "online", node.name)
 
     async def _collect_node_health(self, samples: Samples) -> None:
-        for row in (await self._call("resources", "ls", cls=CLUSTER_NODE))["items"]:
-            is_built_in = row["id"].startswith(f"{CLUSTER_SCOPE}-")  # A plugin's class of that name takes precedence.
-            if is_built_in and (state := row["attributes"].get("State")) is not None:
-                samples.add("covey_node_down", state == "down", row["key"]["Name"])
+        for node in await self._dcm.node_assess():
+            if node.state is not None:
+                samples.add("covey_node_down", node.state == "down", node.name)
 
     async def _collect_registry(self, samples: Samples) -> None:
-        registry, names = self._status["registry"], {node["number"]: node["name"] for node in self._status["nodes"]}
-        for server in registry["servers"]:
-            name = names.get(server["number"], str(server["number"]))
-            samples.add("covey_registry_primary", server["number"] == registry["primary"], name)
-            samples.add("covey_registry_replica_lag_entries", server["lag"], name)
-        tolerance = registry_listing(registry).rows[0].values or {}
-        samples.add("covey_registry_voters", tolerance["Servers"])
-        samples.add("covey_registry_failures_tolerated", tolerance["FailuresTolerated"])
-        samples.add("covey_registry_size_bytes", registry.get("size_bytes"))
-        samples.add("covey_registry_quota_bytes", registry.get("quota_bytes"))
+        registry, names = self._status.registry, self._status.node_names()
+        for server in registry.servers:
+            name = names.get(server.number, str(server.number))
+            samples.add("covey_registry_primary", server.number == registry.primary, name)
+            samples.add("covey_registry_replica_lag_entries", server.lag, name)
+        samples.add("covey_registry_voters", sum(server.voter for server in registry.servers))
+        samples.add("covey_registry_failures_tolerated", failures_tolerated_now(registry))
+        samples.add("covey_registry_size_bytes", registry.size_bytes)
+        samples.add("covey_registry_quota_bytes", registry.quota_bytes)
 
-    async def _list_on_demand(self, component: str, prefix: str) -> Any:
-        """Call `ls` on a component that has no process until a key exists under `prefix`."""
+    async def _list_on_demand(self, listing: Awaitable[list[T]], prefix: str) -> list[T]:
+        """Await a call to a component that has no process until a key exists under `prefix`."""
         try:
-            return await self._call(component, "ls")
+            return await listing
         except NoService:
-            if (await self._call("registry", "ls", prefix=prefix, limit=1))["items"]:
+            if (await self._session.registry(timeout=self._timeout).ls(prefix=prefix, limit=1)).items:
                 raise
             return []
 
     async def _collect_backups(self, samples: Samples) -> None:
-        for schedule in await self._list_on_demand("backups", SCHEDULES_PREFIX):
-            for field in ("age_seconds", "overdue", "copies"):
-                samples.add(f"covey_backup_{field}", schedule[field], schedule["name"])
-            for node in schedule["nodes"]:
-                if node["responded"]:
-                    samples.add("covey_backup_failing", bool(node["error"]), schedule["name"], node["name"])
+        backups = call_backups(self._session, timeout=self._timeout)
+        for schedule in await self._list_on_demand(backups.ls(), SCHEDULES_PREFIX):
+            samples.add("covey_backup_age_seconds", schedule.age_seconds, schedule.name)
+            samples.add("covey_backup_overdue", schedule.overdue, schedule.name)
+            samples.add("covey_backup_copies", schedule.copies, schedule.name)
+            for node in schedule.nodes:
+                if node.responded:
+                    samples.add("covey_backup_failing", bool(node.error), schedule.name, node.name)
 
     async def _collect_failover(self, samples: Samples) -> None:
-        for service in await self._list_on_demand("failover", SERVICES):
-            samples.add_states("covey_failover_service_state", SERVICE_STATES, service["state"], service["name"])
-            samples.add("covey_failover_service_enabled", service.get("enabled", True), service["name"])
-            if service["node"]:
-                samples.add("covey_failover_service_node", 1, service["name"], service["node"])
+        failover = call_failover(self._session, timeout=self._timeout)
+        for service in await self._list_on_demand(failover.ls(), SERVICES):
+            samples.add_states("covey_failover_service_state", STATES, service.state, service.name)
+            samples.add("covey_failover_service_enabled", service.enabled is not False, service.name)
+            if service.node:
+                samples.add("covey_failover_service_node", 1, service.name, service.node)
 
     async def _collect_alerts(self, samples: Samples) -> None:
-        for row in await self._call("resources", "condition_ls", built_in=True):
-            for state in ("fired", "gone"):
-                samples.add("covey_alerts", len(row[state]), row["name"], row.get("severity", "warning"), state)
-            samples.add("covey_condition_evaluable", row["evaluable"], row["name"])
-            samples.add("covey_notifications_pending", row.get("pending"), row["name"])
-            failing = Counter(dict.fromkeys(row.get("responses", ()), 0) if "failing" in row else {})
-            for entry in row.get("failing", ()):
-                failing[entry["response"]] += entry["alerts"]
+        for row in await self._resources.condition_ls(built_in=True):
+            for state, alerts in (("fired", row.fired), ("gone", row.gone or [])):
+                samples.add("covey_alerts", len(alerts), row.name, row.severity or "warning", state)
+            samples.add("covey_condition_evaluable", row.evaluable, row.name)
+            samples.add("covey_notifications_pending", row.pending, row.name)
+            if row.failing is UNSET:  # An older release does not report it.
+                continue
+            failing = Counter(dict.fromkeys(row.responses or (), 0))
+            for entry in row.failing:
+                failing[entry.response] += entry.alerts
             for response, count in failing.items():
-                samples.add("covey_notifications_failing", count, row["name"], response)
+                samples.add("covey_notifications_failing", count, row.name, response)

@@ -7,10 +7,10 @@ from datetime import datetime
 from typing import Any
 
 from ...controllers.schema.key_notation import value_text
+from ...controllers.schema.queries import Row
 from .naming import ClassMetrics, Exported
 from .series import Metric, Samples, format_label
 
-Row = Mapping[str, Any]
 Sample = tuple[Metric, str, float]
 
 
@@ -28,19 +28,19 @@ def add_resources(samples: Samples, classes: Iterable[tuple[ClassMetrics, Sequen
             for sample in found:
                 samples.add_formatted(*sample)
         name = metrics.description.name
-        ages = [row["age_s"] for row in rows if not row.get("unreadable")]
+        ages = [row.age_s for row in rows if not row.unreadable and row.age_s is not None]
         samples.add("covey_class_resources", len(rows), name)
-        samples.add("covey_class_resources_unreadable", len(rows) - len(ages), name)
+        samples.add("covey_class_resources_unreadable", sum(bool(row.unreadable) for row in rows), name)
         samples.add("covey_class_resources_omitted", len(rows) - exported, name)
         samples.add("covey_class_oldest_value_age_seconds", max(ages, default=None), name)
 
 
 def _resource_samples(metrics: ClassMetrics, row: Row) -> list[Sample]:
-    labels = ",".join(format_label(label, value_text(row["key"][name])) for name, label in metrics.key_labels.items())
-    found: list[Sample] = [(metrics.readable, labels, not row.get("unreadable"))]
+    labels = ",".join(format_label(label, value_text(row.key[name])) for name, label in metrics.key_labels.items())
+    found: list[Sample] = [(metrics.readable, labels, not row.unreadable)]
     unknown: list[str] = []
     for attribute in metrics.attributes:
-        _add_value(attribute, row["attributes"].get(attribute.path), labels, found, unknown)
+        _add_value(attribute, row.attributes.get(attribute.path), labels, found, unknown)
     return found + [(metrics.unknown, f'{labels},attribute="{path}"', 1) for path in dict.fromkeys(unknown)]
 
 

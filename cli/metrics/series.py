@@ -6,6 +6,10 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import Literal, NamedTuple
 
+from msgspec import UNSET
+
+from ...bus.rpc.results import Maybe
+
 Kind = Literal["gauge", "counter", "summary"]
 
 
@@ -34,7 +38,9 @@ NODE_METRICS = (
     _metric("online", "", "Whether this node is online."),
     _metric("quorate", "", "Whether this node is in contact with a quorum."),
     _metric("registry_writable", "", "Whether the registry accepts writes."),
-    _metric("nodes", "state", "Defined nodes, by state. Without a quorum, the last known members are unknown."),
+    _metric(
+        "nodes", "state", "Defined nodes by state; `offline` includes `down`. Without a quorum, members are `unknown`."
+    ),
     _metric("state_directory_available_bytes", "", "Free space on the file system of the state directory."),
     _metric("state_directory_capacity_bytes", "", "Size of the file system of the state directory."),
     _metric("plugin_state", "group plugin state", "1 for the current state of each plugin, and 0 for the others."),
@@ -104,9 +110,9 @@ class Samples:
     def __init__(self) -> None:
         self._lines: dict[Metric, list[str]] = {}
 
-    def add(self, name: str, value: float | None, *label_values: str) -> None:
+    def add(self, name: str, value: Maybe[float | None], *label_values: str) -> None:
         """Add a sample of a fixed metric, unless the value is unknown."""
-        if value is not None:
+        if value is not None and value is not UNSET:
             metric = _FIXED_METRICS[name]
             labels = sorted(zip(metric.labels, label_values, strict=True))
             self.add_formatted(metric, ",".join(format_label(*label) for label in labels), value)

@@ -9,6 +9,7 @@ from typing import Any
 import click
 from aiohttp import web
 
+from ...components.interfaces.registry import Consistency
 from ...errors import NotFound, UsageError
 from ..core.session import Session
 from . import traffic
@@ -68,9 +69,12 @@ class LiveApi:
 
     async def _browse(self, request: web.Request) -> web.Response:
         parameters = {"prefix": "/", "after": "", "consistency": "linear"} | _query(request)
+        if parameters["consistency"] not in ("linear", "stale"):
+            raise UsageError("consistency must be linear or stale")
+        consistency: Consistency = "stale" if parameters["consistency"] == "stale" else "linear"
 
         async def work(session: Session) -> dict[str, Any]:
-            page = await browse(session, parameters["prefix"], parameters["after"], parameters["consistency"])
+            page = await browse(session, parameters["prefix"], parameters["after"], consistency)
             return session.envelope("web.browse").wrap(page)
 
         return await self._run(request, self._queries, 10.0, work)

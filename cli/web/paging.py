@@ -6,6 +6,7 @@ from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 from typing import Any
 
+from ...components.interfaces.registry import Consistency
 from ...errors import UsageError
 from ..core.output import truncate
 from ..core.session import Session
@@ -61,28 +62,26 @@ class Paging:
         return (False, value) if isinstance(value, int | float) else (True, str(value))
 
 
-async def browse(session: Session, prefix: str, after: str, consistency: str) -> dict[str, Any]:
+async def browse(session: Session, prefix: str, after: str, consistency: Consistency) -> dict[str, Any]:
     """List the keys and folders directly under a prefix, without reading all that the folders contain.
 
     `next` is the `after` of the following page, or None.
     """
     entries: list[dict[str, Any]] = []
     while True:
-        page = await session.call(
-            "registry", "ls", prefix=prefix, consistency=consistency, after=after, limit=PAGE_ENTRIES
-        )
-        for item in page["items"]:
-            if item["key"] <= after:
+        page = await session.registry().ls(prefix=prefix, consistency=consistency, after=after, limit=PAGE_ENTRIES)
+        for item in page.items:
+            if item.key <= after:
                 continue
             if len(entries) == PAGE_ENTRIES:
                 return {"entries": entries, "next": after}
-            name, slash, _ = item["key"].removeprefix(prefix).partition("/")
+            name, slash, _ = item.key.removeprefix(prefix).partition("/")
             if slash:
                 entries.append({"key": f"{prefix}{name}/", "folder": True})
-                after = max(item["key"], f"{prefix}{name}/{_AFTER_ALL}")
+                after = max(item.key, f"{prefix}{name}/{_AFTER_ALL}")
             else:
-                preview = truncate(value_text(item["value"]), PREVIEW_LENGTH)
-                entries.append({"key": item["key"], "mod_revision": item["mod_revision"], "preview": preview})
-                after = item["key"]
-        if not page.get("more"):
+                preview = truncate(value_text(item.value), PREVIEW_LENGTH)
+                entries.append({"key": item.key, "mod_revision": item.mod_revision, "preview": preview})
+                after = item.key
+        if not page.more:
             return {"entries": entries, "next": None}

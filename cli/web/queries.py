@@ -6,10 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 import click
+from msgspec import Struct
 
 from ...errors import NotFound, UsageError
 from ..core.node_names import node_number
 from ..core.options import GlobalOption, Settings
+from ..core.output import fields_of
 from ..core.session import DEFERRED_QUERIES_KEY, Query, Session
 from .connections import Connections
 from .paging import Paging
@@ -77,7 +79,9 @@ async def run_command(
         envelope = session.envelope(path.replace("/", "."))
         if paging is None or not isinstance(data, list):
             return envelope.wrap(data)
-        return envelope.wrap(paging.apply(data)) | {"total": len(data)}
+        return envelope.wrap(paging.apply([fields_of(row) if isinstance(row, Struct) else row for row in data])) | {
+            "total": len(data)
+        }
 
     return await connections.run(trusted, min(query.timeout, MAX_TIMEOUT_SECONDS), work)
 

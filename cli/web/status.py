@@ -6,8 +6,8 @@ import asyncio
 import time
 from typing import Any
 
+from ...components.interfaces.health import ClusterStatus
 from ...errors import CoveyError
-from ..cluster.overview import add_node_health
 from ..core.session import Session
 from .connections import Connections
 
@@ -23,16 +23,16 @@ def error_body(error: CoveyError) -> dict[str, Any]:
     return {"schema": "covey/error/1", "error": {"code": error.code, "message": error.message, "hint": error.hint}}
 
 
-def stale_reason(status: dict[str, Any]) -> str | None:
+def stale_reason(status: ClusterStatus) -> str | None:
     """Return why a node's view of the cluster cannot be trusted, or None if it can."""
-    if not status["id"]:
+    if not status.id:
         return "this node is not in a cluster"
-    if status["node_state"] != "online":
-        return f"this node is {status['node_state']}" + (f": {status['reason']}" if status["reason"] else "")
-    if not status["quorate"]:
+    if status.node_state != "online":
+        return f"this node is {status.node_state}" + (f": {status.reason}" if status.reason else "")
+    if not status.quorate:
         return "this node has no quorum"
-    if status["registry"]["phase"] in ("offline", "stale"):
-        return f"the registry is unavailable: {status['registry'].get('closed_because') or 'no server responds'}"
+    if status.registry.phase in ("offline", "stale"):
+        return f"the registry is unavailable: {status.registry.closed_because or 'no server responds'}"
     return None
 
 
@@ -57,6 +57,5 @@ class Status:
             return self._last
 
     async def _fetch(self, session: Session) -> dict[str, Any]:
-        data = await session.call("dcm", "cluster_status")
-        data["nodes"] = await add_node_health(session, data, session.remaining_seconds * 0.8)
+        data = await session.dcm().cluster_status()
         return {"stale": stale_reason(data), "status": session.envelope("cluster.status").wrap(data)}

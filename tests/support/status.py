@@ -56,3 +56,22 @@ def cluster_status(nodes: Iterable[dict[str, Any]] = (), **fields: Any) -> dict[
         "node_state": "online",
         "reason": "",
     } | fields
+
+
+def plugin_row(name: str, state: str, reason: str = "") -> dict[str, Any]:
+    """Return a controller as `dcm.plugins` lists it."""
+    package = {"group": "covey.controllers", "package": "covey", "version": "1"}
+    return {"name": name, **package, "state": state, "classes": [], "reason": reason}
+
+
+def service_status(name: str, state: str, **fields: Any) -> dict[str, Any]:
+    """Return a service as `failover.ls` lists it."""
+    placement = {"node": None, "reason": "", "paused": False, "failures": 0, "token": None, "nodes": []}
+    definition = {"resources": [{"class": "Unit", "key": name}], "lease_s": 10.0, "stop_timeout_s": 5.0}
+    return {"name": name, "state": state} | placement | definition | fields
+
+
+def registry_keys(*keys: str) -> dict[str, Any]:
+    """Return a result of `registry.ls`."""
+    items = [{"key": key, "value": None, "mod_revision": 1} for key in keys]
+    return {"items": items, "revision": 1, "consistency": "linear", "more": False}

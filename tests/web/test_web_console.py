@@ -340,22 +340,6 @@ def test_128_nodes_fit_on_the_screen(page: Page, console: Console) -> None:
     assert box and box["height"] < 720
 
 
-def test_failed_servers_reduce_the_fault_tolerance(page: Page, console: Console) -> None:
-    page.goto(console.guest_url)
-
-    def losses_left(*others: dict[str, Any]) -> int:
-        servers = [
-            {"state": "primary", "voter": True},
-            *({"state": "follower", "voter": True} | overrides for overrides in others),
-        ]
-        script = "async (registry) => (await import('./static/health.js')).lossesLeft(registry)"
-        return int(page.evaluate(script, {"tolerates": 1, "servers": servers}))
-
-    assert losses_left({}, {}, {"state": "offline", "voter": False}) == 1
-    for failure in ({"state": "offline"}, {"state": "damaged"}, {"disk_full": "no space left"}):
-        assert losses_left({}, failure) == losses_left(failure, failure) == 0
-
-
 def test_a_lost_node_quorum_or_daemon_never_looks_healthy(lab: Cluster, page: Page, console: Console) -> None:
     page.goto(console.guest_url)
     health, banner, nodes = panel(page, "Health"), page.get_by_role("alert"), panel(page, "Nodes")

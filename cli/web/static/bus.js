@@ -4,7 +4,7 @@ import { callMap } from "./call_map.js";
 import { follow, withQuery } from "./client.js";
 import { h } from "./dom.js";
 import { bytes, clock, count, json, ms, some } from "./format.js";
-import { app, changed, nodeName, query, use } from "./state.js";
+import { app, changed, nodeName, query, use, withNodeName } from "./state.js";
 import { badge, choice, empty, facts, failure, filters, heading, loaded, muted, nodeOptions, pager, panel, searchField, tabs, traceLink, warnings } from "./widgets.js";
 
 const MOST_MESSAGES = 200;
@@ -121,7 +121,7 @@ function messageList(messages, nothing, onclick) {
         h("span.place.muted", nodeName(message.node)),
         h("span.kind", badge(message.kind, KINDS[message.kind] ?? "plain")),
         h("span.topic", oneLine(message.topic)),
-        h("span.way", message.from, message.to && [muted(" → "), message.to]),
+        h("span.way", withNodeName(message.from), message.to && [muted(" → "), withNodeName(message.to)]),
         h("span.preview.muted", oneLine(message.text.slice(0, 120))),
         h("span.latency.number", { title: "From request to response, at this broker" }, latency.has(message) && ms(latency.get(message))),
         h("span.size.number.muted", bytes(message.size))),

@@ -14,12 +14,6 @@ export function alertsOf(conditions) {
   });
 }
 
-/** Return how many more voting servers can fail. `tolerates` does not count those that already have. */
-export function lossesLeft({ tolerates, servers }) {
-  const failed = (server) => ["offline", "damaged"].includes(server.state) || "disk_full" in server;
-  return Math.max((tolerates ?? 0) - (servers ?? []).filter((server) => server.voter !== false && failed(server)).length, 0);
-}
-
 /** Return the cluster's `{tone, title, reasons}`. It is healthy only if the status is current and every check has answered. */
 export function health(status, stale, checks) {
   const found = [];

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { ago, clock, count, json, some } from "./format.js";
-import { alertsOf, health, lossesLeft } from "./health.js";
+import { alertsOf, health } from "./health.js";
 import { app, href, nodeName, query } from "./state.js";
 import { badge, empty, figure, heading, healthBanner, loaded, muted, nodeLink, nodeState, panel, table, tone } from "./widgets.js";
 
@@ -45,11 +45,11 @@ function services() {
 function figures({ nodes, quorate, registry }) {
   const online = nodes.filter((node) => node.state === "online").length;
   const unless = (value) => (app.stale ? "unknown" : value);
-  const left = lossesLeft(registry);
+  const left = registry.tolerates_now;
   const losses = left === 1 ? "1 server loss" : `${left} server losses`;
   return [
     figure("Nodes online", unless(`${online} of ${nodes.length}`)),
-    figure("Quorum", quorate ? unless("yes") : "no", !app.stale && `tolerates ${losses}`),
+    figure("Quorum", quorate ? unless("yes") : "no", !app.stale && left != null && `tolerates ${losses}`),
     figure("Primary", unless(registry.primary ? nodeLink(registry.primary) : "none")),
     figure("Registry", unless(registry.writable ? "writable" : "read-only"), !app.stale && `revision ${count(registry.revision ?? 0)}`),
   ];

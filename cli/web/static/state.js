@@ -25,6 +25,9 @@ export const changed = (parameters) => href(route().page, { ...route().parameter
 
 export const nodeName = (number) => app.status?.nodes.find((node) => node.number === number)?.name ?? (number ? `node ${number}` : "this node");
 
+/** Return a bus address such as `dcm@3` with the name of its node in place of the number. */
+export const withNodeName = (address) => address?.replace(/(?<=@)\d+$/, (number) => nodeName(Number(number)));
+
 const held = new Map();
 const used = new Set();
 

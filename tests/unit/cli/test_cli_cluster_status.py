@@ -4,28 +4,23 @@ import json
 
 import pytest
 from covey.errors import NoService, Timeout
+from support.status import cluster_status, node_status, plugin_row, registry_keys, service_status
 
-NODES = [
-    {"number": 1, "name": "n1", "state": "online"},
-    {"number": 2, "name": "n2", "state": "online"},
-    {"number": 3, "name": "n3", "state": "offline"},
-]
-REGISTRY = {"writable": True, "phase": "writes", "incarnation": [1, 1], "revision": 9, "primary": 1, "servers": []}
-STATUS = {"quorate": True, "nodes": NODES, "registry": REGISTRY, "view": None, "node_state": "online"}
+STATUS = cluster_status([node_status(1), node_status(2), node_status(3, "offline")])
 SINCE = "2026-01-01T00:00:00Z"
 
 
 def condition(name, severity, count):
     fired = [{"node": 2, "key": {"Name": f"disk\n{index}"}, "since": SINCE} for index in range(count)]
-    return {"name": name, "severity": severity, "evaluable": True, "fired": fired}
+    return {"name": name, "class": "Disk", "severity": severity, "evaluable": True, "fired": fired}
 
 
 @pytest.fixture(autouse=True)
 def healthy(bus):
     bus.responses["dcm", "cluster_status"] = STATUS
-    bus.responses["dcm", "plugins"] = [{"name": "host", "state": "running", "reason": ""}]
+    bus.responses["dcm", "plugins"] = [plugin_row("host", "running")]
     bus.responses["failover", "ls"] = NoService("no service failover")
-    bus.responses["registry", "ls"] = bus.responses["resources", "ls"] = {"items": []}
+    bus.responses["registry", "ls"] = registry_keys()
     bus.responses["resources", "condition_ls"] = []
 
 
@@ -36,9 +31,9 @@ def test_a_healthy_cluster_takes_one_line_per_part(covey):
 
 
 def test_services_alerts_and_plugins_are_listed(covey, bus):
-    bus.responses["failover", "ls"] = [{"name": "db", "state": "blocked", "node": None, "reason": "stop failed"}]
+    bus.responses["failover", "ls"] = [service_status("db", "blocked", reason="stop failed")]
     bus.responses["resources", "condition_ls"] = [condition("a-low", "info", 25), condition("full", "critical", 1)]
-    bus.responses["dcm", "plugins"] = [{"name": "gpu", "state": "failed", "reason": "no driver"}]
+    bus.responses["dcm", "plugins"] = [plugin_row("gpu", "failed", "no driver")]
     rows = [line.split() for line in covey("cluster", "status").stdout.splitlines()]
     assert ["db", "blocked", "-", "stop", "failed"] in rows
     alerts = [row for row in rows if SINCE in row]
@@ -49,7 +44,7 @@ def test_services_alerts_and_plugins_are_listed(covey, bus):
 
 
 def test_parts_that_cannot_be_read_are_unknown(covey, bus):
-    bus.responses["registry", "ls"] = {"items": [{"key": "/failover/services/db"}]}
+    bus.responses["registry", "ls"] = registry_keys("/failover/services/db")
     bus.responses["resources", "condition_ls"] = bus.responses["dcm", "plugins"] = Timeout("too slow")
     result = covey("cluster", "status")
     assert result.exit_code == 0
@@ -73,21 +68,16 @@ def test_a_condition_that_is_not_evaluated_is_mentioned(covey, bus):
 
 
 def states(result):
-    return [line.split()[2] for line in result.stdout.splitlines() if line.split()[1:2] in (["n1"], ["n2"], ["n3"])]
+    return [line.split()[2] for line in result.stdout.splitlines() if "id-" in line]
 
 
-def test_without_quorum_other_nodes_are_unknown(covey, bus):
-    bus.responses["dcm", "cluster_status"] = STATUS | {"quorate": False}
+@pytest.mark.parametrize("health", ["down", "unknown"])
+def test_the_health_of_a_node_replaces_its_state_only_in_the_table(covey, bus, health):
+    nodes = [node_status(1), node_status(2, "offline"), node_status(3, "offline", health=health)]
+    bus.responses["dcm", "cluster_status"] = cluster_status(nodes)
     result = covey("cluster", "status")
-    assert states(result) == ["online", "unknown", "unknown"] and "1 of 3 online, 2 unknown" in result.stdout
-    nodes = json.loads(covey("cluster", "status", "-o", "json").stdout)["data"]["nodes"]
-    assert [node["state"] for node in nodes] == ["online", "online", "offline"]
-
-
-@pytest.mark.parametrize("state", ["down", "offline"])
-def test_a_node_that_is_down_is_told_from_one_that_is_offline(covey, bus, state):
-    bus.responses["resources", "ls"] = {"items": [{"key": {"Name": "n3"}, "attributes": {"State": state}}]}
-    assert states(covey("cluster", "status")) == ["online", "online", state]
+    assert states(result) == ["online", "offline", health] and f"1 of 3 online, 1 {health}" in result.stdout
+    assert json.loads(covey("cluster", "status", "-o", "json").stdout)["data"]["nodes"] == nodes
 
 
 def test_a_failing_response_is_shown_after_its_alert_has_resolved(covey, bus):

@@ -20,26 +20,24 @@ from covey.cli.metrics.series import CLUSTER_METRICS, NODE_METRICS
 from covey.cli.metrics.server import MAX_CONCURRENT_SCRAPES, MetricsServer
 from covey.controllers.schema.classes import Attribute, ClassDescription, to_wire
 from covey.errors import NoService, Timeout
+from support.bus.samples import broker_status
 from support.metrics import assert_promtool_accepts, parse_samples
+from support.status import (
+    cluster_status,
+    node_status,
+    plugin_row,
+    registry_keys,
+    registry_summary,
+    server_status,
+    service_status,
+)
 
-SERVERS = [
-    {"number": 1, "voter": True, "state": "primary", "lag": 0},
-    {"number": 2, "voter": True, "state": "follower", "lag": 7},
-    {"number": 3, "voter": True, "state": "offline", "lag": None},
-]
-STATUS = {
-    "node_state": "online",
-    "quorate": True,
-    "registry": {
-        "writable": False,
-        "primary": 1,
-        "servers": SERVERS,
-        "tolerates": 1,
-        "size_bytes": 5,
-        "quota_bytes": 9,
-    },
-    "nodes": [{"number": n, "name": f"n{n}", "state": "online" if n < 3 else "offline"} for n in (1, 2, 3)],
-}
+SERVERS = [server_status(1, "primary", lag=0), server_status(2, lag=7), server_status(3, "offline")]
+STATUS = cluster_status(
+    [node_status(1), node_status(2), node_status(3, "offline", health="down")],
+    registry=registry_summary(writable=False, servers=SERVERS, tolerates=1, size_bytes=5, quota_bytes=9),
+)
+SINCE = "2026-01-01T00:00:00Z"
 
 
 def describe(cls: str, here: bool) -> dict[str, Any]:
@@ -54,25 +52,28 @@ def describe(cls: str, here: bool) -> dict[str, Any]:
 def node(bus: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, covey: Any) -> Any:
     monkeypatch.setenv("COVEY_STATE", str(tmp_path))
     row = {"network": "fast", "service": "bulk", "messages_out": 1, "messages_in": 2, "bytes_out": 30, "bytes_in": 40}
-    plugin = {"group": "covey.controllers", "name": "disks"}
-    writers = [{"name": "n1", "responded": True, "error": "full"}, {"name": "n2", "responded": False, "error": "down"}]
-    condition = {"name": "hot", "fired": [{}, {}], "gone": [], "evaluable": True, "responses": ["chat", "mail"]}
-    foreign = {"id": "1-a", "key": {"Host": "x"}, "attributes": {"State": "up"}}  # of a plugin's class ClusterNode
+    resource = {"class": "Disk", "id": "1-a", "key": {"Name": "a"}, "node": 1, "attributes": {"Up": True}, "age_s": 1}
+    controller = {"name": "disks", "state": "running", "reason": "", "classes": ["Disk", "Tape"], "resources": 2}
+    alert = {"node": 1, "key": {}, "since": SINCE}
+    failing = {"response": "chat", "node": 1, "alerts": 2, "since": SINCE, "reason": "refused"}
+    condition = {"name": "hot", "class": "Disk", "fired": [alert] * 2, "gone": [], "evaluable": True}
+    writers = [{"number": 1, "name": "n1", "error": "full"}, {"number": 2, "name": "n2", "responded": False}]
+    schedule = {"name": "nightly", "directory": "/backups", "every_seconds": 60.0, "keep": 1, "nodes": writers}
     bus.responses |= {
         ("dcm", "cluster_status"): STATUS,
-        ("bus", "status"): {"losses": {"no_target": 3}},
+        ("dcm", "node_assess"): [{"number": 3, "name": "n3", "state": "down", "reason": ""}],
+        ("bus", "status"): broker_status(losses={"no_target": 3}),
         ("bus", "latencies"): {"app.get": {"errors": 1, "unanswered": 2, "steps": [(40, 5)]}},
         ("dcm", "network_traffic"): [row],
-        ("dcm", "plugins"): [plugin | {"state": "failed"}, plugin | {"state": "shadowed"}],
-        ("resources", "controllers"): [{"classes": ["Disk", "Tape"]}],
+        ("dcm", "plugins"): [plugin_row("disks", "failed"), plugin_row("disks", "shadowed")],
+        ("resources", "controllers"): [controller],
         ("resources", "class"): describe,
-        ("resources", "select_local"): {"items": [{"key": {"Name": "a"}, "attributes": {"Up": True}, "age_s": 1}]},
-        ("resources", "ls"): {
-            "items": [{"id": "0-a", "key": {"Name": "n3"}, "attributes": {"State": "down"}}, foreign]
-        },
-        ("resources", "condition_ls"): [condition | {"pending": 3, "failing": [{"response": "chat", "alerts": 2}]}],
-        ("failover", "ls"): [{"name": "db", "state": "blocked", "node": "n2", "enabled": True}],
-        ("backups", "ls"): [{"name": "nightly", "age_seconds": 90.0, "overdue": False, "copies": 1, "nodes": writers}],
+        ("resources", "select_local"): {"items": [resource], "reasons": []},
+        ("resources", "condition_ls"): [
+            condition | {"responses": ["chat", "mail"], "pending": 3, "failing": [failing]}
+        ],
+        ("failover", "ls"): [service_status("db", "blocked", node="n2", enabled=True)],
+        ("backups", "ls"): [schedule | {"age_seconds": 90.0, "overdue": False, "copies": 1}],
     }
     return bus
 
@@ -87,7 +88,7 @@ def test_once_prints_the_metrics_of_the_node(node: Any, covey: Any) -> None:
     samples = parse_samples(result.stdout)
     assert samples["covey_up",] == samples["covey_online",] == samples["covey_quorate",] == 1
     assert samples["covey_registry_writable",] == 0
-    assert (samples["covey_nodes", "online"], samples["covey_nodes", "offline"]) == (2, 1)
+    assert [samples["covey_nodes", state] for state in ("online", "offline", "down")] == [2, 1, 1]
     assert samples["covey_requests_total", "app.get"] == 5 and samples["covey_request_seconds", "0.99", "app.get"] > 0
     assert samples["covey_bus_lost_total", "no_target"] == 3
     assert samples["covey_network_bytes_total", "bulk", "fast", "in"] == 40
@@ -136,7 +137,7 @@ def test_the_cluster_is_not_queried_without_quorum_or_on_request(
     node.responses["dcm", "cluster_status"] = STATUS | {"quorate": quorate}
     samples = parse_samples(covey("metrics", "--once", *words).stdout)
     assert not {key[0] for key in samples} & {metric.name for metric in CLUSTER_METRICS}
-    assert not {method for _, method, _ in node.calls} & {"ls", "condition_ls"}
+    assert not {method for _, method, _ in node.calls} & {"ls", "condition_ls", "node_assess"}
     assert len(failed_collectors(samples)) == failed and samples["covey_resource_disk_up", "a"] == 1
 
 
@@ -149,13 +150,16 @@ def test_a_hung_component_fails_only_its_collectors(node: Any, covey: Any, monke
 
     monkeypatch.setattr(node, "call", call)
     samples = parse_samples(covey("metrics", "--once").stdout)
-    assert failed_collectors(samples) == {"resources", "node_health", "alerts"}
+    assert failed_collectors(samples) == {"resources", "alerts"}
     assert samples["covey_up",] == samples["covey_node_online", "n1"] == 1
 
 
-@pytest.mark.parametrize(("defined", "failed"), [([], set()), ([{"key": "/failover/services/db"}], {"failover"})])
+@pytest.mark.parametrize(("defined", "failed"), [([], set()), (["/failover/services/db"], {"failover"})])
 def test_failover_may_be_absent_only_without_services(node: Any, covey: Any, defined: Any, failed: set[str]) -> None:
-    node.responses |= {("failover", "ls"): NoService("no service failover"), ("registry", "ls"): {"items": defined}}
+    node.responses |= {
+        ("failover", "ls"): NoService("no service failover"),
+        ("registry", "ls"): registry_keys(*defined),
+    }
     assert failed_collectors(parse_samples(covey("metrics", "--once").stdout)) == failed
 
 

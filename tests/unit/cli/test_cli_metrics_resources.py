@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import yaml
 from covey.cli.metrics.naming import base_unit, derive_metrics, snake_case
@@ -12,6 +13,7 @@ from covey.cli.metrics.resource_samples import add_resources
 from covey.cli.metrics.series import Samples
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.description import load_description, parse_generated_description
+from covey.controllers.schema.queries import Row
 from support.metrics import assert_promtool_accepts, parse_samples
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -27,12 +29,13 @@ def describe(name: str, attributes: str, key: tuple[str, ...] = ("Name",)) -> Cl
 
 
 def row(key: str = "a", **attributes: Any) -> dict[str, Any]:
-    return {"key": {"Name": key}, "attributes": attributes, "age_s": 2.0}
+    return {"class": "", "id": key, "key": {"Name": key}, "node": 1, "attributes": attributes, "age_s": 2.0}
 
 
 def export(rows: dict[ClassDescription, list[Any]], max_series: int = 1000) -> str:
     samples = Samples()
-    add_resources(samples, [(each, rows[each.description]) for each in derive_metrics(rows)], max_series)
+    classes = [(each, msgspec.convert(rows[each.description], list[Row])) for each in derive_metrics(rows)]
+    add_resources(samples, classes, max_series)
     return samples.text()
 
 

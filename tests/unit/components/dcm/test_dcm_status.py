@@ -12,7 +12,7 @@ from covey.components.dcm.node.lifecycle_events import State
 from covey.components.dcm.node.status import cluster_status, node_list
 from covey.components.interfaces.health import ClusterStatus, NodeStatus
 from covey.components.interfaces.liveness import CurrentView, ViewMember
-from covey.components.interfaces.registry import RegistrySummary
+from covey.components.interfaces.registry import RegistrySummary, failures_tolerated_now
 from support.status import registry_summary, server_status
 
 NODES = {n: NodeDefinition(n, f"n{n}", f"machine-{n}", f"{n:032}", (f"127.1.0.{n}/16",), 7400) for n in (1, 2, 3)}
@@ -91,3 +91,13 @@ def test_quorum_is_lost_as_soon_as_the_registry_has_no_primary() -> None:
 def test_without_quorum_other_nodes_are_unknown_and_keep_their_last_state() -> None:
     shown = [(node.state, node.health) for node in status_with(phase="stale").nodes]
     assert shown == [("online", "unknown"), ("online", msgspec.UNSET), ("offline", "unknown")]
+
+
+def test_only_failed_voters_reduce_the_fault_tolerance() -> None:
+    def tolerated(*others: dict[str, Any]) -> int | None:
+        servers = [server_status(number) | fields for number, fields in enumerate(({}, *others), 1)]
+        return failures_tolerated_now(status_with(servers=servers, tolerates=1).registry)
+
+    assert tolerated({}, {}, {"state": "offline", "voter": False}) == 1
+    for failure in ({"state": "offline"}, {"state": "damaged"}, {"disk_full": "no space left"}):
+        assert tolerated({}, failure) == tolerated(failure, failure) == 0

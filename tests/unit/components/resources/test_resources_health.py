@@ -28,7 +28,7 @@ from covey.components.resources.model.health_classes import CLUSTER_CLASSES
 from covey.components.resources.settings import Settings
 from covey.config.conditions import load_conditions
 from covey.controllers.schema.selection import field_types
-from support.status import registry_summary, server_status
+from support.status import registry_summary, server_status, service_status
 
 DEFINITIONS = ConditionsChanged(
     {name: (condition, 0) for name, condition in BUILT_IN_CONDITIONS.items()}
@@ -75,9 +75,7 @@ def nodes(state: str) -> Listing:
 
 
 def service(state: str, enabled: bool = True) -> Listing:
-    row = {"name": "web", "state": state, "node": None, "reason": "", "failures": 0, "enabled": enabled}
-    row |= {"paused": False, "token": None, "nodes": [], "resources": [{"class": "Unit", "key": "web"}]}
-    return service_listing([msgspec.convert(row | {"lease_s": 10, "stop_timeout_s": 5}, Service)], {})
+    return service_listing([msgspec.convert(service_status("web", state, enabled=enabled), Service)], {})
 
 
 def findings(*found: tuple[str, int | None], unchecked: dict[str, Any] | None = None) -> Listing:
