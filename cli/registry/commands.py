@@ -82,13 +82,8 @@ def status() -> int:
 
 def render_registry_status(summary: RegistrySummary) -> list[Block]:
     """Render the registry status, or its part of the cluster status."""
-    from msgspec import convert
-
-    from ...components.interfaces import registry
     from ...components.interfaces.registry import RegistryStatus
 
-    if isinstance(summary, dict):
-        summary = convert(summary, registry.RegistrySummary)
     full = summary if isinstance(summary, RegistryStatus) else None
     names = {server.number: server_name(server) for server in summary.servers}
     etcd = summary.etcd or None

@@ -1,4 +1,4 @@
-"""Complete results of `dcm` about nodes as plain data, for fake buses. Keyword arguments replace fields."""
+"""Complete results about the nodes and the cluster as plain data, for fake buses. Keywords replace fields."""
 
 from __future__ import annotations
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Any
 
 import msgspec
 
@@ -16,6 +15,7 @@ from ....bus.server import open_files
 from ....bus.transport.traffic import host_of
 from ....errors import Preflight
 from ...interfaces.health import ClusterStatus, Finding, Health, NodeReport, ProbeResult, Severity
+from ...interfaces.networks import Distance
 from ..identity.join_check import REMEDIES
 
 CLOCK_SKEW_LIMITS_SECONDS = (2.0, 300.0)
@@ -50,7 +50,7 @@ class Survey(msgspec.Struct, frozen=True):
     elsewhere: frozenset[int] = frozenset()
     networks: dict[str, str] = {}
     subnets: dict[str, str] = {}
-    hops: tuple[dict[str, Any], ...] = ()
+    hops: tuple[Distance, ...] = ()
 
     def name_of(self, number: int) -> str:
         """Return a node's name, or its number if this node does not know the definition."""
@@ -436,10 +436,8 @@ def _check_interface_mtus(survey: Survey) -> Iterator[Finding]:
 def _check_hops(survey: Survey) -> Iterator[Finding]:
     """Report subnetworks that are more hops away than configured."""
     for row in survey.hops:
-        if row["hops"] is not None and row["hops"] > row["known"]:
-            message = (
-                f"measured {row['hops']} hops from {row['from']} to {row['to']}, but {row['known']} are configured"
-            )
+        if row.hops is not None and row.hops > row.known:
+            message = f"measured {row.hops} hops from {row.from_} to {row.to}, but {row.known} are configured"
             hint = "store the measured values with `covey network measure --apply`"
             yield Finding("doctor.hops", "warning", survey.own_number, message, hint)
 

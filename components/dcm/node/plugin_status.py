@@ -133,10 +133,6 @@ class PluginList:
         """Record a plugin's reported state."""
         self._reports[name] = report
 
-    def rows(self, crashed: dict[str, str], running: list[str]) -> list[dict[str, Any]]:
-        """Return the result of `list_rows` as plain data."""
-        return [msgspec.structs.asdict(row) for row in self.list_rows(crashed, running)]
-
     def row(self, name: str, crashed: dict[str, str], running: list[str]) -> dict[str, Any] | None:
         """Return the result of `find_row` as plain data."""
         row = self.find_row(name, crashed, running)

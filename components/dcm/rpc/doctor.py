@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from typing import Any
 
 import msgspec
 
@@ -18,6 +17,7 @@ from ....config.host.adapter_selection import is_fixed
 from ....errors import CoveyError, Timeout
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport, call_finding_source
+from ...interfaces.networks import Distance
 from ...sections.plan import hidden_sections
 from ..health import checks, probes, systemd_unit, udp_paths
 from ..health.confirmation import confirm_failures
@@ -43,7 +43,7 @@ class DoctorHandlers:
         rpc: RpcContext,
         plugins: PluginList,
         status: Callable[[], Awaitable[ClusterStatus]],
-        measure: Callable[[], Awaitable[list[dict[str, Any]]]],
+        measure: Callable[[], Awaitable[list[Distance]]],
         host: ComponentHost,
         drift: Callable[[Collection[int], Collection[int]], Awaitable[list[Finding]]],
     ) -> None:
@@ -132,11 +132,11 @@ class DoctorHandlers:
         replica = self._local_node.replica
         names = {number: node.name for number, node in sorted(replica.nodes.nodes.items())} if replica else {}
         own_number = replica.node.number if replica else 0
-        own_health, status, hops, *results = await asyncio.gather(
+        own_health, status, hops, results = await asyncio.gather(
             self._local_health(),
             self._status(),
             self._measure_hops(),
-            *(self._query_health(number) for number in names if number != own_number),
+            asyncio.gather(*(self._query_health(number) for number in names if number != own_number)),
         )
         # The type of each result tells its outcome; see `_query_health`.
         health = (own_health, *(result for result in results if isinstance(result, Health)))
@@ -148,7 +148,7 @@ class DoctorHandlers:
             lambda number: self._local_health() if number == own_number else self._query_health(number),
         )
 
-    async def _measure_hops(self) -> tuple[dict[str, Any], ...]:
+    async def _measure_hops(self) -> tuple[Distance, ...]:
         """Return the hop counts to the other subnetworks, or nothing if measuring takes too long."""
         if self._local_node.replica is not None:
             with suppress(TimeoutError):
@@ -223,7 +223,7 @@ class DoctorHandlers:
         )
         free, used = await asyncio.to_thread(probes.disk_space, local_node.layout.state_dir)
         verdict = machine.verdict
-        plugins = self._plugins.rows(self._daemon.crashed, machine.running)
+        plugins = self._plugins.list_rows(self._daemon.crashed, machine.running)
         number, name = (replica.node.number, replica.node.name) if replica else (0, local_node.name)
         return Health(
             number=number,
@@ -250,5 +250,5 @@ class DoctorHandlers:
             open_files=probes.open_files_limit(),
             unit_findings=await asyncio.to_thread(systemd_unit.check_own_unit, number or None, name),
             crashed=dict(self._daemon.crashed),
-            plugins=tuple((row["name"], row["reason"]) for row in plugins if row["state"] == "failed"),
+            plugins=tuple((row.name, row.reason) for row in plugins if row.state == "failed"),
         )

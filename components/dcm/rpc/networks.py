@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
-from msgspec import UNSET, to_builtins
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from ....bus.counters import TrafficCounters
@@ -189,7 +189,7 @@ class NetworkHandlers:
             return []
 
     @verb(Role.OPERATOR)
-    async def network_measure(self) -> list[dict[str, Any]]:
+    async def network_measure(self) -> list[Distance]:
         """Measure the hops from this node's subnetworks to all others, without changing the configuration.
 
         `hops` is null if nothing replies; `known` is the value currently in use.
@@ -218,7 +218,7 @@ class NetworkHandlers:
             known = topology.hops(own_number, subnet)
             return Distance(topology.subnet_of(own_address).name, subnet.name, host, hops, known)
 
-        return list(to_builtins(await asyncio.gather(*(measure_pair(*pair) for pair in pairs))))
+        return await asyncio.gather(*(measure_pair(*pair) for pair in pairs))
 
     @verb(Role.COMPONENT)
     async def network_try(self, *, targets: list[str]) -> list[str]:

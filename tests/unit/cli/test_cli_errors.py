@@ -13,6 +13,7 @@ from covey import errors
 from covey.bus.messages import NodeInfo
 from covey.bus.rpc.client import find_endpoint
 from covey.cli.diagnostics.explain import _first_sentence
+from support.status import cluster_status
 
 
 @pytest.mark.parametrize(
@@ -165,8 +166,7 @@ def test_node_without_cluster_suggests_cluster_define(covey, bus) -> None:
     bus.responses["registry", "status"] = errors.NoService("none")
     result = covey("registry", "status")
     assert (result.exit_code, "covey cluster define NAME" in result.stderr) == (5, True)
-    registry = {"phase": "offline", "writable": False, "servers": []}
-    bus.responses["dcm", "cluster_status"] = {"quorate": False, "nodes": [], "view": None, "registry": registry}
+    bus.responses["dcm", "cluster_status"] = cluster_status(quorate=False, node_state="undefined")
     result = covey("cluster", "status")
     assert (result.exit_code, "covey cluster define NAME" in result.stderr) == (3, True)
     assert "may be stale" not in result.stderr

@@ -179,13 +179,18 @@ def test_modify_sends_changes_and_prints_the_definition(covey, nodes) -> None:
 
 def test_cluster_online_and_offline_report_each_node(covey, nodes) -> None:
     succeeded = {"number": 1, "name": "n1", "state": "checking", "error": None}
-    failed = {"number": 2, "name": "db", "state": None, "error": {"code": "bus.unreachable", "message": "nobody there"}}
+    failed = {
+        "number": 2,
+        "name": "db",
+        "state": None,
+        "error": {"code": "bus.unreachable", "message": "nobody there", "hint": ""},
+    }
     nodes.responses["dcm", "cluster_online"] = [succeeded, failed]
     result = covey("cluster", "online", "--wait")
     assert result.exit_code == 1
     assert [line.split()[:3] for line in result.stdout.splitlines()[1:]] == [["1", "n1", "online"], ["2", "db", "-"]]
     nodes.responses["dcm", "cluster_offline"] = [{**failed}, {**succeeded, "state": "leaving"}]
-    nodes.responses["dcm", "cluster_status"] = {"node_state": "offline"}
+    nodes.responses["dcm", "cluster_status"] = cluster_status(node_state="offline")
     data = json.loads(covey("cluster", "offline", "--wait", "-o", "json").stdout)["data"]
     assert [row["state"] for row in data] == [None, "offline"]
 

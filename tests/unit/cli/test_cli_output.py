@@ -23,10 +23,11 @@ from covey.cli.core.output import (
     to_plain,
 )
 from covey.config.display_units import format_quantity
+from support.status import cluster_status, node_status
 
 
 def test_json_output_has_an_envelope(covey, bus) -> None:
-    bus.responses["dcm", "cluster_status"] = {"nodes": [], "quorate": True}
+    bus.responses["dcm", "cluster_status"] = cluster_status()
     envelope = json.loads(covey("node", "ls", "-o", "json").stdout)
     assert list(envelope) == ["schema", "generated_at", "cluster", "node", "data", "warnings"]
     assert envelope["schema"] == "covey/node.ls/1"
@@ -37,13 +38,11 @@ def test_json_output_has_an_envelope(covey, bus) -> None:
 
 
 def test_yaml_output_has_the_same_envelope(covey, bus) -> None:
-    bus.responses["dcm", "cluster_status"] = {
-        "nodes": [{"number": 2, "name": "no", "state": "offline"}],
-        "quorate": True,
-    }
+    node = node_status(2, "offline", name="no")
+    bus.responses["dcm", "cluster_status"] = cluster_status([node])
     envelope = yaml.safe_load(covey("node", "ls", "-o", "yaml").stdout)
     assert envelope["schema"] == "covey/node.ls/1"
-    assert envelope["data"] == [{"number": 2, "name": "no", "state": "offline", "version": None}]
+    assert envelope["data"] == [node | {"version": None}]
 
 
 def test_offline_commands_have_no_cluster(covey) -> None:

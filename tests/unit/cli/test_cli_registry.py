@@ -13,33 +13,13 @@ from covey.components.interfaces.registry import Comparison, Operation
 from covey.components.registry.runtime.peer_transport import LinkStats
 from covey.errors import Compacted, CompareFailed, ConnectionLost, KeyNotFound, NoQuorum
 from support.registry.results import registry_status
-from support.status import server_status
-
-STATUS = {
-    "phase": "writes",
-    "writable": True,
-    "closed_because": None,
-    "incarnation": [1, 2, 34],
-    "revision": 12,
-    "primary": 1,
-    "servers": [{"number": 1, "state": "primary", "incarnation": [1, 2, 34], "lag": 0}],
-    "tolerates": 0,
-    "damaged": [],
-}
+from support.status import cluster_status, node_status, registry_summary, server_status
 
 
-def cluster_status(*states: str, quorate: bool = True, writable: bool = True) -> dict[str, Any]:
-    nodes = [
-        {"number": n, "name": f"n{n}", "id": f"id-{n}", "boot_id": "b", "state": state, "addresses": [f"127.1.0.{n}"]}
-        for n, state in enumerate(states, 1)
-    ]
-    members = [node["number"] for node in nodes if node["state"] != "offline"]
-    return {
-        "quorate": quorate,
-        "nodes": nodes,
-        "registry": {**STATUS, "writable": writable, "phase": "writes" if writable else "reads"},
-        "view": {"id": [2, len(members)], "members": members},
-    }
+def with_nodes(*states: str, quorate: bool = True, writable: bool = True) -> dict[str, Any]:
+    nodes = [node_status(number, state) for number, state in enumerate(states, 1)]
+    registry = registry_summary(writable=writable, phase="writes" if writable else "reads")
+    return cluster_status(nodes, quorate=quorate, registry=registry)
 
 
 def test_get_prints_strings_verbatim_and_other_values_as_json(covey, bus) -> None:
@@ -264,35 +244,35 @@ def test_registry_status_shows_tolerance_links_and_damage(covey, bus) -> None:
 )
 def test_cluster_status_shows_what_an_enrolling_node_waits_for(fields, shows_reason, covey, bus) -> None:
     bus.node = NodeInfo()
-    bus.responses["dcm", "cluster_status"] = cluster_status(quorate=False) | fields
+    bus.responses["dcm", "cluster_status"] = with_nodes(quorate=False) | fields
     warning = covey("cluster", "status").stderr
     assert (fields["reason"] in warning, "covey cluster define" in warning) == (shows_reason, not shows_reason)
 
 
 def test_cluster_status_counts_nodes_and_exits_with_3_without_quorum(covey, bus) -> None:
-    bus.responses["dcm", "cluster_status"] = cluster_status("online", "pending online", "offline")
+    bus.responses["dcm", "cluster_status"] = with_nodes("online", "pending online", "offline")
     result = covey("cluster", "status")
     assert result.exit_code == 0
     assert "1 of 3 online" in result.stdout
-    assert "2.2, members 1, 2" in result.stdout
-    bus.responses["dcm", "cluster_status"] = cluster_status("online", quorate=False)
+    assert "1.1, members n1, n2" in result.stdout
+    bus.responses["dcm", "cluster_status"] = with_nodes("online", quorate=False)
     result = covey("cluster", "status", "-o", "json")
     assert (result.exit_code, json.loads(result.stdout)["data"]["quorate"]) == (3, False)
 
 
 def with_servers(*states: str) -> dict[str, Any]:
-    status = cluster_status("online")
-    servers = [{"number": number, "state": state} for number, state in enumerate(states, 1)]
+    status = with_nodes("online")
+    servers = [server_status(number, state) for number, state in enumerate(states, 1)]
     return status | {"registry": status["registry"] | {"servers": servers}}
 
 
 @pytest.mark.parametrize(
     ("predicate", "states"),
     [
-        ("online", [cluster_status("online", "offline"), cluster_status("online", "online")]),
-        ("quorate", [cluster_status("online", quorate=False), cluster_status("online")]),
-        ("writable", [cluster_status("online", writable=False), cluster_status("online")]),
-        ("members=1", [cluster_status("online", "online"), cluster_status("online", "offline")]),
+        ("online", [with_nodes("online", "offline"), with_nodes("online", "online")]),
+        ("quorate", [with_nodes("online", quorate=False), with_nodes("online")]),
+        ("writable", [with_nodes("online", writable=False), with_nodes("online")]),
+        ("members=1", [with_nodes("online", "online"), with_nodes("online", "offline")]),
         ("servers=2", [with_servers("primary", "learner", "offline"), with_servers("primary", "follower")]),
     ],
 )
@@ -307,7 +287,7 @@ def test_wait_for_polls_until_the_condition_holds(predicate: str, states: list[A
 
 def test_wait_for_times_out_and_names_the_offline_node(covey, bus, monkeypatch) -> None:
     monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)  # No second poll fits the timeout.
-    bus.responses["dcm", "cluster_status"] = cluster_status("online", "offline")
+    bus.responses["dcm", "cluster_status"] = with_nodes("online", "offline")
     result = covey("cluster", "wait-for", "online")
     assert result.exit_code == 7
     assert "n2 offline" in result.stderr
@@ -320,12 +300,13 @@ def test_wait_for_rejects_unknown_conditions(predicate: str, covey) -> None:
 
 def test_cluster_views_ls_and_define_print_their_responses(covey, bus) -> None:
     views = [{"id": [1, 2], "members": [1, 2], "joined": [2], "left": [], "at": "2026-01-01T00:00:00Z"}]
+    views[0] |= {"boot_ids": ["a", "b"], "hash": "h", "names": {"1": "web", "2": "db"}}
     bus.responses["liveness", "views"] = views
-    assert "1.2" in covey("cluster", "views", "--last", "1").stdout
+    assert covey("cluster", "views", "--last", "1").stdout.splitlines()[1].split()[:4] == ["1.2", "web,", "db", "db"]
     assert json.loads(covey("cluster", "views", "-o", "json").stdout)["data"] == views
     bus.responses["dcm", "cluster_ls"] = [{"name": "lab", "id": "x", "current": True, "target": True}]
     assert covey("cluster", "ls").stdout.splitlines()[1].split() == ["lab", "x", "yes", "yes"]
-    bus.responses["dcm", "cluster_define"] = {"name": "lab", "id": "x"}
+    bus.responses["dcm", "cluster_define"] = {"name": "lab", "id": "x", "node": None}
     assert covey("cluster", "define", "lab").stdout == "name  lab\nid    x\n"
 
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from covey.errors import ConnectionLost, NoQuorum
-
-STATUS: dict[str, Any] = {"quorate": True, "nodes": [], "registry": {"phase": "writes", "writable": True}, "view": None}
+from support.status import cluster_status
 
 
 def fail_first(times: int, error: Exception) -> Any:
     """Return a handler that fails `times` times and then succeeds."""
     errors = [error] * times
-    return lambda: errors.pop() if errors else STATUS
+    return lambda: errors.pop() if errors else cluster_status()
 
 
 def test_wait_survives_a_daemon_restart(covey, bus, monkeypatch) -> None:

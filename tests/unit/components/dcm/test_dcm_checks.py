@@ -24,6 +24,7 @@ from covey.components.dcm.settings import MAX_COMMIT_BYTES, MAX_RESOLVERS
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from covey.components.interfaces.health import ClusterStatus, Health, MtuMismatch, NodeReport, ProbeResult
+from covey.components.interfaces.networks import Distance
 from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import Preflight
 from support.dcm.define_world import node
@@ -167,7 +168,7 @@ def test_a_path_mtu_below_both_interface_mtus_is_reported() -> None:
 
 def test_more_hops_than_configured_are_reported() -> None:
     def diagnose(hops: int | None) -> list[str]:
-        measured = ({"from": "front", "to": "back", "address": "10.2.0.2", "hops": hops, "known": 2},)
+        measured = (Distance("front", "back", "10.2.0.2", hops, 2),)
         survey = Survey(1, {1: "n1"}, (health(),), {}, HEALTHY_STATUS, hops=measured)
         return [finding.message for finding in run_doctor(survey)]
 

@@ -178,6 +178,7 @@ def test_the_manuals_examples_are_valid_and_keep_the_built_in_rules() -> None:
 
 
 def test_the_registry_names_its_failed_servers() -> None:
-    servers = [{"number": 2, "state": "offline"}, {"number": 3, "state": "follower", "disk_full": "no space"}]
-    (row,) = registry_listing({"servers": servers, "writable": False}, {2: "n2", 3: "n3"}).rows
+    servers = [server_status(2, "offline"), server_status(3, disk_full="no space")]
+    registry = msgspec.convert(registry_summary(servers=servers, writable=False), RegistrySummary)
+    (row,) = registry_listing(registry, {2: "n2", 3: "n3"}).rows
     assert row.values is not None and row.values["Reason"] == "n2 is offline and n3 is out of disk space"
