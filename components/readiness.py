@@ -20,7 +20,7 @@ from .failover.placement import Situation
 from .interfaces.dcm import DcmMethods, call_dcm
 from .interfaces.health import ClusterStatus, NodeStatus
 from .interfaces.resources import ClassListing, ResourcesMethods, call_resources
-from .registry.client import read_all
+from .registry.client import read_prefix
 
 CALL_TIMEOUT_SECONDS = 5.0
 """How long a node may take to respond."""
@@ -208,7 +208,7 @@ async def _read_services(bus: Client) -> list[Situation]:
     """Read the failover services from the registry, where every release reports them in the same way."""
 
     async def read(prefix: str) -> dict[str, Any]:
-        return {item["key"].removeprefix(prefix): item["value"] for item in await read_all(bus, prefix)}
+        return {entry.key.removeprefix(prefix): entry.value for entry in await read_prefix(bus, prefix)}
 
     definitions = msgspec.convert(await read(SERVICES), dict[str, Definition])
     if not definitions:
