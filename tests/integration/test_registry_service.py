@@ -218,7 +218,7 @@ async def test_without_a_server_the_error_names_the_nodes_that_were_tried(
         with pytest.raises(errors.NoQuorum, match="has no replica"):
             await client_node.bus.call("registry", "get", key="/cluster/servers", consistency="stale")
         status = await client_node.bus.call("registry", "status")
-        assert (status["phase"], status["primary"]) == ("offline", None) and "node 1" in status["closed_because"]
+        assert (status["phase"], status["primary"]) == ("offline", None) and "node n1" in status["closed_because"]
         assert (status["incarnation"], status["revision"]) == (None, None)
         with pytest.raises(errors.NoQuorum):
             await client_node.bus.call("registry", "watch", prefix="/", from_revision=0)

@@ -8,17 +8,20 @@ from typing import Any
 
 import pytest
 from covey.components.groups.client import Group, GroupProposal
+from covey.components.interfaces.groups import GroupMember, VoteCall
 
-PROPOSER = {"node": 1, "boot_id": "b", "member": "client-1", "joined": 1}
-VOTE_CALL = {
-    "op": "message",
-    "body": "x",
-    "proposer": PROPOSER,
-    "target": None,
-    "phase": 1,
-    "phases": 1,
-    "deadline": 0.01,
-}
+PROPOSER = GroupMember(1, "b", "client-1", joined=1)
+VOTE_CALL = VoteCall(
+    protocol=1,
+    phase=1,
+    phases=1,
+    op="message",
+    proposer=PROPOSER,
+    target=None,
+    body="x",
+    default="reject",
+    deadline=0.01,
+)
 
 
 async def hangs(proposal: GroupProposal) -> str:
