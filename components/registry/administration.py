@@ -25,7 +25,7 @@ from .admin.backup import (
     write,
     write_new,
 )
-from .admin.backup_download import download, download_backup
+from .admin.backup_download import download_backup
 from .admin.forced_recovery import InspectedReplica, choose_replica, load_replica
 from .admin.generation import Conflict, NewReplica, next_generation
 from .etcd import layout, progress
@@ -52,7 +52,6 @@ __all__ = [
     "choose_replica",
     "cluster_definition",
     "create",
-    "download",
     "download_backup",
     "etcd_root",
     "inspect_replica",

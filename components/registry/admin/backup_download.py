@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Callable
 
 from ....errors import Busy, NotFound
 from ...interfaces.registry import BackupTransfer, RegistryMethods
@@ -16,12 +15,6 @@ CHUNK_BYTES = 512 * 1024
 
 IDLE_TIMEOUT_SECONDS = 15.0
 """Seconds without a request after which the download is discarded."""
-
-
-async def download(call: Callable[..., Awaitable[Any]], transfer: dict[str, Any]) -> bytes:
-    """The untyped form of `download_backup`, which replaces it."""
-    node, token = transfer["node"], transfer["token"]
-    return b"".join([await call("backup_part", node=node, token=token, part=part) for part in range(transfer["parts"])])
 
 
 async def download_backup(

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from covey.components.groups.client import Group, GroupProposal
 from covey.components.interfaces.groups import GroupMember, VoteCall
+from msgspec.structs import replace
 
 PROPOSER = GroupMember(1, "b", "client-1", joined=1)
 VOTE_CALL = VoteCall(
@@ -51,7 +52,7 @@ async def test_a_faulty_vote_function_yields_a_sendable_vote_and_leaving_cancels
         assert await group._run_vote_function(VOTE_CALL) == (vote, reason)
 
     group._vote_function = hangs
-    voting = asyncio.ensure_future(group._run_vote_function({**VOTE_CALL, "deadline": 60.0}))
+    voting = asyncio.ensure_future(group._run_vote_function(replace(VOTE_CALL, deadline=60.0)))
     await asyncio.sleep(0)
     voting.cancel()  # The member leaves.
     with pytest.raises(asyncio.CancelledError):
