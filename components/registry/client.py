@@ -6,12 +6,14 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+
 from ...bus.rpc.client import Client
 from ...bus.rpc.component_context import Local
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import ConnectionLost, CoveyError, Overloaded, ServiceDied, Timeout, Unreachable
 from ..interfaces.registry import Consistency, Prefix, RegistryEntry, call_registry
-from .messages import SERVICE, AppendSystem, Leading, ReadSystem, SystemAppended, SystemRead, SystemRefused
+from .messages import AppendSystem, Leading, ReadSystem, SystemAppended, SystemRead, SystemRefused
 
 log = logging.getLogger(__name__)
 
@@ -122,25 +124,10 @@ async def read_prefix(
             return entries
 
 
-async def read_all(
-    bus: Client, prefix: str | tuple[str, ...], consistency: Consistency = "linear", cause: str = ""
-) -> list[dict[str, Any]]:
-    """Return every item under one or more prefixes, reading page by page."""
-    items: list[dict[str, Any]] = []
-    while True:
-        page = await bus.call(
-            SERVICE,
-            "ls",
-            timeout=READ_TIMEOUT_SECONDS,
-            cause=cause,
-            prefix=prefix,
-            consistency=consistency,
-            after=items[-1]["key"] if items else "",
-            limit=PAGE_SIZE,
-        )
-        items += page["items"]
-        if not page["more"]:
-            return items
+async def read_all(bus: Client, prefix: Prefix) -> list[dict[str, Any]]:
+    """Like `read_prefix`, but return plain data."""
+    items: list[dict[str, Any]] = msgspec.to_builtins(await read_prefix(bus, prefix))
+    return items
 
 
 async def read_nodes(bus: Client) -> list[RegistryEntry]:

@@ -13,6 +13,7 @@ import msgspec
 from ...bus.machine import Message
 from ..interfaces.registry import (
     AppendResult,
+    Consistency,
     GetResult,
     LeaseDetails,
     LeaseResult,
@@ -29,7 +30,6 @@ from ..interfaces.registry import (
     WriteResult,
 )
 from ..interfaces.registry import Comparison as Comparison  # noqa: PLC0414
-from ..interfaces.registry import Consistency as Consistency  # noqa: PLC0414
 from ..interfaces.registry import Operation as Operation  # noqa: PLC0414
 
 Change = Literal["define", "undefine", "start", "stop"]
