@@ -139,7 +139,7 @@ class Segments:
         self.lost += record.lost
         self._write_record(record)
 
-    def end(self, node: int, counters: TapCounters | Mapping[str, int], lost: int) -> None:
+    def end(self, node: int, counters: TapCounters, lost: int) -> None:
         """Write a node's final counters and the number of messages lost after its last one."""
         self.lost += lost
         self._write_metadata(node, END_TOPIC, {"counters": counters}, lost)

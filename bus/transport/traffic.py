@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Collection, Mapping
-from typing import Any
-
-import msgspec
 
 from ..counters import TrafficCounters
 from ..messages import SubnetRoute
@@ -77,10 +74,6 @@ class Traffic:
     def counters(self) -> list[TrafficCounters]:
         """Return the counters by network and service."""
         return [TrafficCounters(*key, *counts) for key, counts in sorted(self._counts.items())]
-
-    def state(self) -> list[dict[str, Any]]:
-        """Return the counters as plain data."""
-        return [msgspec.structs.asdict(counters) for counters in self.counters()]
 
     def _counts_for(self, host: str, service: str) -> list[int]:
         network = self._networks.get(host)

@@ -61,12 +61,8 @@ def hist(node: str | None, duration: float | None, top: int | None, by: str, lon
 
 def latency_rows(histograms: Iterable[Mapping[str, LatencyHistogram]]) -> list[dict[str, Any]]:
     """Sum histograms into one row per topic, busiest first."""
-    import msgspec
-
-    from ...bus.server.interface import LatencyHistogram
     from ...bus.server.latencies import percentile
 
-    histograms = msgspec.convert(list(histograms), list[dict[str, LatencyHistogram]])
     steps: dict[str, Counter[int]] = {}
     others: dict[str, Counter[str]] = {}
     for topic, histogram in [pair for by_topic in histograms for pair in by_topic.items()]:
