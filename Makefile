@@ -99,7 +99,7 @@ $(VENV)/release-%/.installed: | $(INSTALLED)
 	@touch $@
 
 upgrade-test: $(INSTALLED) $(RELEASES:%=$(VENV)/release-%/.installed)
-	$(BIN)/pytest -v tests/upgrade/rolling_upgrade.py
+	$(BIN)/pytest -v tests/upgrade/released_results.py tests/upgrade/rolling_upgrade.py
 
 # textual needs a newer rich than covey does, so the `top` extra is installed and tested last.
 # Two etcd tests use gRPC from two event loops, for which old grpcio logs a harmless error that fails a test.

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 
+import msgspec
 import yaml
+from msgspec import inspect
 
 Schema = dict[str, Any]
 
@@ -19,6 +23,22 @@ SCALAR_TYPES: dict[str, Schema] = {
     "text": {"type": "string"},
     "time": {"type": "string", "format": "date-time"},
 }
+SCALAR_NOTATIONS: dict[type[inspect.Type], str] = {
+    inspect.BoolType: "bool",
+    inspect.IntType: "int",
+    inspect.FloatType: "number",
+    inspect.StrType: "text",
+}
+
+BASE_KEY = "..."
+"""The key of a result type whose fields an object has besides its own."""
+
+RESULT_MODULES = {
+    "bus": "covey.bus.server.interface",
+    "backups": "covey.components.backups.interface",
+    "failover": "covey.components.failover.interface",
+}
+"""The modules of result types that are not in `covey.components.interfaces`."""
 
 
 @cache
@@ -52,10 +72,15 @@ def schema_of(notation: Any) -> Schema:
     if isinstance(notation, list):
         (item,) = notation
         return {"type": "array", "items": schema_of(item)}
+    if isinstance(notation, str) and ":" in notation:
+        return schema_of(_notation_of_result(notation))
     if isinstance(notation, str):
         return {"enum": notation.split("|")} if "|" in notation else dict(SCALAR_TYPES[notation])
     schema: Schema = {"type": "object", "properties": {}, "required": [], "additionalProperties": False}
-    for key, inner in notation.items():
+    base = _notation_of_result(notation[BASE_KEY]) if BASE_KEY in notation else {}
+    for key, inner in (base | notation).items():
+        if key == BASE_KEY:
+            continue
         name = key.removesuffix("~")
         field_schema = _or_null(schema_of(inner)) if name != key else schema_of(inner)
         if name.startswith("<"):
@@ -65,6 +90,52 @@ def schema_of(notation: Any) -> Schema:
             schema["required"].append(name)
         schema["properties"][name.strip("()")] = field_schema
     return schema
+
+
+def _notation_of_result(reference: str) -> Any:
+    """Return the notation for a result type, such as `health:NodeStatus`."""
+    module, name = reference.split(":")
+    module = RESULT_MODULES.get(module, f"covey.components.interfaces.{module}")
+    return _notation_of(inspect.type_info(resolve_name(f"{module}:{name}")))
+
+
+def _notation_of(info: inspect.Type) -> Any:
+    match info:
+        case inspect.Metadata(extra_json_schema={"enum": values}):
+            return "|".join(values)
+        case inspect.Metadata(extra_json_schema={"format": "date-time"}):
+            return "time"
+        case inspect.Metadata():
+            return _notation_of(info.type)
+        case inspect.LiteralType():
+            return "|".join(map(str, info.values))
+        case inspect.StructType():
+            return dict(map(_notation_of_field, info.fields))
+        case inspect.CollectionType():
+            return [_notation_of(info.item_type)]
+        case inspect.TupleType():
+            return [_common_notation(info.item_types)]
+        case inspect.DictType():
+            return {"<key>": _notation_of(info.value_type)}
+        case inspect.UnionType():
+            return _common_notation(info.types)
+    return SCALAR_NOTATIONS.get(type(info), "any")
+
+
+def _common_notation(alternatives: Iterable[inspect.Type]) -> Any:
+    first, *others = (_notation_of(each) for each in alternatives if not isinstance(each, inspect.NoneType))
+    if all(other == first for other in others):
+        return first
+    return "number" if all(each in ("int", "number") for each in (first, *others)) else "any"
+
+
+def _notation_of_field(field: inspect.Field) -> tuple[str, Any]:
+    notation = _notation_of(field.type)
+    # msgspec reports no default for a field that may be omitted.
+    may_be_omitted = not field.required and field.default is field.default_factory is msgspec.NODEFAULT
+    key = f"({field.encode_name})" if may_be_omitted else field.encode_name
+    may_be_null = isinstance(field.type, inspect.UnionType) and field.type.includes_none and notation != "any"
+    return (f"{key}~" if may_be_null else key), notation
 
 
 def _or_null(schema: Schema) -> Schema:

@@ -4,6 +4,7 @@
 #   {a: x}       object with required field a       one|other                       enumeration
 #   {a~: x}      a may be null                      {<a>: x}                        map from any key to x
 #   {(a): x}     a is optional                      &a … *a, <<: *a                 YAML anchor, alias and merge
+#   m:T          the result type T of interface m   {...: m:T, a: x}                the fields of m:T, and a
 #
 # Each key is a command's schema name, optionally followed by the case it applies to. Later releases may add fields.
 

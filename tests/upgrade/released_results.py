@@ -1,0 +1,112 @@
+"""The results of each release's queries decode as today's types, and lose no field. Part of `make upgrade-test`."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import covey
+import msgspec
+from covey.bus.server.interface import call_broker
+from covey.components.backups.interface import call_backups
+from covey.components.failover.interface import call_failover
+from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.groups import call_groups
+from covey.components.interfaces.liveness import call_liveness
+from covey.components.interfaces.registry import call_registry
+from covey.components.interfaces.resources import call_resources
+from covey.testing import Node
+from upgrade.releases import V0_2, since
+from upgrade.test_released_files import all_releases, contains, node, unpack
+
+__all__ = ["node"]  # a fixture
+
+INTERFACES = (
+    call_broker,
+    call_dcm,
+    call_registry,
+    call_liveness,
+    call_groups,
+    call_resources,
+    call_failover,
+    call_backups,
+)
+
+ARGUMENTS: dict[tuple[str, str], dict[str, Any]] = {
+    ("dcm", "plugin_why"): {"name": "registry"},
+    ("dcm", "network_explain"): {"service": "registry"},
+    ("registry", "get"): {"key": "/app/site/nested"},
+    ("registry", "ls"): {"prefix": "/app/site/"},
+    ("resources", "ls"): {"cls": "Job"},
+    ("resources", "class"): {"cls": "Job"},
+    ("resources", "condition_show"): {"name": "kept"},
+    ("resources", "response_show"): {"name": "note"},
+    ("failover", "why"): {"name": "web"},
+}
+"""For the queries that need arguments. The others are called without any."""
+
+
+class Recorder:
+    """Keeps the last plain result."""
+
+    def __init__(self, bus: covey.Client) -> None:
+        self.bus, self.result = bus, None
+
+    async def call(self, *positional: Any, **keywords: Any) -> Any:
+        self.result = await self.bus.call(*positional, **keywords)
+        return self.result
+
+
+async def check_queries(bus: covey.Client, interface: covey.Interface[Any]) -> AsyncIterator[tuple[str, str]]:
+    """Yield the name of each query that the node answers, and what is wrong with its result."""
+    try:
+        described = await bus.call(interface.service, "describe")
+    except covey.NoService:
+        return
+    for method in described:
+        verb, recorder = method["verb"], Recorder(bus)
+        name = "class_" if verb == "class" else verb
+        arguments = ARGUMENTS.get((interface.service, verb), {})
+        is_callable = set(method["arguments"].get("required", ())) <= set(arguments)
+        if (
+            method["role"] != "look"
+            or not is_callable
+            or not inspect.isfunction(getattr(interface.methods, name, None))
+        ):
+            continue
+        try:
+            result = await getattr(interface(recorder, timeout=5), name)(**arguments)
+        except covey.Malformed as error:
+            yield verb, error.message
+        except (covey.NotFound, covey.UsageError, covey.Timeout):
+            continue  # This release lacks the object, or the query waits for a change.
+        else:
+            plain = msgspec.msgpack.decode(msgspec.msgpack.encode(result))
+            yield verb, "" if contains(plain, recorder.result) else f"{recorder.result} became {plain}"
+
+
+@all_releases
+def test_the_results_of_a_release_decode_whole(node: Node, release: Path) -> None:
+    unpack(node, release / "state.tar.gz", release / "n1.yaml")
+    node.python = f"{sys.prefix}/release-{release.name}/bin/python"
+    node.start()
+    node.wait_online()
+    node.wait("the resources", lambda listing: listing["items"], ask=("resources", "ls"), cls="Job")
+    if release.name in since(V0_2):
+        node.wait("the services", lambda services: services, ask=("failover", "ls"))
+
+    async def check_all() -> dict[str, str]:
+        async with node.connect() as bus:
+            return {
+                f"{interface.service}.{verb}": problem
+                for interface in INTERFACES
+                async for verb, problem in check_queries(bus, interface)
+            }
+
+    problems = asyncio.run(check_all())
+    assert problems.keys() >= {"dcm.cluster_status", "dcm.node_ls", "registry.status", "resources.ls", "bus.status"}
+    assert not any(problems.values()), "\n".join(f"{name}: {text}" for name, text in problems.items() if text)
