@@ -13,6 +13,7 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 from logging import ERROR, INFO, WARNING
 from typing import TYPE_CHECKING, Any
 
@@ -360,7 +361,21 @@ def fields_of(result: Any) -> dict[str, Any]:
     import msgspec
 
     pairs = zip(result.__struct_encode_fields__, msgspec.structs.astuple(result), strict=True)
-    return {name: value for name, value in pairs if value is not msgspec.UNSET}
+    omitted = _omitted_defaults(result.__class__)
+    return {name: value for name, value in pairs if value is not msgspec.UNSET and (name, value) not in omitted}
+
+
+@cache
+def _omitted_defaults(struct: Any) -> list[tuple[str, Any]]:
+    """Return the fields that a struct does not send while they have their defaults, with those defaults."""
+    import msgspec
+
+    if not struct.__struct_config__.omit_defaults:
+        return []
+    return [
+        (each.encode_name, each.default if each.default_factory is msgspec.NODEFAULT else each.default_factory())
+        for each in msgspec.structs.fields(struct)
+    ]
 
 
 def binary_field(name: str, value: Any) -> dict[str, dict[str, str]]:

@@ -110,7 +110,7 @@ def _notation_of(info: inspect.Type) -> Any:
         case inspect.LiteralType():
             return "|".join(map(str, info.values))
         case inspect.StructType():
-            return dict(map(_notation_of_field, info.fields))
+            return dict(_notation_of_field(field, info.cls.__struct_config__.omit_defaults) for field in info.fields)
         case inspect.CollectionType():
             return [_notation_of(info.item_type)]
         case inspect.TupleType():
@@ -129,10 +129,11 @@ def _common_notation(alternatives: Iterable[inspect.Type]) -> Any:
     return "number" if all(each in ("int", "number") for each in (first, *others)) else "any"
 
 
-def _notation_of_field(field: inspect.Field) -> tuple[str, Any]:
+def _notation_of_field(field: inspect.Field, omits_defaults: bool) -> tuple[str, Any]:
     notation = _notation_of(field.type)
-    # msgspec reports no default for a field that may be omitted.
-    may_be_omitted = not field.required and field.default is field.default_factory is msgspec.NODEFAULT
+    # msgspec reports no default for a field whose default is UNSET.
+    defaults_to_unset = field.default is field.default_factory is msgspec.NODEFAULT
+    may_be_omitted = not field.required and (defaults_to_unset or omits_defaults)
     key = f"({field.encode_name})" if may_be_omitted else field.encode_name
     may_be_null = isinstance(field.type, inspect.UnionType) and field.type.includes_none and notation != "any"
     return (f"{key}~" if may_be_null else key), notation

@@ -140,6 +140,8 @@ def _kinds(info: inspect.Type) -> Iterator[str]:
     match info:
         case inspect.LiteralType(values=values):
             yield from (f"= {value}" for value in values)
+        case inspect.Metadata(extra_json_schema={"enum": values}):
+            yield from (f"= {value}" for value in values)
         case inspect.EnumType(cls=members):
             yield from (f"= {member.value}" for member in members)
         case inspect.StructType(tag=tag):

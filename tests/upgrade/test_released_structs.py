@@ -17,6 +17,9 @@ RELEASED = {
 }
 PACKAGES = sorted({(release, package_of(name)) for release, structs in RELEASED.items() for name in structs})
 
+SHARED_PACKAGES = ("components.interfaces",)
+"""Where a component's struct may have moved to."""
+
 
 def differences(released: Iterable[str], struct: type[msgspec.Struct]) -> list[str]:
     return list(breaks({struct.__name__: released}, {struct.__name__: features(struct)}))
@@ -25,7 +28,8 @@ def differences(released: Iterable[str], struct: type[msgspec.Struct]) -> list[s
 @pytest.mark.parametrize(("release", "package"), PACKAGES)
 def test_each_released_struct_has_a_successor_with_the_same_encoding(release: str, package: str) -> None:
     """A successor stands for one released struct only, so a struct of the same shape cannot hide a change."""
-    unmatched = {struct: features(struct) for struct in structs_in(package)}
+    homes = (package, *SHARED_PACKAGES) if package.startswith("components.") else (package,)
+    unmatched = {struct: features(struct) for home in homes for struct in structs_in(home)}
     released = {name: set(recorded) for name, recorded in RELEASED[release].items() if package_of(name) == package}
     problems = {}
     for name, recorded in sorted(released.items(), key=lambda item: -len(item[1])):

@@ -70,6 +70,16 @@ async def test_a_result_is_printed_as_it_was_sent() -> None:
     assert format_cell(order) == format_cell(sent)
 
 
+def test_defaults_that_are_not_sent_are_not_printed() -> None:
+    class Entry(Result, omit_defaults=True):
+        key: str
+        lease: str = ""
+        tags: list[str] = []
+
+    for entry in (Entry(""), Entry("a", "7", ["b"])):
+        assert to_plain(entry) == msgspec.to_builtins(entry)
+
+
 async def test_a_result_of_another_type_is_malformed() -> None:
     with pytest.raises(covey.Malformed, match=r"the result of 'shop\.class'"):
         await call_shop(Recorder([1])).class_()
