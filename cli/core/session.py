@@ -143,12 +143,6 @@ class Session:
 
         return call_resources(self, **options)
 
-    async def call_with_timeout(
-        self, service: str, verb: str, timeout: float | None, /, *, node: int | str | None = None, **arguments: Any
-    ) -> Any:
-        """Call an RPC method with its own timeout."""
-        return await self.call(service, verb, node=node, timeout=timeout, **arguments)
-
     async def call(
         self, service: str, verb: str, /, *arguments: Any, node: int | str | None = None, **keywords: Any
     ) -> Any:

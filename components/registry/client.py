@@ -124,12 +124,6 @@ async def read_prefix(
             return entries
 
 
-async def read_all(bus: Client, prefix: Prefix) -> list[dict[str, Any]]:
-    """Like `read_prefix`, but return plain data."""
-    items: list[dict[str, Any]] = msgspec.to_builtins(await read_prefix(bus, prefix))
-    return items
-
-
 async def read_nodes(bus: Client) -> list[RegistryEntry]:
     """Return the node definitions, retrying until the registry is readable."""
     last_logged, retry = "", RetryDelay(*RETRY_DELAY_SECONDS)

@@ -1,33 +1,15 @@
 """The methods of the service `resources` that only Resource Managers call, and their results."""
 
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgspec
-from msgspec import UNSET
 
 from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Maybe, Result
-from ...controllers.schema.queries import LastKnown, RowListing
-from ..interfaces.resources import ActionRun, DeclaredChange, ResourcesMethods
-from .declared.declaration import Declaration
+from ...controllers.schema.queries import RowListing
+from ..interfaces.resources import ActionRun, ResourcesMethods
 from .messages import SERVICE, ChangeRequest
 from .model.condition_definitions import Record, Webhook
-
-
-class DynamicValues(Result, frozen=True, kw_only=True):
-    """The dynamic attributes of a resource, and what else they add to its `Row`. `warning` concerns the whole class."""
-
-    unreadable: Maybe[bool] = UNSET
-    unreadable_since: Maybe[str] = UNSET
-    last_known: Maybe[dict[str, LastKnown]] = UNSET
-    unapplied: Maybe[dict[str, Any]] = UNSET
-    warning: Maybe[str] = UNSET
-    id: str
-    attributes: dict[str, Any]
-    age_s: float | None
-    reason: str
-    gone: Maybe[bool] = UNSET
-    since: Maybe[str] = UNSET
+from .model.rows import DynamicValues
 
 
 class Undecided(msgspec.Struct):
@@ -51,9 +33,6 @@ class PeerMethods(ResourcesMethods, Protocol):
     async def deadline_local(self, *, cls: str, ids: tuple[str, ...] = ..., action: str = ...) -> float: ...
     async def health_local(self) -> RowListing: ...
     async def change_local(self, *, change: ChangeRequest, who: str, uid: int) -> object: ...
-    async def declared_preview(
-        self, *, before: dict[str, Declaration], after: dict[str, Declaration]
-    ) -> list[DeclaredChange]: ...
 
     # rpc/action_rpc.py
     async def actions_local(self, *, cls: str = ..., run: str = ..., limit: int = ...) -> list[ActionRun]: ...

@@ -66,7 +66,7 @@ from .messages import (
     WatchLocal,
 )
 from .model.health_classes import NODE_HEALTH
-from .peers import DynamicValues
+from .model.rows import DynamicValues
 from .rpc.action_rpc import ActionHandlers
 from .rpc.change_router import ChangeRouter
 from .rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries

@@ -11,6 +11,7 @@ from ...bus.messages import Role
 from ...config.loading.findings import Finding
 from ...controllers.schema.key_notation import key_text, names_resource
 from ..interfaces.cluster_file import Change, NodeChange
+from ..interfaces.registry import RegistryEntry
 
 FUNCTION = "section."
 """A component that offers the function `section.NAME` owns the section NAME."""
@@ -161,11 +162,11 @@ class Plan(msgspec.Struct):
 class Stored:
     """The registry items under a prefix, by the rest of their keys."""
 
-    def __init__(self, prefix: str, items: Iterable[Mapping[str, Any]]) -> None:
-        by_name = {item["key"].removeprefix(prefix): item for item in items if item["key"].startswith(prefix)}
+    def __init__(self, prefix: str, items: Iterable[RegistryEntry]) -> None:
+        by_name = {item.key.removeprefix(prefix): item for item in items if item.key.startswith(prefix)}
         self.prefix = prefix
-        self.values: dict[str, Any] = {name: item["value"] for name, item in by_name.items()}
-        self.revisions: dict[str, int] = {name: item["mod_revision"] for name, item in by_name.items()}
+        self.values: dict[str, Any] = {name: item.value for name, item in by_name.items()}
+        self.revisions: dict[str, int] = {name: item.mod_revision for name, item in by_name.items()}
 
     def updated(self, desired: Mapping[str, Any], listed: Collection[str] | None, prune: bool) -> dict[str, Any]:
         """Return the values with `desired` applied. Pruning keeps only the `listed` names, unless that is None."""

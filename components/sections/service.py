@@ -15,7 +15,7 @@ from ...errors import KeyNotFound
 from ..interfaces.cluster_file import Change, Origin
 from ..interfaces.dcm import call_dcm
 from ..interfaces.registry import call_registry
-from ..registry.client import read_all
+from ..registry.client import read_prefix
 from .plan import SERVICE, ClusterFile, Owner, Plan, Stored
 
 TIMEOUT_SECONDS = 60.0
@@ -85,7 +85,7 @@ async def commit_settings(
 
 async def read_stored(bus: Client, prefix: str) -> Stored:
     """Return the registry entries under a prefix."""
-    return Stored(prefix, await read_all(bus, prefix))
+    return Stored(prefix, await read_prefix(bus, prefix))
 
 
 async def revision_of(bus: Client, key: str) -> int:

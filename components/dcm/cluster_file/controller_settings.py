@@ -159,8 +159,8 @@ class ControllerSettingsHandlers:
         runs = settings.get("enabled", True) and name not in local_node.blocked
         # This is set only if the cluster wants the controller and this node prevents it from running.
         disabled = bool(entry) and entry.get("enabled", True) and not runs
-        row = self._plugins.row(name, daemon.crashed, daemon.machine.running) or {}
-        current_classes = tuple(row.get("classes", ()))
+        row = self._plugins.find_row(name, daemon.crashed, daemon.machine.running)
+        current_classes = tuple(row.classes or ()) if row else ()
         # Options in a file are validated even if the controller will not run here, since they get stored.
         if not (runs or (file and entry.get("options"))):
             return NodeTrial(disabled=disabled, current_classes=current_classes)
@@ -180,7 +180,7 @@ class ControllerSettingsHandlers:
             return NodeTrial(disabled=disabled, current_classes=current_classes)
         if not (entry or settings.get("options")):  # The entry may be removed even if the controller needs options.
             trial = Trial(classes=trial.classes, keys=trial.keys)
-        return NodeTrial(trial, running=row.get("state") == "running", current_classes=current_classes)
+        return NodeTrial(trial, running=row is not None and row.state == "running", current_classes=current_classes)
 
     async def _find_dependent_services(self) -> list[str]:
         """Return a warning for each failover service that runs here with settings that are about to change."""

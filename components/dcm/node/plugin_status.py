@@ -133,11 +133,6 @@ class PluginList:
         """Record a plugin's reported state."""
         self._reports[name] = report
 
-    def row(self, name: str, crashed: dict[str, str], running: list[str]) -> dict[str, Any] | None:
-        """Return the result of `find_row` as plain data."""
-        row = self.find_row(name, crashed, running)
-        return msgspec.structs.asdict(row) if row else None
-
     def list_rows(self, crashed: dict[str, str], running: list[str]) -> list[PluginRow]:
         """Return the rows of `plugin ls`. `crashed` and `running` are by process name."""
         rows = []

@@ -14,7 +14,7 @@ from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.selection import field_types
 from ....errors import Refused
 from ...interfaces.cluster_file import Change
-from ...registry.client import read_all
+from ...registry.client import read_prefix
 from ...sections.plan import ClusterFile, Plan, Stored, changes_in
 from ...sections.service import revision_of
 from ..model.condition_definitions import CONDITIONS_PREFIX, DEFINITIONS_GUARD_KEY, RESPONSES_PREFIX
@@ -130,7 +130,7 @@ class ConditionSections:
         return {section: _to_written_form(stored.values) for section, stored in (await self._read_stored()).items()}
 
     async def _read_stored(self) -> dict[str, Stored]:
-        items = await read_all(self._bus, (CONDITIONS_PREFIX, RESPONSES_PREFIX))
+        items = await read_prefix(self._bus, (CONDITIONS_PREFIX, RESPONSES_PREFIX))
         return {"conditions": Stored(CONDITIONS_PREFIX, items), "responses": Stored(RESPONSES_PREFIX, items)}
 
 

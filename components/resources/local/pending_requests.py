@@ -15,9 +15,8 @@ from ....controllers.schema.selection import compile_selection
 from ....errors import CoveyError
 from ...interfaces.resources import DiscoveryOutcome
 from ..messages import DiscoverAll, LocalDeadline, ReadLocal, SelectLocal
-from ..model.rows import add_state, sort_rows
+from ..model.rows import DynamicValues, add_state, sort_rows
 from ..model.set_values import format_unapplied
-from ..peers import DynamicValues
 from ..settings import Settings
 from .supervision import ControllerSupervisor
 

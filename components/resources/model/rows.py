@@ -7,12 +7,28 @@ from typing import Any
 
 from msgspec import UNSET
 
+from ....bus.rpc.results import Maybe, Result
 from ....controllers.schema.key_notation import format_named_key, key_text, names_resource, value_text
-from ....controllers.schema.queries import Row
+from ....controllers.schema.queries import LastKnown, Row
 from ....errors import Ambiguous, ResourceNotFound
 from ...interfaces.registry import RegistryEntry
-from ..peers import DynamicValues
 from .node_names import NodeNames
+
+
+class DynamicValues(Result, frozen=True, kw_only=True):
+    """The dynamic attributes of a resource, and what else they add to its `Row`. `warning` concerns the whole class."""
+
+    unreadable: Maybe[bool] = UNSET
+    unreadable_since: Maybe[str] = UNSET
+    last_known: Maybe[dict[str, LastKnown]] = UNSET
+    unapplied: Maybe[dict[str, Any]] = UNSET
+    warning: Maybe[str] = UNSET
+    id: str
+    attributes: dict[str, Any]
+    age_s: float | None
+    reason: str
+    gone: Maybe[bool] = UNSET
+    since: Maybe[str] = UNSET
 
 
 def stored_rows(entries: Iterable[RegistryEntry], node: int | None = None, gone: bool = False) -> list[Row]:

@@ -26,8 +26,8 @@ from ..local.registry_cache import MAX_TRANSACTION_KEYS
 from ..messages import APPLIED_PREFIX, PREFIX, ListClasses, LocalDeadline, ReadLocal, SelectLocal
 from ..model.class_table import VersionTable
 from ..model.condition_definitions import CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX
-from ..model.rows import add_values, find_row, sort_rows, stored_rows
-from ..peers import DynamicValues, call_peer
+from ..model.rows import DynamicValues, add_values, find_row, sort_rows, stored_rows
+from ..peers import call_peer
 from ..settings import Settings
 from .class_variants import ClassVariants
 from .key_lookup import read_candidates

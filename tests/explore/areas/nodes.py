@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import covey
 import psutil
+from covey.components.interfaces.dcm import call_dcm
 from covey.components.readiness import find_obstacles
 
 from ..sites import NODES
@@ -64,18 +65,16 @@ class Nodes(Area):
     async def _find_unready(self) -> AsyncIterator[Unsettled]:
         for name, bus in self.world.buses.items():
             try:
-                status = await bus.call("dcm", "cluster_status")
+                status = await call_dcm(bus).cluster_status()
                 obstacles = await find_obstacles(bus, status) if name == NODES[0] else []
             except covey.CoveyError as error:
                 yield Unsettled(NODE_NOT_ONLINE, f"{name}: {error}")
                 continue
-            online = sorted(node["name"] for node in status["nodes"] if node["state"] == "online")
-            if online != list(NODES) or not status["registry"]["writable"]:
-                yield Unsettled(
-                    NODE_NOT_ONLINE, f"{name} is {status['node_state']} ({status['reason']}), sees {online}", 400
-                )
-            elif status["registry"].get("tolerates") != 1:
-                yield Unsettled("unsettled/servers", f"{name} sees {status['registry']['servers']}")
+            online = sorted(node.name for node in status.nodes if node.state == "online")
+            if online != list(NODES) or not status.registry.writable:
+                yield Unsettled(NODE_NOT_ONLINE, f"{name} is {status.node_state} ({status.reason}), sees {online}", 400)
+            elif status.registry.tolerates_now != 1:
+                yield Unsettled("unsettled/servers", f"{name} sees {status.registry.servers}")
             elif obstacles:
                 yield Unsettled("unsettled/not-ready", str(obstacles))
 
