@@ -113,18 +113,23 @@ def view_text(view_id: Sequence[int] | None, members: Iterable[str]) -> str:
 @command.subcommand("define", examples=["covey --state ./n1 cluster define lab"])
 @click.argument("name")
 @click.option("--if-absent", is_flag=True, help="Succeed without changes if this node is defined in a cluster NAME.")
-@ignored_wait_option
-def define(name: str, if_absent: bool) -> int:
+@wait_option
+def define(name: str, if_absent: bool, wait: bool | None) -> int:
     """Create a cluster with this node as its first node and registry server.
 
     Run this as a local administrator on a running node that is not in a cluster. Each cluster gets a new id, so reusing
-    a name creates a different cluster. Add nodes with `covey node define`.
+    a name creates a different cluster. Add nodes with `covey node define`, once this node is online.
     """
 
     async def request(session: Session) -> DefinedCluster:
+        dcm = session.dcm()
         if if_absent:
-            return await session.dcm().cluster_define(name=name, if_absent=True)
-        return await session.dcm().cluster_define(name=name)  # Earlier releases reject the other argument.
+            defined = await dcm.cluster_define(name=name, if_absent=True)
+        else:
+            defined = await dcm.cluster_define(name=name)  # Earlier releases reject the other argument.
+        if should_wait(wait) and defined.created is not False:
+            await _wait_for_own_state(session, "online")
+        return defined
 
     def render(data: DefinedCluster) -> list[Block]:
         pairs = [("name", data.name), ("id", data.id)]
@@ -218,17 +223,21 @@ def offline(wait: bool | None) -> int:
         async with session.allowing_for_stops(*await _node_numbers(session)):
             results = await session.dcm().cluster_offline()
             if should_wait(wait):
-                await poll_until(
-                    session,
-                    session.dcm().cluster_status,
-                    lambda status: f"this node is {status.node_state}",
-                    lambda status: status.node_state == "offline",
-                    "this node to be offline",
-                )
+                await _wait_for_own_state(session, "offline")
                 results[-1] = replace(results[-1], state="offline")
         return results
 
     return run_query(request, _render_node_results, timeout=60, code=_node_results_exit_code)
+
+
+async def _wait_for_own_state(session: Session, state: str) -> None:
+    await poll_until(
+        session,
+        session.dcm().cluster_status,
+        lambda status: f"this node is {status.node_state}",
+        lambda status: status.node_state == state,
+        f"this node to be {state}",
+    )
 
 
 def _render_node_results(data: list[NodeOutcome]) -> list[Block]:

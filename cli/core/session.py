@@ -59,8 +59,8 @@ IDENTITY_FAILURE_CODES = frozenset({WrongCluster.code, LocalDamaged.code, KeyCha
 IDENTITY_CHECK_TIMEOUT_SECONDS = 0.2
 """Timeout for fetching the identity check result while reporting an error."""
 
-Render = Callable[[Any], Iterable[Block]]
 T = TypeVar("T")
+Render = Callable[[T], Iterable[Block]]
 
 
 class Session:
@@ -271,11 +271,11 @@ def run_in_session(work: Callable[[Session], Awaitable[T]], *, timeout: float = 
 
 
 def run_query(
-    work: Callable[[Session], Awaitable[Any]],
-    render: Render,
+    work: Callable[[Session], Awaitable[T]],
+    render: Render[T],
     *,
     timeout: float = 10.0,
-    code: Callable[[Any], int] = lambda data: 0,
+    code: Callable[[T], int] = lambda data: 0,
 ) -> int:
     """Run `work`, print its result and return the exit code that `code` derives from it."""
     if (deferred := click.get_current_context().meta.get(DEFERRED_QUERIES_KEY)) is not None:
@@ -283,7 +283,7 @@ def run_query(
         return 0
     schema = command_schema()
 
-    async def request(session: Session) -> tuple[Any, Envelope]:
+    async def request(session: Session) -> tuple[T, Envelope]:
         return await work(session), session.envelope(schema)
 
     data, envelope = run_in_session(request, timeout=timeout)
@@ -291,7 +291,7 @@ def run_query(
     return code(data)
 
 
-def print_local_result(data: Any, render: Render, *, code: int = 0) -> int:
+def print_local_result(data: T, render: Render[T], *, code: int = 0) -> int:
     """Print a result that needs no daemon; the envelope's cluster and node are null."""
     print_result(Envelope(command_schema()), data, render(data), settings())
     return code

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
 from ...errors import ConnectionLost, CoveyError, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied, Timeout
 from .output import print_note
 from .session import TIMEOUT_HINT, Session
+
+T = TypeVar("T")
 
 POLL_INTERVAL_SECONDS = 0.2
 """Polling interval."""
@@ -24,12 +26,12 @@ MAX_DISCONNECTED_SECONDS = 10.0
 
 async def poll_until(
     session: Session,
-    fetch: Callable[[], Awaitable[Any]],
-    describe: Callable[[Any], str],
-    is_done: Callable[[Any], bool],
+    fetch: Callable[[], Awaitable[T]],
+    describe: Callable[[T], str],
+    is_done: Callable[[T], bool],
     goal: str,
     report: Callable[[str], None] | None = None,
-) -> Any:
+) -> T:
     """Poll `fetch` until `is_done` accepts its result, and return that result. Raises Timeout or NoDaemon.
 
     `describe` summarises a result. Each new summary goes to `report`, or to standard error if that is a terminal.

@@ -20,7 +20,8 @@ from ..world import Area, Unsettled, World
 NODE_NOT_ONLINE = "unsettled/node"
 
 SPARE_THREADS = 12
-SPARE_DESCRIPTORS = 150
+SPARE_DESCRIPTORS = 300
+"""Four nodes in one process open about 220 more once their traffic and probes use both networks."""
 """What a process may have gained, since thread pools and the links between nodes come and go."""
 
 _TRACEBACK = re.compile(r"Traceback \(most recent call last\):\n(?: .*\n)*(.*)")
