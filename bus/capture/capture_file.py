@@ -110,9 +110,8 @@ class Segments:
         """Whether the next segment should be opened."""
         return self._written > self._limits[0] or time.monotonic() - self._opened_at > self._limits[1]
 
-    def open(self, given: Mapping[int, TapState | Mapping[str, Any]]) -> None:
+    def open(self, states: Mapping[int, TapState]) -> None:
         """Start a segment with each node's `bus.tap_state`; raises OSError, and never overwrites a file."""
-        states = {node: msgspec.convert(state, TapState) for node, state in given.items()}
         number = len(self.paths) + 1
         path = self._path if number == 1 else self._path.with_stem(f"{self._path.stem}-{number}")
         # It is private, because it contains bodies.

@@ -10,7 +10,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ...bus.capture.capture_file import Segments
-from ...bus.capture.record import Record
+from ...bus.capture.record import Record, TapState
+from ...bus.messages import NodeInfo
 from ...bus.server.interface import BrokerMethods
 
 RECENT_SECONDS = 3600.0
@@ -35,8 +36,7 @@ async def read_headers(broker: BrokerMethods, node: int, limit: int) -> list[Rec
 def encode_recording(records: Mapping[int, list[Record]], names: Mapping[int, str]) -> bytes:
     """Return one recording of all nodes, in the order of their own clocks. Raises OSError."""
     states = {
-        node: {"node": {"number": node, "name": names[node]}, "nodes": names, "classes": [], "records": []}
-        for node in sorted(records)
+        node: TapState(NodeInfo(node, names[node]), dict(names), classes=[], records=[]) for node in sorted(records)
     }
     with tempfile.TemporaryDirectory() as directory:
         segments = Segments(Path(directory) / "traffic.pcapng")

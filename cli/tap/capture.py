@@ -125,7 +125,6 @@ class Capture:
     async def _fetch_context(self) -> None:
         await self._refresh_names()
         await self.view.fetch_context(self._call_all)
-        await self.view.prepare(lambda _: self._call_all(lambda broker: broker.status()))
 
     def _stop_on_signals(self) -> None:
         task = asyncio.current_task()

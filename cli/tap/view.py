@@ -121,9 +121,6 @@ class View:
         """Whether the line limit has been reached."""
         return self._max_lines is not None and self.lines >= self._max_lines
 
-    async def prepare(self, call_all: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
-        """Superseded by `fetch_context`, whose calls are typed. This `call_all` always returns the statuses."""
-
     async def fetch_context(self, call_all: CallAll) -> None:
         """Fetch what is needed to show messages. It is called before the first message and periodically."""
         if self.payloads is None or time.monotonic() < self._next_class_fetch or not self.payloads.needs_classes:

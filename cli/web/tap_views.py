@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ from ...errors import Malformed
 from ..core.options import Settings
 from ..core.output import Stream, to_json, truncate
 from ..tap.trace import TraceView
-from ..tap.view import View
+from ..tap.view import CallAll, View
 from .call_map import CallMap
 
 MAX_BATCH_MESSAGES = 200
@@ -70,11 +70,11 @@ class BatchView(View):
         self._seen = self._sent = self._dropped = 0
         self._next_status_fetch = 0.0
 
-    async def prepare(self, call_all: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
-        await super().prepare(call_all)
+    async def fetch_context(self, call_all: CallAll) -> None:
+        await super().fetch_context(call_all)
         if time.monotonic() >= self._next_status_fetch:
             self._next_status_fetch = time.monotonic() + STATUS_INTERVAL_SECONDS
-            for node, status in (await call_all("status")).items():
+            for node, status in (await call_all(lambda broker: broker.status())).items():
                 self._calls.processes.add_status(node, status)
 
     def take(self, record: Record) -> None:

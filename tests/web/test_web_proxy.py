@@ -14,6 +14,7 @@ import pytest
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
 from playwright.sync_api import Browser, expect
+from support.bus.samples import tap_state
 from support.waiting import block_until
 from support.web import TIMEOUT_SECONDS, Console, running_console
 
@@ -51,7 +52,7 @@ def proxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxy]:
         pytest.skip("nginx is not installed")
     directory = tmp_path_factory.mktemp("proxy")
     segments = Segments(directory / "one.pcapng")
-    segments.open({1: {"node": {"name": "n1"}, "nodes": {}, "classes": [], "records": []}})
+    segments.open({1: tap_state()})
     segments.write(Record(1.0, 1, "out", "event", "client-1@1", "", "app.private", 0, "", 1, b"\x01"))
     segments.close()
     (directory / "users").write_text("user:{PLAIN}password\n")

@@ -28,6 +28,7 @@ from covey.testing import run_covey
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from support.bus.samples import tap_state
 from support.nodes.output_schema import validator
 from support.web import running_console
 
@@ -100,7 +101,7 @@ def record(at: float = 1.0, kind: str = "request", **fields: Any) -> Record:
 @pytest.fixture
 def recording(tmp_path: Path) -> Path:
     segments = Segments(tmp_path / "one.pcapng")
-    segments.open({1: {"node": {"name": "n1"}, "nodes": {}, "classes": [], "records": []}})
+    segments.open({1: tap_state()})
     for number in range(MAX_BATCH_MESSAGES + 5):
         segments.write(record(id=number + 1, body=b"\x01"))
     segments.close()
