@@ -92,11 +92,12 @@ def schema_of(notation: Any) -> Schema:
     return schema
 
 
-def _notation_of_result(reference: str) -> Any:
-    """Return the notation for a result type, such as `health:NodeStatus`."""
+def _notation_of_result(reference: str) -> dict[str, Any]:
+    """Return the notation for a result type, such as `health:NodeStatus`. Its warnings go in the envelope."""
     module, name = reference.split(":")
     module = RESULT_MODULES.get(module, f"covey.components.interfaces.{module}")
-    return _notation_of(inspect.type_info(resolve_name(f"{module}:{name}")))
+    fields = _notation_of(inspect.type_info(resolve_name(f"{module}:{name}")))
+    return {key: notation for key, notation in fields.items() if key.strip("()") != "warnings"}
 
 
 def _notation_of(info: inspect.Type) -> Any:

@@ -14,92 +14,68 @@ error: {schema: text, error: &error {code: text, message: text, hint: text}}
 
 # The envelope's `data` field.
 answers:
-  node.ls: [&node {number: int, name: text, id: text, boot_id~: text,
-    state: online|offline|pending online|pending offline, addresses: [text], port: int, definition_id: text,
-    (version)~: text, (health): down|unknown}]
-  node.show: &node_show {<<: *node, (phase): text, (reason): text, (code): text, (waiting_for): [text]}
+  node.ls: [&node {...: health:NodeStatus, (version)~: text}]
+  node.show: &node_show {...: nodes:NodeDetails, (version)~: text}
   node.init: {file: text, key_file~: text, key~: text, adapters: [text], written: bool}
   node.install: {unit: text, written: bool}
   node.restart: {unit: text, node_state: text, services: [text]}
-  node.prepare: {token: text, id: text, expires: time, key: text, name: text, addresses: [text]}
-  node.prepare --ls: {tokens: [{id: text, state: text, made: time, expires: time}], refused: {<reason>: int}}
-  node.prepare --cancel: {cancelled: [text]}
-  node.define: &definition {number: int, name: text, id: text, definition_id: text, addresses: [text], port: int,
-    key: text, (created): bool}
+  node.prepare: nodes:PreparedNode
+  node.prepare --ls: nodes:TokenList
+  node.prepare --cancel: nodes:CancelledTokens
+  node.define: &definition {...: nodes:NodeDefinition, (created): bool}
   node.modify: *definition
-  node.undefine: {number: int, name: text, erased: bool}
+  node.undefine: nodes:UndefinedNode
   node.readmit: {name: text}
-  node.forget: {name: text, id: text, proved: bool}
-  node.online: &accepted {number: int, name: text, state: text, reason: text}
+  node.forget: nodes:ForgottenCluster
+  node.online: nodes:NodeState
   node.online --wait: *node_show
-  node.offline: *accepted
+  node.offline: nodes:NodeState
   node.offline --wait: *node_show
-  node.move: {from~: text, to~: text, ms: number, steps: [{step: text, ms: number, what: text}]}
+  node.move: nodes:MoveSummary
   node.verdict: {original~: text, local~: text, global~: text, scenario~: int, action: text, reason: text, code: text,
     fix~: text}
-  node.boot-log: [{step: int, component: text, event: text, at~: time, ms~: number, how: done|remote|waiting|failed,
-    waiting_for~: text}]
+  node.boot-log: [nodes:BootStep]
 
-  cluster.ls: [{name: text, id: text, current: bool, target: bool}]
-  cluster.status: &cluster {name~: text, id~: text, quorate: bool, node_state: text, reason: text, nodes: [*node],
-    (enrolling): bool, view: {id~: [int], members: [int]},
-    registry: {writable: bool, phase: &phase offline|stale|reads|writes, incarnation~: [int], revision~: int,
-      primary~: int, (closed_because)~: text, (tolerates): int, (size_bytes)~: int, (quota_bytes)~: int,
-      (tolerates_now)~: int, (primary_name)~: text,
-      (etcd): &etcd {endpoints: [text], endpoint: text, prefix: text, problem~: {message: text, hint: text,
-        kind: unreachable|credentials|no_space|rolled_back|missing|obsolete|unconfigured}},
-      servers: &servers [{number: int, state: primary|follower|learner|damaged|offline, voter: bool,
-        incarnation~: [int], lag~: int, (outdated): bool, (disk_full): text, (name): text}]},
+  cluster.ls: [nodes:ListedCluster]
+  cluster.status: &cluster {...: health:ClusterStatus, nodes: [*node],
     (services)~: [{name: text, state: text, node~: text, reason: text}],
     (alerts)~: [{condition: text, severity: text, node: text, key: {<name>: any}, since: time, stale: bool}],
     (failing_responses)~: [{response: text, condition: text, node: text, since: time, reason: text}],
     (failed_plugins): [{node: text, name: text, reason: text}], (unchecked): {<part>: text}}
   cluster.wait-for: *cluster
-  cluster.views: [{id: [int], members: [int], joined: [int], left: [int], at~: time, boot_ids: [text], hash: text,
-    (names): {<number>: text}}]
+  cluster.views: [liveness:PastView]
   cluster.define: {name: text, id: text, node: *definition, (created): bool}
-  cluster.apply: &applied {plan: bool, changed: bool, revision~: int, kept: {<section>: [text]},
-    (node_changes): [{section: text, name: text, nodes: [text], class: text, key: text,
-      action: define|set|skip|release|undefine|unknown, note: text}],
-    changes: &changes [{section: text, name: text, action: create|update|delete, before: any, after: any}]}
-  cluster.history: [{version: int, at: time, by: text, command: text, count: int,
-    changes: [{section: text, name: text, action: create|update|delete}]}]
-  cluster.drift: {clean: bool, nodes: int, corrected: [{node: int, node_name: text, name: text, at: time, message: text}],
-    differences: [{node: int, node_name: text, kind: text, name: text, state: differs|unknown, message: text, hint: text}]}
-  cluster.diff: {from: int, to~: int, changes: *changes}
-  cluster.rollback: {<<: *applied, version: int}
+  cluster.apply: cluster_file:Applied
+  cluster.history: [cluster_file:VersionSummary]
+  cluster.drift: cluster_file:Drift
+  cluster.diff: cluster_file:VersionDiff
+  cluster.rollback: cluster_file:RolledBack
   cluster.dump: {<section>: any}
   cluster.secret.new: &secret_file {file: text, secrets: int}
   cluster.secret.rotate: *secret_file
   cluster.secret.retire: *secret_file
-  cluster.modify: *named
-  cluster.undefine: {name: text, id: text, nodes: [{number: int, name: text, erased: bool, error~: *error}]}
-  cluster.online: &said [{number: int, name: text, state~: text, error~: *error}]
-  cluster.offline: *said
+  cluster.modify: nodes:ClusterDefinition
+  cluster.undefine: nodes:UndefinedCluster
+  cluster.online: [nodes:NodeOutcome]
+  cluster.offline: [nodes:NodeOutcome]
   cluster.balance: {moves: [{number: int, name: text, from: text, to: text, pool: text, reason: text,
     state: planned|done|failed|not tried, ms~: number, error~: *error}]}
 
-  registry.status: {phase: *phase, writable: bool, closed_because~: text, incarnation~: [int], epoch: int,
-    revision~: int, primary~: int, servers: *servers, tolerates: int, (history_start): int, (keys): int, (format): int,
-    (state_hash): text, damaged: &damage [{path: text, position~: int, reason: text}], repaired: *damage,
-    (direct): [{number: int, up: bool, silence~: number, by_brokers: int, messages_out: int, bytes_out: int,
-      messages_in: int, bytes_in: int, resent: int, lost: int, malformed: int, downs: int, reason: text}],
-    (direct_refused): {<reason>: int}, (engine): embedded|etcd, (etcd): *etcd, (size_bytes)~: int, (quota_bytes)~: int,
-    (tolerates_now)~: int, (primary_name)~: text}
+  registry.status: registry:RegistryStatus
   registry.quota: {size_bytes~: int, quota_bytes~: int}
-  registry.accept-rollback: {generation: int, revision: int}
-  registry.get: {key: text, value: any, revision: int, mod_revision: int, consistency: linear|stale, (lease): text}
+  registry.accept-rollback: registry:RollbackResult
+  registry.get: registry:GetResult
   registry.ls: [{key: text, value: any, mod_revision: int, (lease): text}]
-  registry.put: &written {revision: int, succeeded: bool, (lease): text}
+  registry.put: registry:WriteResult
   registry.locks: [{name: text, token: int, value: any, node: text, pid: int, lease: text, waiting: int}]
-  lease.grant: &lease {lease: text, ttl: number}
-  lease.renew: *lease
-  lease.revoke: {lease: text, revision: int}
-  lease.show: {<<: *lease, remaining: number, uid: int, node: int, keys: [text], (node_name): text}
-  lease.ls: [{<<: *lease, remaining: number, uid: int, node: int, key_count: int, (node_name): text}]
-  registry.delete: *written
-  registry.txn: *written
-  registry.define-server: &listed {servers: *servers}
+  lease.grant: registry:LeaseResult
+  lease.renew: registry:LeaseResult
+  lease.revoke: registry:RevokeResult
+  lease.show: registry:LeaseDetails
+  lease.ls: [registry:LeaseSummary]
+  registry.delete: registry:WriteResult
+  registry.txn: registry:WriteResult
+  registry.define-server: &listed {servers: [registry:ServerStatus]}
   registry.undefine-server: *listed
   registry.online: *listed
   registry.offline: *listed
@@ -110,12 +86,8 @@ answers:
     revision~: int}
   registry.backup: {file: text, bytes: int, cluster: *named, taken_at: time, revision: int, incarnation: [int],
     keys: int, consistency: text}
-  registry.backups: [{name: text, directory: text, every_seconds: number, keep: int, age_seconds~: number,
-    overdue: bool, copies: int, nodes: [{number: int, name: text, responded: bool, age_seconds~: number,
-      running_seconds: number, error: text, count: int, files: [&backup_file {file: text, schedule: text, node: text,
-        sequence: int, cluster_id: text, cluster_name: text, taken_at: time, incarnation: [int], revision: int,
-        keys: int, bytes: int}]}]}]
-  registry.backups DIRECTORY: {files: [*backup_file], unreadable: [text]}
+  registry.backups: [backups:ScheduleReport]
+  registry.backups DIRECTORY: backups:BackupDirectory
   registry.restore: {file: text, node_file: text, state: text, cluster: *named, taken_at: time, keys: int,
     before: [int], incarnation: [int], node: {number: int, name: text}, replaces~: text, others: [int],
     consistency: text, (etcd_prefix): text}
@@ -123,62 +95,50 @@ answers:
     incarnation: [int], node: {number: int, name: text}, replaces~: text, others: [int], etcd_prefix: text}
   registry.force: {cluster: *named, best: int, state: text, servers: [int], missing: [int], doubtful~: [int],
     unsure: int, (incarnation): [int], copies: [{number: int, state: text, path: text, aside: bool, sound: bool,
-      generation: int, incarnation~: [int], committed~: int, revision~: int, damaged: *damage}]}
+      generation: int, incarnation~: [int], committed~: int, revision~: int, damaged: [registry:FileDamage]}]}
 
   network.ls: [{name: text, id: text, subnets: [text], priorities: {<service>: int}}]
-  network.define: &network {name: text, id: text, priorities: {<service>: int}}
-  network.modify: *network
-  network.priority: *network
-  network.undefine: {name: text}
-  network.explain: {service: text, from: int, addresses: [{address: text, node: int, subnet: text, network: text,
-    priority~: int, hops: int, local: bool, (node_name): text}], rejected: [{address: text, reason: text}],
-    (from_name): text}
-  network.measure: [{from: text, to: text, address: text, hops~: int, known: int}]
+  network.define: networks:ChangedNetwork
+  network.modify: networks:ChangedNetwork
+  network.priority: networks:ChangedNetwork
+  network.undefine: networks:RemovedNetwork
+  network.explain: networks:AddressOrder
+  network.measure: [networks:Distance]
   network.traffic: [&traffic {network: text, service: text, messages_out: int, messages_in: int, bytes_out: int,
     bytes_in: int}]
-  subnet.ls: [{<<: &subnet {id: text, name: text, prefix: text, network: text, hops: {<subnet>: int}}, addresses: int,
-    defined: bool}]
-  subnet.define: *subnet
-  subnet.modify: *subnet
-  subnet.undefine: {subnet: text}
-  address.ls: [&address {id: text, address: text, mask: int, node: int, name: text, subnet: text, network: text}]
-  address.define: *address
-  address.modify: *address
-  address.undefine: {address: text}
+  subnet.ls: [networks:SubnetRow]
+  subnet.define: networks:ChangedSubnet
+  subnet.modify: networks:ChangedSubnet
+  subnet.undefine: networks:RemovedSubnet
+  address.ls: [networks:AddressRow]
+  address.define: networks:ChangedAddress
+  address.modify: networks:ChangedAddress
+  address.undefine: networks:RemovedAddress
 
-  liveness.status: {state: text, quorate: bool, frozen: bool, leading: bool, leader: {epoch: int, node~: int},
-    view~: {id: [int], hash: text, at~: time, members: [{number: int, name: text, boot_id: text, state: text}]},
-    since_s: number, waits_s: number, late_steps: int, suspects: [int], tasks_failed: [text],
-    networks: {<network>: int}, peers: [{number: int, state: text, silent_s: number}], probes: {<what>: int},
-    not_understood: {<node>: int}}
-  liveness.paths: [{network: text, from: text, to: text, from_node: int, to_node: int, state: ok|one-way|down|unknown,
-    arrives~: bool, rtt_ms~: number, (from_node_name): text, (to_node_name): text}]
+  liveness.status: liveness:LivenessStatus
+  liveness.paths: [liveness:PathStatus]
 
-  failover.ls: &services [&service {name: text,
-    state: running|failing|starting|stopping|waiting|stopped|paused|blocked|unknown,
-    node~: text, reason: text, paused: bool, failures: int, token~: int, nodes: [text],
-    resources: [{class: text, key: text}], lease_s: number, stop_timeout_s: number, (enabled): bool,
-    (pending_restart): [text], (paused_for)~: text}]
-  failover.define: [{<<: *service, change: created|updated|unchanged}]
-  failover.undefine: {name: text, stopped: bool}
-  failover.why: {<<: *service, explanation: [text]}
-  failover.move: *service
-  failover.stop: *service
-  failover.start: *service
-  failover.standby: *services
-  failover.unstandby: *services
-  failover.history: [{service: text, at: time, node: text, event: text, detail: text}]
-  failover.pause: *services
-  failover.resume: *services
-  failover.clear: *services
+  failover.ls: [failover:Service]
+  failover.define: [failover:DefinedService]
+  failover.undefine: failover:UndefinedService
+  failover.why: failover:ExplainedService
+  failover.move: failover:Service
+  failover.stop: failover:Service
+  failover.start: failover:Service
+  failover.standby: [failover:Service]
+  failover.unstandby: [failover:Service]
+  failover.history: [failover:ServiceEvent]
+  failover.pause: [failover:Service]
+  failover.resume: [failover:Service]
+  failover.clear: [failover:Service]
 
-  group.ls: [{name: text, view: int, members: int, sequence: int, phase: text}]
+  group.ls: [groups:GroupSummary]
   group.show: {name: text, view: int, sequence: int, state: any, phase: text, voted: [text], fast: [int],
     members: [&member {node: int, boot_id: text, member: text, joined: int, (node_name): text}]}
   group.state: {name: text, state: any}
-  group.broadcast: &told {group: text, view: int, sequence: int}
-  group.expel: *told
-  group.propose: *told
+  group.broadcast: groups:GroupPosition
+  group.expel: groups:GroupPosition
+  group.propose: groups:GroupPosition
   group.transcript: [{protocol: int, op: text, proposer: *member, target~: *member, body: any, phases: int,
     default: approve|reject, outcome: decided|rejected|withdrawn, votes: [{phase: int, node: int, member: text,
       vote: approve|reject|continue, why: text, how: text, (node_name): text}]}]
@@ -211,11 +171,11 @@ answers:
   resource.actions: [*action_run]
   resource.wait: *action_run
   resource.cancel: *action_run
-  resource.refresh: [{name: text, state: done|failed|late, reason: text}]
+  resource.refresh: [resources:DiscoveryOutcome]
 
-  condition.define: &defined {conditions: [text], responses: [text]}
+  condition.define: conditions:Defined
   condition.examples: text
-  condition.undefine: {name: text}
+  condition.undefine: conditions:Undefined
   condition.ls: [{<<: &condition {name: text, class: text, event: text, (select): text, (rearm): text, (for): number,
     (samples): [int], (severity): text, (responses): [text], (summary): text, (built_in): bool, evaluable: bool,
     problems: [{kind: definition|expression|old_release|no_class|orphaned|offline|unreadable|unknown, nodes: [int],
@@ -233,22 +193,20 @@ answers:
   condition.test: [{node: int, node_name: text, key: *values, holds~: bool, values: *values}]
   condition.test --recording: [{at: time, what: fired|rearmed|gone, node: int, node_name: text,
     key: *values, values: *values}]
-  response.define: *defined
-  response.undefine: {name: text}
-  response.ls: [&response {name: text, (command): [text], (event): text, (log): text, (on): text, (days): text,
-    (hours): text, (deadline): number, (summary): text, (webhook): *values, (repeat): number, (retry_for): number}]
-  response.show: {<<: *response, conditions: [text],
+  response.define: conditions:Defined
+  response.undefine: conditions:Undefined
+  response.ls: [conditions:ResponseDefinition]
+  response.show: {...: conditions:ResponseDefinition, conditions: [text],
     last: [{at: time, condition: text, what: *alert_state, node: int, node_name: text, key: *values, outcome: text}]}
-  response.test: {name: text, ended: text, (failed): bool}
+  response.test: conditions:ResponseTrial
 
-  plugin.ls: [&plugin {name: text, group: text, package: text, version: text, classes: [text], reason: text,
-    state: found|running|blocked|failed|shadowed|incompatible, (idle): bool}]
-  plugin.why: {<<: *plugin, story: [text]}
-  plugin.purge: {name: text, classes: [text], resources: int, alerts: int, skipped: [int], conditions: [text]}
-  plugin.restart: {<<: *plugin, new_code: bool}
-  plugin.log-level: {name: text, level: debug|info|warning|error|default}
-  plugin.block: *plugin
-  plugin.unblock: *plugin
+  plugin.ls: [plugins:PluginRow]
+  plugin.why: plugins:ExplainedPlugin
+  plugin.purge: resources:Purged
+  plugin.restart: {...: plugins:PluginRow, new_code: bool}
+  plugin.log-level: plugins:LogLevel
+  plugin.block: plugins:PluginRow
+  plugin.unblock: plugins:PluginRow
   plugin.unblock (uninstalled plugin): {name: text}
   plugin.new: {folder: text, created: [text], changed: [text], entry_point: text}
   plugin.check: &findings [{code: text, severity: error|warning, file: text, line: int, column: int, message: text,
@@ -280,8 +238,7 @@ answers:
   bus.services: [{<<: &served {requests: int, errors: int, unanswered: int, rate: number, error_rate: number,
       p50_ms~: number, p99_ms~: number}, service: text, builtin: bool, shared~: node|cluster, queued: int,
     nodes: [{<<: *served, node: int, name: text, queued: int, providers: [{client: text, pid~: int}]}]}]
-  components: {functions: &needs {<name>: [text]}, data: *needs, offered_by: {<function>: text}, order: [text],
-    text: text, dot: text, ready: [text], running: [text], waiting: *needs, crashed: {<process>: text}}
+  components: plugins:ComponentOverview
   call: any
   publish: {topic: text}
   ping: {service: text, node: int, rtt_ms: [number], route: [text], lost: {<broker>: {<what>: int}}, (node_name): text}
@@ -292,11 +249,8 @@ answers:
   tap.dissector: text
   metrics --once: [{name: text, type: text, help: text,
     samples: [{name: text, labels: {<label>: text}, value: number}]}]
-  reload: {file: text, applied: bool, changed: [{setting: text, at_once: bool, (enrolment_only): bool,
-    (services): [text]}],
-    (plugins): [{name: text, group: text, change: added|removed|updated, (services): [text]}],
-    (actions): [{controller: text, id: text, class: text, key: any, action: text, seconds: number}]}
-  doctor: [{code: text, severity: error|warning, node~: int, message: text, hint: text, (node_name): text}]
+  reload: plugins:Reload
+  doctor: [health:Finding]
   support-bundle: {file: text, bytes: int, files: [text], missing: [{file: text, reason: text}], not_searched_for: [text]}
   explain: [&meaning {code: text, exit_code: int, meaning: text}]
   explain CODE: {<<: *meaning, (errors): [text]}
