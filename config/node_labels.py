@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
 
 MAX_NUMBER_DIGITS = 10
 """The longest node number. An address may come from anybody, and `int` refuses very long ones."""
@@ -17,6 +18,28 @@ def node_in_address(address: str) -> int:
     """Return the node number in an address such as `registry@3`, or 0 if there is none."""
     node = address.partition("@")[2]
     return int(node) if node.isdecimal() and len(node) <= MAX_NUMBER_DIGITS else 0
+
+
+class NodeNames(dict[int, str]):
+    """The last known name of each node, for results and messages. The number stands in for a name that is not known."""
+
+    def __missing__(self, number: int) -> str:
+        return str(number)
+
+    @classmethod
+    def from_definitions(cls, definitions: Mapping[int, Mapping[str, Any]]) -> NodeNames:
+        """Return the names in node definitions that are keyed by number."""
+        return cls({number: node["name"] for number, node in definitions.items() if "name" in node})
+
+    def learn(self, definitions: Iterable[Mapping[str, Any]]) -> list[int]:
+        """Note the names in node definitions, and return the sorted numbers."""
+        names = {definition["number"]: definition["name"] for definition in definitions}
+        self.update((number, name or str(number)) for number, name in names.items())
+        return sorted(names)
+
+    def format(self, nodes: Collection[int]) -> str:
+        """Format nodes as `node n1` or `nodes n1, n2`."""
+        return f"node{'s' if len(nodes) > 1 else ''} {', '.join(self[node] for node in sorted(nodes))}"
 
 
 class NodeLabels:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 import pkgutil
 from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
 
 import covey
@@ -44,3 +46,26 @@ def test_each_interface_matches_its_handlers() -> None:
         except AssertionError as error:
             problems.append(str(error))
     assert not problems, "\n".join(sorted(problems))
+
+
+def calls_by_string(path: Path) -> Iterator[str]:
+    """Yield each call like `bus.call("dcm", "node_ls")`, whose method no type checker sees."""
+    for node in ast.walk(ast.parse(path.read_text())):
+        match node:
+            case ast.Call(func=ast.Attribute(attr="call"), args=[_, ast.Constant(value=str(verb)), *_]):
+                if verb not in {"describe", "ping"}:  # Every service has these.
+                    yield f"{path}:{node.lineno}: {verb}"
+
+
+def test_no_method_is_called_by_string() -> None:
+    root = Path(__file__).resolve().parent.parent
+    sources = [
+        path for package in ("bus", "cli", "components", "controllers") for path in (root / package).rglob("*.py")
+    ]
+    assert len(sources) > 100
+    assert not [call for path in sources for call in calls_by_string(path)]
+
+
+def test_a_call_by_string_is_detected(tmp_path: Path) -> None:
+    (tmp_path / "caller.py").write_text('bus.call("dcm", "node_ls")')
+    assert list(calls_by_string(tmp_path / "caller.py")) == [f"{tmp_path}/caller.py:1: node_ls"]

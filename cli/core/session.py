@@ -172,12 +172,14 @@ class Session:
 
     async def raise_identity_failure(self) -> None:
         """Raise the identity check failure that keeps this node out of its cluster, if there is one."""
+        from ...components.interfaces.dcm import call_dcm
+
         try:
-            verdict = await self.bus.call("dcm", "node_verdict", timeout=IDENTITY_CHECK_TIMEOUT_SECONDS)
+            verdict = await call_dcm(self.bus, timeout=IDENTITY_CHECK_TIMEOUT_SECONDS).node_verdict()
         except CoveyError:
             return
-        if verdict["code"] in IDENTITY_FAILURE_CODES:
-            raise from_wire(verdict["code"], verdict["reason"], verdict["fix"]) from None
+        if verdict.code in IDENTITY_FAILURE_CODES:
+            raise from_wire(verdict.code, verdict.reason, verdict.fix or "") from None
 
     def envelope(self, schema: str) -> Envelope:
         """Return the output envelope for this session."""

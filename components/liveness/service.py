@@ -27,10 +27,11 @@ from ...bus.rpc.interface import ping
 from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, verb
 from ...bus.transport.prefix_table import Prefixes
+from ...config.node_labels import NodeNames
 from ...errors import ConnectionLost, CoveyError, Denied, NotFound, Timeout
 from ..interfaces.liveness import LivenessStatus, PastView, PathObservation, PathStatus, ViewReached, call_liveness
 from ..interfaces.registry import call_registry
-from ..registry.client import NodeNames, SystemLog, fetch_leading, parse_leading, read_nodes
+from ..registry.client import SystemLog, fetch_leading, parse_leading, read_nodes
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from .machine import LivenessMachine
 from .messages import (
@@ -184,7 +185,7 @@ class LivenessService:
         rows = merge_reports(
             {number: report for number, report in zip(members, reports, strict=True) if report is not None}, probed
         )
-        names = NodeNames.from_local(self._context.local)
+        names = NodeNames.from_definitions(self._context.local.nodes)
         rows = [
             replace(row, from_node_name=names.get(row.from_node, UNSET), to_node_name=names.get(row.to_node, UNSET))
             for row in rows
@@ -203,7 +204,7 @@ class LivenessService:
             async with semaphore:
                 return await call_liveness(self._bus, node=number, timeout=PATH_REPORT_TIMEOUT_SECONDS).seen()
         except CoveyError as error:
-            name = NodeNames.from_local(self._context.local)[number]
+            name = NodeNames.from_definitions(self._context.local.nodes)[number]
             log.debug("cannot get the path report of node %s: %s", name, error)
             return None
 

@@ -6,10 +6,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-import msgspec
-
 from ...bus.rpc.client import Client
-from ...bus.rpc.component_context import Local
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import ConnectionLost, CoveyError, Overloaded, ServiceDied, Timeout, Unreachable
 from ..interfaces.registry import Consistency, Prefix, RegistryEntry, call_registry
@@ -33,18 +30,6 @@ READ_TIMEOUT_SECONDS = 30.0
 
 RETRY_DELAY_SECONDS = (0.2, 2.0)
 """Back-off in seconds between attempts to read the node list at startup."""
-
-
-class NodeNames(dict[int, str]):
-    """The nodes' names by number. Indexing with an unknown number gives that number as text."""
-
-    @classmethod
-    def from_local(cls, local: Local) -> NodeNames:
-        """Return the names in a node's local configuration."""
-        return cls({number: node["name"] for number, node in local.nodes.items() if "name" in node})
-
-    def __missing__(self, number: int) -> str:
-        return str(number)
 
 
 class SystemLog:

@@ -18,10 +18,10 @@ from ....bus.rpc.component_context import Local
 from ....bus.rpc.driver import Outbox, settle
 from ....bus.rpc.retry_delay import RetryDelay, jittered
 from ....bus.rpc.service import Request
+from ....config.node_labels import NodeNames
 from ....errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
 from ...interfaces.registry import EtcdStatus, Phase, RegistryStatus, RollbackResult, TransferResult
 from .. import messages
-from ..client import NodeNames
 from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
 from ..raft.states import STALE_HINT
 from ..requests import queries
@@ -382,7 +382,7 @@ class EtcdEngine:
 
     def configure(self, local: Local) -> None:
         """Learn the nodes' names. A change of the `registry` section needs a restart."""
-        self._names = NodeNames.from_local(local)
+        self._names = NodeNames.from_definitions(local.nodes)
 
     def handle_message(self, message: Message, rpc: Request) -> None:
         """Ignore a Raft message, which a former server of the embedded engine may send."""

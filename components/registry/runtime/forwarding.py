@@ -26,6 +26,7 @@ from ....bus.rpc.driver import Background, Driver, Outbox, settle
 from ....bus.rpc.retry_delay import jittered
 from ....bus.rpc.service import Request, current_cause
 from ....bus.rpc.wakeups import Signal
+from ....config.node_labels import NodeNames
 from ....errors import (
     BadArguments,
     Busy,
@@ -44,7 +45,6 @@ from ....errors import (
 )
 from ...interfaces.registry import RegistryStatus, RollbackResult, TransferResult, call_registry, failures_tolerated_now
 from .. import messages
-from ..client import NodeNames
 from ..messages import SERVICE, AnyMessage, FindPrimary, Leading, RegistryRequest
 from ..raft.peer_messages import DirectEndpoints, PeerMessage
 from ..requests import status

@@ -14,9 +14,9 @@ from typing import Any
 from ....bus.messages import CLIENT_TOPIC
 from ....bus.rpc.component_context import ComponentContext
 from ....config.atomic_files import sync_directory
+from ....config.node_labels import NodeNames
 from ....errors import CoveyError
 from ...interfaces.groups import call_groups
-from ..client import NodeNames
 from ..etcd.faults import Fault
 from ..storage.layout import registry_directory
 from .engine import Engine
@@ -109,7 +109,7 @@ class ReplicaLifecycle:
     async def _apply_local_configuration(self) -> None:
         local = self._context.local
         servers = local.registry_servers
-        self._router.names = NodeNames.from_local(local)
+        self._router.names = NodeNames.from_definitions(local.nodes)
         self._router.update_nodes(servers, sorted(set(local.nodes) - {*servers, local.node}), local.server_order)
         directory = registry_directory(Path(local.folder))
         if local.node in servers:

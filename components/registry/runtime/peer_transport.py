@@ -32,9 +32,9 @@ from ....bus.rpc.driver import Background, Outbox
 from ....bus.transport.compression import compress
 from ....bus.transport.keys import Keys, load_keys
 from ....bus.transport.trust import Refusal
+from ....config.node_labels import NodeNames
 from ....errors import CoveyError, KeyMismatch, Malformed, UsageError
 from ...interfaces.registry import DirectLink
-from ..client import NodeNames
 from ..messages import SERVICE
 from ..raft.peer_messages import DirectEndpoints, InstallSnapshot, PeerMessage
 
@@ -89,7 +89,7 @@ class PeerTransport:
 
     async def open(self, local: Local) -> None:
         """Start listening if there are other servers. On failure, log a warning and keep using the brokers."""
-        self.names = NodeNames.from_local(local)
+        self.names = NodeNames.from_definitions(local.nodes)
         self._is_lab = bool(local.settings.get("lab"))
         addresses = _own_addresses(local)
         if self._opening or not _other_servers(local) or "security" not in local.settings or not addresses:
@@ -123,7 +123,7 @@ class PeerTransport:
 
     def configure(self, local: Local) -> None:
         """Apply a change of nodes, keys or servers."""
-        self.names = NodeNames.from_local(local)
+        self.names = NodeNames.from_definitions(local.nodes)
         if self._direct is None:
             self._background.start(self.open(local), "links to the other registry servers")
             return

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ....bus.rpc.client import Client
+from ....config.node_labels import NodeNames
 from ....errors import CoveyError, Failed
 from ...features import require_feature
 from ...interfaces.dcm import call_dcm
 from ..model.condition_definitions import Webhook
-from ..model.node_names import NodeNames
 from ..peers import call_peer
 
 FEATURE = "webhooks"

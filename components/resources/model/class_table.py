@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
+from ....config.node_labels import NodeNames
 from ....controllers.schema.catalog import Versions
 from ...interfaces.resources import ClassSummary
-from .node_names import NodeNames
 
 
 class VersionTable:

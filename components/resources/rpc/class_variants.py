@@ -12,6 +12,7 @@ from msgspec import UNSET
 
 from ....bus.rpc.client import Client
 from ....config.expressions.predicate import Predicate
+from ....config.node_labels import NodeNames
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import Row
@@ -23,7 +24,6 @@ from ..local.validation import units_of
 from ..messages import DescribeClass
 from ..model.class_table import VersionTable
 from ..model.health_classes import HEALTH_CLASSES
-from ..model.node_names import NodeNames
 from ..settings import Settings
 from .orphans import representative_item
 

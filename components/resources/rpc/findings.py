@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from ....config.node_labels import NodeNames
 from ....controllers.schema.key_notation import key_text
 from ...interfaces.conditions import FailingResponse
 from ...interfaces.health import Finding
 from ..model.condition_definitions import BUILT_IN_CONDITIONS, EVERY_CLASS, Record
-from ..model.node_names import NodeNames
 from .condition_status import ConditionReport
 from .orphans import Orphan
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from msgspec import UNSET
 
 from ....bus.rpc.client import Client
+from ....config.node_labels import NodeNames
 from ....controllers.api.base import GROUP
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, NotFound, Refused
@@ -24,7 +25,6 @@ from ...interfaces.resources import Purged, call_resources
 from ...registry.client import NODES_PREFIX, read_prefix
 from ..messages import PREFIX
 from ..model.condition_definitions import CONDITIONS_PREFIX, RECORDS_PREFIX
-from ..model.node_names import NodeNames
 from ..settings import Settings
 
 Plugins = Sequence[PluginRow]

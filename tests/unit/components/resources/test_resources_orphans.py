@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 from covey.components.interfaces.plugins import PluginRow
-from covey.components.resources.model.node_names import NodeNames
 from covey.components.resources.rpc.orphans import Orphan, Orphans
 from covey.components.resources.settings import Settings
+from covey.config.node_labels import NodeNames
 from msgspec.structs import replace
 
 

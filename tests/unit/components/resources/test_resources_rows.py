@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from covey import errors
 from covey.components.interfaces.registry import RegistryEntry
-from covey.components.resources.model.node_names import NodeNames
 from covey.components.resources.model.rows import add_values, find_row, stored_rows
 from covey.components.resources.peers import DynamicValues
+from covey.config.node_labels import NodeNames
 from covey.controllers.schema.key_notation import key_text
 
 
