@@ -25,7 +25,7 @@ from upgrade.test_released_files import all_releases, contains, node, unpack
 
 __all__ = ["node"]  # a fixture
 
-INTERFACES = (
+CALLERS = (
     call_broker,
     call_dcm,
     call_registry,
@@ -103,7 +103,7 @@ def test_the_results_of_a_release_decode_whole(node: Node, release: Path) -> Non
         async with node.connect() as bus:
             return {
                 f"{interface.service}.{verb}": problem
-                for interface in INTERFACES
+                for interface in CALLERS
                 async for verb, problem in check_queries(bus, interface)
             }
 
