@@ -78,11 +78,9 @@ def _add_node_status(samples: Samples, status: ClusterStatus) -> None:
     states = Counter(node.state for node in status.nodes)
     if not status.quorate:  # Without a quorum the view cannot change, so it still lists failed nodes.
         states["unknown"] = states.pop("online", 0)
-    down = sum(node.health == "down" for node in status.nodes)
-    states["offline"] -= down
     for state in sorted({*states, "online", "offline", "unknown"}):
-        samples.add("covey_nodes", states[state], state, None)
-    samples.add("covey_nodes", down, "offline", "down")
+        samples.add("covey_nodes", states[state], state)
+    samples.add("covey_nodes_down", sum(node.health == "down" for node in status.nodes))
 
 
 class _Scrape:

@@ -38,12 +38,8 @@ NODE_METRICS = (
     _metric("online", "", "Whether this node is online."),
     _metric("quorate", "", "Whether this node is in contact with a quorum."),
     _metric("registry_writable", "", "Whether the registry accepts writes."),
-    _metric(
-        "nodes",
-        "state health",
-        "Defined nodes by state. `health` is `down` for the offline nodes that have failed. "
-        "Without a quorum, members are `unknown`.",
-    ),
+    _metric("nodes", "state", "Defined nodes, by state. Without a quorum, the last known members are unknown."),
+    _metric("nodes_down", "", "Offline nodes that have failed, as opposed to those that were stopped."),
     _metric("state_directory_available_bytes", "", "Free space on the file system of the state directory."),
     _metric("state_directory_capacity_bytes", "", "Size of the file system of the state directory."),
     _metric("plugin_state", "group plugin state", "1 for the current state of each plugin, and 0 for the others."),
@@ -113,12 +109,11 @@ class Samples:
     def __init__(self) -> None:
         self._lines: dict[Metric, list[str]] = {}
 
-    def add(self, name: str, value: Maybe[float | None], *label_values: str | None) -> None:
-        """Add a sample of a fixed metric, unless the value is unknown. A label whose value is None is omitted."""
+    def add(self, name: str, value: Maybe[float | None], *label_values: str) -> None:
+        """Add a sample of a fixed metric, unless the value is unknown."""
         if value is not None and value is not UNSET:
             metric = _FIXED_METRICS[name]
-            pairs = zip(metric.labels, label_values, strict=True)
-            labels = sorted((label, text) for label, text in pairs if text is not None)
+            labels = sorted(zip(metric.labels, label_values, strict=True))
             self.add_formatted(metric, ",".join(format_label(*label) for label in labels), value)
 
     def add_states(self, name: str, states: Iterable[str], current: str, *label_values: str) -> None:

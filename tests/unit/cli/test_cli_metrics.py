@@ -88,8 +88,8 @@ def test_once_prints_the_metrics_of_the_node(node: Any, covey: Any) -> None:
     samples = parse_samples(result.stdout)
     assert samples["covey_up",] == samples["covey_online",] == samples["covey_quorate",] == 1
     assert samples["covey_registry_writable",] == 0
-    assert [samples["covey_nodes", state] for state in ("online", "offline")] == [2, 0]
-    assert samples["covey_nodes", "down", "offline"] == 1
+    assert [samples["covey_nodes", state] for state in ("online", "offline")] == [2, 1]
+    assert samples["covey_nodes_down",] == 1
     assert samples["covey_requests_total", "app.get"] == 5 and samples["covey_request_seconds", "0.99", "app.get"] > 0
     assert samples["covey_bus_lost_total", "no_target"] == 3
     assert samples["covey_network_bytes_total", "bulk", "fast", "in"] == 40

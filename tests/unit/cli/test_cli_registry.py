@@ -313,7 +313,7 @@ def test_cluster_views_ls_and_define_print_their_responses(covey, bus) -> None:
 def test_cluster_define_waits_until_the_node_is_online(covey, bus, monkeypatch) -> None:
     monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 0.001)
     bus.responses["dcm", "cluster_define"] = {"name": "lab", "id": "x", "node": None}
-    states = [cluster_status("online") | {"node_state": state} for state in ("checking", "starting", "online")]
+    states = [cluster_status(node_state=state) for state in ("checking", "starting", "online")]
     bus.responses["dcm", "cluster_status"] = in_sequence(*states)
     assert covey("cluster", "define", "lab", "--wait").exit_code == 0
     assert [verb for _, verb, _ in bus.calls] == ["cluster_define", *["cluster_status"] * 3]

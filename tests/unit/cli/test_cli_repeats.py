@@ -118,7 +118,8 @@ def test_the_last_global_option_wins_at_any_level(line: str, covey: Any, bus: An
 
 
 def test_the_last_hop_count_for_a_subnet_wins(covey: Any, bus: Any) -> None:
-    bus.responses["dcm", "subnet_modify"] = {"name": "front", "prefix": "10.0.0.0/24", "network": "default", "hops": {}}
+    subnet = {"id": "1", "name": "front", "prefix": "10.0.0.0/24", "network": "default", "hops": {}}
+    bus.responses["dcm", "subnet_modify"] = subnet
     result = covey("subnet", "modify", "front", "--hops", "back=3", "--hops", "back=4")
     assert (result.exit_code, result.stderr) == (0, "warning: --hops back=4 overrides the earlier --hops back=3\n")
     assert bus.calls[-1][2]["hops"] == {"back": 4}

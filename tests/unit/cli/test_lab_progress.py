@@ -10,6 +10,7 @@ import pytest
 from covey.cli.lab import defining
 from covey.cli.lab.layout import Node
 from covey.cli.lab.progress import STALL_SECONDS, Progress
+from covey.components.interfaces.dcm import call_dcm
 from covey.errors import Refused, Timeout
 
 
@@ -63,6 +64,9 @@ async def test_a_define_that_timed_out_is_repeated_but_a_refused_one_is_not(monk
 
     class Member:
         remaining_seconds = 60.0
+
+        def dcm(self):
+            return call_dcm(self)
 
         async def call(self, _service: str, _verb: str, **arguments: Any) -> None:
             calls.append(arguments.get("if_absent", False))

@@ -63,9 +63,10 @@ async def test_a_silent_node_is_asked_again_while_it_is_in_the_view() -> None:
 
 async def test_only_nodes_that_failed_every_probe_are_tried_over_their_links() -> None:
     class Bus:
-        async def call(self, service: str, method: str, node: int, timeout: float) -> None:
+        async def call(self, service: str, method: str, node: int, timeout: float) -> dict[str, Any]:
             if node == 4:
                 raise Timeout("no response")
+            return {}
 
     bus: Any = Bus()
     probes = (ProbeResult(2, "a:1"), *(ProbeResult(node, f"b:{node}", "timeout") for node in (2, 3, 4)))

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from covey.components.dcm.rpc.logs import LogHandlers, read_log_lines
 from covey.components.dcm.storage.audit_log import AuditLog
@@ -33,10 +34,11 @@ def log(tmp_path: Path) -> AuditLog:
 
 def test_the_last_entries_come_oldest_first(log: AuditLog) -> None:
     result = query_audit(log, last=2)
-    assert [entry["what"] for entry in result["entries"]] == ["node_undefine", "local_refreshed"]
-    assert result["entries"][0]["with"] == {"number": 2}
-    assert "previous" not in result["entries"][0]
-    assert result["breaks"] == []
+    assert [entry.what for entry in result.entries] == ["node_undefine", "local_refreshed"]
+    first = msgspec.to_builtins(result.entries[0])
+    assert first["with"] == {"number": 2}
+    assert "previous" not in first
+    assert result.breaks == []
 
 
 @pytest.mark.parametrize(
@@ -49,7 +51,7 @@ def test_the_last_entries_come_oldest_first(log: AuditLog) -> None:
     ],
 )
 def test_a_filter_selects_the_matching_entries(log: AuditLog, select: str, expected: list[str]) -> None:
-    assert [entry["what"] for entry in query_audit(log, select=select)["entries"]] == expected
+    assert [entry.what for entry in query_audit(log, select=select).entries] == expected
 
 
 def test_bad_arguments_are_refused(log: AuditLog) -> None:
@@ -66,12 +68,12 @@ def test_a_changed_line_is_reported_and_an_invalid_one_is_skipped(log: AuditLog)
     lines[1] = json.dumps({**json.loads(lines[1]), "outcome": "done"})
     path.write_text("\n".join([*lines, "7", ""]))
     result = query_audit(log)
-    assert len(result["entries"]) == 3
-    assert [(entry["file"], entry["line"]) for entry in result["breaks"]] == [("audit.log", 3), ("audit.log", 4)]
+    assert len(result.entries) == 3
+    assert [(entry.file, entry.line) for entry in result.breaks] == [("audit.log", 3), ("audit.log", 4)]
 
 
 def test_a_node_that_wrote_nothing_has_an_empty_log(tmp_path: Path) -> None:
-    assert query_audit(AuditLog(tmp_path / "audit.log")) == {"entries": [], "breaks": []}
+    assert msgspec.to_builtins(query_audit(AuditLog(tmp_path / "audit.log"))) == {"entries": [], "breaks": []}
 
 
 def test_lines_are_selected_by_level_and_expression(tmp_path: Path) -> None:
@@ -80,10 +82,8 @@ def test_lines_are_selected_by_level_and_expression(tmp_path: Path) -> None:
     for level, message in ((logging.INFO, "up"), (logging.WARNING, "slow"), (logging.ERROR, "gone")):
         handler.handle(logging.LogRecord("covey", level, "", 0, message, (), None))
     handler.close()
-    assert [entry["message"] for entry in read_log_lines(file, level="warning")["lines"]] == ["slow", "gone"]
-    assert [entry["message"] for entry in read_log_lines(file, 'message =~ "*o*" && level != "error"')["lines"]] == [
-        "slow"
-    ]
+    assert [entry.message for entry in read_log_lines(file, level="warning").lines] == ["slow", "gone"]
+    assert [entry.message for entry in read_log_lines(file, 'message =~ "*o*" && level != "error"').lines] == ["slow"]
     for wrong in ({"level": "loud"}, {"last": 0}):
         with pytest.raises(BadArguments):
             read_log_lines(file, **wrong)  # type: ignore[arg-type]  # on purpose
