@@ -111,7 +111,9 @@ class Health(Result, frozen=True):
     number: int
     name: str
     report: NodeReport = msgspec.field(name="here")
-    state: str
+    state: Annotated[
+        str, one_of("new", "undefined", "offline", "checking", "starting", "configuring", "online", "leaving", "failed")
+    ]
     reason: str = ""
     operator: bool = False
     problem: str = ""

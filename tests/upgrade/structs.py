@@ -1,6 +1,6 @@
-"""Describe how structs are encoded. Run it with the interpreter of a release to record that release:
+"""Describe how structs are encoded. Run it in the checkout of a release to record that release:
 
-    .venv/release-60d644b/bin/python tests/upgrade/structs.py >tests/upgrade/fixtures/60d644b/structs.yaml
+    .venv/bin/python tests/upgrade/structs.py >tests/upgrade/fixtures/COMMIT/structs.yaml
 
 A struct is described by features, as in interface.py: its tag, its layout, and the encoded name or the position of each
 field with the field's type. Python names are not features, so a class, an attribute or a module can be renamed as
@@ -29,16 +29,17 @@ ENCODED = {
     "bus.server.json_gateway": "_Options",
     "bus.server.locator": "_Status",
     "bus.transport.trust": "Refusal",
-    "components.backups.messages": "Schedule ScheduleReport",
+    "components.backups.interface": "Schedule ScheduleReport",
+    "components.dcm.cluster_file.controller_settings": "NodeTrial",
+    "components.dcm.cluster_file.drift.comparison": "Difference Correction Report",
+    "components.dcm.cluster_file.history.versions": "Head",
     "components.dcm.definitions": "ClusterDefinition NodeDefinition ServerList NodeTable NetworkTable Clusters"
     " BlockList Replacement Replica",
-    "components.dcm.drift.comparison": "Difference Correction Report",
     "components.dcm.enrolment.local_state": "EnrolmentRecord",
     "components.dcm.enrolment.messages": "Hello Greeting Rejection Announcement Application Intent",
     "components.dcm.health.checks": "Finding Health",
-    "components.dcm.history.versions": "Head Summary",
     "components.dcm.identity.join_check": "Verdict",
-    "components.dcm.messages": "ProbeResult NodeReport Knock Admitted Prepare Prepared Commit Committed Abort Aborted"
+    "components.dcm.messages": "NodeReport Knock Admitted Prepare Prepared Commit Committed Abort Aborted"
     " Declined Resolve Resolved",
     "components.dcm.model.dependencies": "DependencyGraphs",
     "components.dcm.model.join_token": "Transcript",
@@ -46,16 +47,18 @@ ENCODED = {
     "components.dcm.network.relocation": "LocationResponse",
     "components.dcm.network.trial": "Report",
     "components.dcm.node.cluster_queries": "DefinitionStatus",
-    "components.dcm.rpc.controller_settings": "NodeTrial",
     "components.dcm.storage.boot_log": "Record",
     "components.dcm.support.node_report": "NodeReport",
     "components.failover.guard_files": "StartRecord",
+    "components.failover.interface": "Inspection",
     "components.failover.messages": "Definition State Member Event Command Report",
-    "components.failover.versions": "Inspection",
     "components.failover.worker_messages": "Perform Interrupt Result Heartbeat LogLine",
     "components.groups.client": "GroupMember",
     "components.groups.messages": "Entry Takeover Propose Outdated Announce Heartbeat Fetch FastSend FastRefused Fast"
     " RecoverFast RecoverFastResponse FetchResponse CallVote Votes",
+    "components.interfaces.cluster_file": "Origin VersionSummary",
+    "components.interfaces.health": "ProbeResult",
+    "components.liveness.departures": "Departure",
     "components.liveness.messages": "ViewDelta RejoinDelay ViewChanged Heartbeat HeartbeatAck ProbeKey Alert Reprobe"
     " Join JoinRefused JoinDelayed Configured Leave Removed ViewsAnnounced",
     "components.liveness.path_states": "PathObservation",
@@ -80,8 +83,7 @@ ENCODED = {
     "components.resources.messages": "RequestVersions ClassVersions ChangeRequest",
     "components.resources.model.condition_definitions": "Condition Response Record",
     "components.resources.rpc.condition_status": "Problem",
-    "components.sections.departures": "Departure",
-    "components.sections.plan": "ClusterFile Origin Plan",
+    "components.sections.plan": "ClusterFile Plan",
     "controllers.schema.classes": "ClassDescription",
 }
 """The structs that reach the wire, the disk or JSON output, by their names in the release that was recorded last.

@@ -7,12 +7,19 @@ import yaml
 from upgrade.interface import breaks, current
 from upgrade.releases import FIXTURES, RELEASES
 
+CORRECTED = {
+    "covey/registry.force/1.data.copies[].damaged[]: lost position integer",
+    "covey/registry.status/1.data.damaged[]: lost position integer",
+    "covey/registry.status/1.data.repaired[]: lost position integer",
+}
+"""Released schemas that were wrong about the output. The upgrade guide lists each."""
+
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_interface_of_a_release_is_kept(release: str) -> None:
     released = yaml.safe_load((FIXTURES / release / "interface.yaml").read_bytes())
     assert len(released) > 500
-    assert list(breaks(released, current())) == []
+    assert set(breaks(released, current())) - CORRECTED == set()
 
 
 def test_removals_and_new_requirements_are_breaks_but_additions_are_not() -> None:

@@ -20,6 +20,12 @@ PACKAGES = sorted({(release, package_of(name)) for release, structs in RELEASED.
 SHARED_PACKAGES = ("components.interfaces",)
 """Where a component's struct may have moved to."""
 
+MOVED = {"components.sections": ("components.liveness",)}
+"""The other packages that have structs of a released package."""
+
+NOW_STRUCTS = {"components.dcm.history.versions.Summary": {"changes dict", "changes str"}}
+"""Maps with fixed keys that have become structs. `test_released_files.py` opens stored ones."""
+
 
 def differences(released: Iterable[str], struct: type[msgspec.Struct]) -> list[str]:
     return list(breaks({struct.__name__: released}, {struct.__name__: features(struct)}))
@@ -29,8 +35,13 @@ def differences(released: Iterable[str], struct: type[msgspec.Struct]) -> list[s
 def test_each_released_struct_has_a_successor_with_the_same_encoding(release: str, package: str) -> None:
     """A successor stands for one released struct only, so a struct of the same shape cannot hide a change."""
     homes = (package, *SHARED_PACKAGES) if package.startswith("components.") else (package,)
+    homes += MOVED.get(package, ())
     unmatched = {struct: features(struct) for home in homes for struct in structs_in(home)}
-    released = {name: set(recorded) for name, recorded in RELEASED[release].items() if package_of(name) == package}
+    released = {
+        name: set(recorded) - NOW_STRUCTS.get(name, set())
+        for name, recorded in RELEASED[release].items()
+        if package_of(name) == package
+    }
     problems = {}
     for name, recorded in sorted(released.items(), key=lambda item: -len(item[1])):
 
