@@ -54,8 +54,9 @@ help:
 	@echo "make clean         remove $(VENV) and all build output"
 
 # Type checkers cannot follow this editable install, so plugin authors get the sources as a stub package (PEP 561).
+# An existing environment keeps its interpreter, because `venv` with another one would mix the two.
 $(INSTALLED): pyproject.toml
-	$(PYTHON) -m venv $(VENV)
+	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	@stubs="$$($(BIN)/python -I -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/covey-stubs" && mkdir -p "$$stubs" && \
 		for part in $(dir $(wildcard */__init__.py)) errors.py testing.py; do ln -sf "$(CURDIR)/$${part%/}" "$$stubs"; done && \

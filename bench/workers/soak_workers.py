@@ -133,7 +133,12 @@ async def status(options: dict[str, Any]) -> None:
     """Stand in for the DCM, whose status `covey top` requests first. It gets everything else from the broker."""
 
     def cluster_status() -> dict[str, Any]:
-        return {"node_state": "online", "quorate": True, "registry": {"phase": "writes"}, "nodes": []}
+        registry = {"phase": "writes", "writable": True, "servers": []} | dict.fromkeys(
+            ("incarnation", "revision", "primary")
+        )
+        view = {"id": None, "members": []}
+        state = {"node_state": "online", "reason": "", "quorate": True}
+        return {"name": None, "id": None, "nodes": [], "registry": registry, "view": view, **state}
 
     async with connect(options["state"]) as bus, bus.serve("dcm", {"cluster_status": cluster_status}):
         await wait_for_exit()

@@ -181,7 +181,7 @@ def test_the_doctor_recommends_a_forced_recovery_if_most_replicas_are_corrupt(cl
     for node in (one, three, client):
         node.wait("the state of each server", shows_damage, ask=("registry", "status"))
         hints = block_until(partial(hints_of, node), "the doctor to reach node 3")
-        assert len(hints) == 2 and all("`covey registry force` on node 3" in hint for hint in hints), hints
+        assert len(hints) == 2 and all("`covey registry force` on n3" in hint for hint in hints), hints
     assert three.stop() == 0
     forced = three.covey("registry", "force", "--yes")
     assert forced.code == 0 and "covey seems to be running on n1, n2," in forced.err, forced.err

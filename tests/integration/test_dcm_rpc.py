@@ -14,7 +14,7 @@ from covey.testing import Cluster, running_cluster
 
 ROLES = {
     "look": """
-        contributions features version settings_status readiness
+        contributions features node_assess version settings_status readiness
         stop_extensions
         address_ls called cluster_ls cluster_places cluster_status components definition_gone describe doctor
         enrol join_message local network_explain network_ls network_traffic node_boot_log node_ls node_moving node_show
