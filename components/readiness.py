@@ -85,7 +85,7 @@ async def find_obstacles(
     if not status.nodes:
         return [Obstacle(own_name, status.reason or "it is not in a cluster")]
     nodes = [node for node in status.nodes if numbers is None or node.number in numbers]
-    if absent := [Obstacle(node.name, node.state) for node in nodes if node.state != "online"]:
+    if absent := [Obstacle(node.name, node.health or node.state) for node in nodes if node.state != "online"]:
         return absent
     survey = _Survey(bus, nodes, timeout)
     obstacles: list[Obstacle] = []

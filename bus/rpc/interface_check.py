@@ -18,6 +18,8 @@ def check_interface(interface: Interface[Any], *classes: type) -> None:
 
     The types of the arguments and the result must be the same. The interface may omit methods and optional arguments.
     """
+    if not all(map(inspect.isclass, classes)):
+        raise TypeError("check_interface takes the classes that have the handlers, not instances or dicts")
     problems = []
     for name, declared in inspect.getmembers(interface.methods, inspect.iscoroutinefunction):
         candidates = (getattr(cls, each, None) for cls in classes for each in (name, name.removesuffix("_")))

@@ -418,15 +418,19 @@ def wait_for(predicate: Callable[[ClusterStatus], bool] | str) -> int:
     cluster's settings, its resources are stored, it knows the classes of all nodes, and it has probed every failover
     service. A node with a failed controller or component is not ready, unless that plugin is blocked or disabled.
 
-    Exits with code 7 after --timeout (default: 60s), and says what it was waiting for.
+    Exits with code 7 after --timeout (default: 60s), and says what it was waiting for. Only `ready` also waits
+    for the local daemon to start; it exits with code 9 if there still is none.
     """
     if isinstance(predicate, str):
-        return run_query(_wait_for_ready, render_status, timeout=60)
+        return run_query(_wait_for_ready, render_status, timeout=60, await_daemon=True)
 
     def describe(data: ClusterStatus) -> str:
         if not data.nodes and (reason := _enrolment_wait(data)):
             return f"this node is {reason}"
-        nodes = ", ".join(f"{node.name} {node.state}" for node in data.nodes) or "this node is not in a cluster"
+        nodes = (
+            ", ".join(f"{node.name} {node.health or node.state}" for node in data.nodes)
+            or "this node is not in a cluster"
+        )
         return f"{nodes}; registry {data.registry.phase}; {'' if data.quorate else 'not '}quorate"
 
     def request(session: Session) -> Any:

@@ -27,7 +27,7 @@ async def poll_until_ready(
 ) -> Readiness:
     """Return once all nodes are ready, or with `allow_failed`, once only failed plugins remain. Raises Timeout."""
     # Even with a short --timeout, a check must outlast a silent node in order to name it.
-    call_timeout = min(CALL_TIMEOUT_SECONDS, session.timeout / 3)
+    call_timeout = min(CALL_TIMEOUT_SECONDS, max(round(session.timeout / 3, 2), 0.01))
 
     async def fetch() -> Readiness:
         status = await session.dcm().cluster_status()

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack
 
 import click
@@ -59,6 +59,9 @@ IDENTITY_FAILURE_CODES = frozenset({WrongCluster.code, LocalDamaged.code, KeyCha
 IDENTITY_CHECK_TIMEOUT_SECONDS = 0.2
 """Timeout for fetching the identity check result while reporting an error."""
 
+RECONNECT_DELAY_SECONDS = 0.2
+"""The time between attempts to reach a daemon that is still starting."""
+
 T = TypeVar("T")
 Render = Callable[[T], Iterable[Block]]
 
@@ -74,7 +77,7 @@ class Session:
         self.warnings: list[str] = []
         self.timeout = timeout
         self._now = asyncio.get_running_loop().time
-        self._end = self._now() + timeout
+        self.end = self._now() + timeout
         self.timer: Timer | None = None
         """Enforces the timeout, unless the command is a stream."""
         self.timeout_message = f"no response within {timeout:g} s"
@@ -85,7 +88,7 @@ class Session:
     def remaining_seconds(self) -> float:
         """Seconds until the command's timeout."""
         end = self.timer.when() if self.timer is not None else None
-        return max((self._end if end is None else end) - self._now(), 0.0)
+        return max((self.end if end is None else end) - self._now(), 0.0)
 
     @asynccontextmanager
     async def allowing_for_stops(self, *nodes: int | None) -> AsyncIterator[None]:
@@ -201,10 +204,28 @@ DEFERRED_QUERIES_KEY = "covey.defer"
 
 
 @asynccontextmanager
-async def open_session(settings: Settings, timeout: float) -> AsyncIterator[Session]:
-    """Open a session on the `--state` node; raises NoDaemon, or WrongCluster if `--cluster` does not match."""
-    async with connect_to_node(settings.state_directory) as bus:
-        yield start_session(bus, settings, timeout)
+async def open_session(settings: Settings, timeout: float, *, await_daemon: bool = False) -> AsyncIterator[Session]:
+    """Open a session on the `--state` node; raises NoDaemon, or WrongCluster if `--cluster` does not match.
+
+    With `await_daemon`, connecting is retried until `timeout`, which also counts towards the session's.
+    """
+    import asyncio
+
+    now = asyncio.get_running_loop().time
+    end = now() + timeout
+    async with AsyncExitStack() as stack:
+        while True:
+            try:
+                bus = await stack.enter_async_context(connect_to_node(settings.state_directory))
+                break
+            except NoDaemon:
+                if not await_daemon or now() + RECONNECT_DELAY_SECONDS >= end:
+                    raise
+                await asyncio.sleep(RECONNECT_DELAY_SECONDS)
+        session = start_session(bus, settings, timeout)
+        if await_daemon:
+            session.end = end
+        yield session
 
 
 def start_session(bus: Client, settings: Settings, timeout: float) -> Session:
@@ -245,7 +266,9 @@ def _check_cluster(bus: Client, expected: str | None) -> None:
         )
 
 
-def run_in_session(work: Callable[[Session], Awaitable[T]], *, timeout: float = 10.0, endless: bool = False) -> T:
+def run_in_session(
+    work: Callable[[Session], Awaitable[T]], *, timeout: float = 10.0, endless: bool = False, await_daemon: bool = False
+) -> T:
     """Run a coroutine in a session. `timeout` is the default for --timeout; it is not enforced if `endless`."""
     with permanent_imports():
         import asyncio
@@ -257,7 +280,7 @@ def run_in_session(work: Callable[[Session], Awaitable[T]], *, timeout: float = 
     seconds = global_settings.timeout_or(timeout)
 
     async def run() -> T:
-        async with open_session(global_settings, seconds) as session:
+        async with open_session(global_settings, seconds, await_daemon=await_daemon) as session:
             if endless:
                 return await until_stdout_closes(work(session), global_settings)
             try:
@@ -278,6 +301,7 @@ def run_query(
     *,
     timeout: float = 10.0,
     code: Callable[[T], int] = lambda data: 0,
+    await_daemon: bool = False,
 ) -> int:
     """Run `work`, print its result and return the exit code that `code` derives from it."""
     if (deferred := click.get_current_context().meta.get(DEFERRED_QUERIES_KEY)) is not None:
@@ -288,7 +312,7 @@ def run_query(
     async def request(session: Session) -> tuple[T, Envelope]:
         return await work(session), session.envelope(schema)
 
-    data, envelope = run_in_session(request, timeout=timeout)
+    data, envelope = run_in_session(request, timeout=timeout, await_daemon=await_daemon)
     print_result(envelope, data, render(data), settings())
     return code(data)
 

@@ -23,8 +23,8 @@ command = CommandGroup(
     help="Run a test cluster on this host and inject faults into it.\n\n"
     "Each node has its own processes, files and loopback addresses on two networks. Node 1 has the state "
     "directory DIR/n1, the configuration DIR/n1.yaml and the log DIR/n1.log; connect to it with `covey "
-    "--state DIR/n1 …`. The arguments N, A and B are node numbers or names. Lab commands affect only "
-    "processes that the lab started.",
+    "--state DIR/n1 …`. The arguments N, A and B are node numbers, or the names of those directories. Lab commands "
+    "affect only processes that the lab started.",
 )
 
 IDENTITY_CHECK_TIMEOUT_SECONDS = 20.0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -385,18 +386,24 @@ def undefine(node: str, yes: bool) -> int:
 @click.option("--name", help="New node name.")
 @click.option("--address", "addresses", multiple=True, metavar="ADDRESS/PREFIX", help="New address. Repeatable.")
 @click.option("--port", type=click.IntRange(1, 65534), help="New cluster port.")
+@click.option("--force", is_flag=True, help="Rename the node even if that stops its services or outdates settings.")
 @ignored_wait_option
-def modify(node: str, name: str | None, addresses: tuple[str, ...], port: int | None) -> int:
+def modify(node: str, name: str | None, addresses: tuple[str, ...], port: int | None, force: bool) -> int:
     """Change a node's name, addresses or port in the cluster.
 
     A node listens where its own configuration file specifies, and records new addresses by itself when it joins. Use
     --address and --port if it cannot reach the cluster. --address replaces all of the node's addresses. Names and
     addresses must be unique. Online nodes are updated immediately, others when they next join.
+
+    Failover and the cluster file know a node by its name. A rename is therefore refused while the node runs a service,
+    is in standby, or is in a `nodes` list.
     """
 
     async def request(session: Session) -> NodeDefinition:
         number = await node_number(session, node)
-        return await session.dcm().node_modify(number=number, name=name, addresses=list(addresses) or None, port=port)
+        change = partial(session.dcm().node_modify, number=number, name=name, addresses=list(addresses) or None)
+        # An earlier release does not know `force`.
+        return await (change(port=port, force=True) if force else change(port=port))
 
     return run_query(request, _render_definition)
 

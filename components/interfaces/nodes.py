@@ -335,7 +335,13 @@ class NodeMethods(Protocol):
 
     # rpc/modify.py
     async def node_modify(
-        self, *, number: int, name: str | None = ..., addresses: list[str] | None = ..., port: int | None = ...
+        self,
+        *,
+        number: int,
+        name: str | None = ...,
+        addresses: list[str] | None = ...,
+        port: int | None = ...,
+        force: bool = ...,
     ) -> NodeDefinition: ...
     async def renew(self, *, endpoints: list[str]) -> None: ...
     async def cluster_modify(self, *, name: str) -> ClusterDefinition: ...

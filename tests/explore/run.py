@@ -121,6 +121,9 @@ class Exploration:
             print(f"{count:5} {kind}{'' if kind in KNOWN_FAULTS else '  (new)'}")
         for episode, violation in self.unknown.values():
             self._report_unknown(episode, violation, shorten_seconds)
+        print(
+            f"\nnew kinds of violation: {len(self.unknown) or 'none'}; tests/explore/known.py describes the known ones"
+        )
 
     def _report_unknown(self, episode: Episode, violation: Violation, shorten_seconds: float) -> None:
         def reproduces(steps: list[Step]) -> bool:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 from covey.bus.messages import Role
 from covey.cli.cluster import node_changes
@@ -16,6 +17,7 @@ from covey.components import features
 from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
 from covey.components.dcm.node.cluster_controllers import cached_controllers
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
+from covey.components.interfaces.cluster_file import Applied
 from covey.components.sections.plan import ClusterFile
 from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import CoveyError, InvalidFile, Refused
@@ -275,14 +277,15 @@ def test_a_declaration_comes_and_goes_with_the_controller_settings_that_introduc
         assert (status["count"], status["items"]) == (1, [])
 
     check_declared()
-    node_changes._require_known_resources(apply(node, "covey: 1\nresources: {}\n", prune=True, plan=True))
+    emptied = apply(node, "covey: 1\nresources: {}\n", prune=True, plan=True)
+    node_changes._require_known_resources(msgspec.convert(emptied, Applied))
     changed = "covey: 1\ncontrollers:\n" + INLINE.replace("Watts=40", "Watts=60") + "resources: {}\n"
     for planned in (
         apply(node, changed, prune=True, plan=True),
         node.call("dcm", "cluster_rollback", version=1, plan=True, timeout=60),
     ):
         with pytest.raises(Refused, match="cannot undefine resources/desk on n1: the settings of its controller"):
-            node_changes._require_known_resources(planned)
+            node_changes._require_known_resources(msgspec.convert(planned, Applied))
 
     node.call("dcm", "cluster_rollback", version=1, timeout=60)
     assert "resources" not in node.call("dcm", "cluster_dump")

@@ -21,7 +21,7 @@ from covey.components.registry.settings import MAX_OPERATIONS
 from covey.components.resources.declared import section
 from covey.controllers.api.base import Resource
 from covey.controllers.builtin.exec import Exec
-from covey.errors import Busy, InvalidFile, Unsupported
+from covey.errors import Busy, InvalidFile, Refused, Unsupported
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
 from support.waiting import wait_until
@@ -218,7 +218,9 @@ def test_a_join_corrects_what_changed_meanwhile(node: HostedNode, world: Any) ->
 
 def test_a_renamed_node_follows_the_declarations_for_its_new_name(node: HostedNode, world: Any) -> None:
     apply(node, account(entry={"nodes": ["n1"]}))
-    node.call("dcm", "node_modify", number=1, name="alpha")
+    with pytest.raises(Refused, match=r"n1 cannot be renamed safely: resources\.ann\.nodes lists it"):
+        node.call("dcm", "node_modify", number=1, name="alpha")
+    node.call("dcm", "node_modify", number=1, name="alpha", force=True)
     assert node_changes(apply(node, account("bob", entry={"nodes": ["alpha"]}))) == ["define bob alpha"]
     assert (world.calls, states(node)) == (["n1 define ann", "n1 define bob"], {"ann": "invalid"})
 

@@ -7,7 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 import psutil
+import pytest
 from covey.components.failover.messages import MEMBERS
+from covey.errors import Refused
 from covey.testing import Clock, HostedCluster, clock, cluster
 from support.failover.pumps import SERVICE, pumps, wait_for_state
 
@@ -60,3 +62,18 @@ def test_renaming_a_standby_neither_interrupts_the_service_nor_crashes_the_compo
     assert {report["key"].removeprefix(MEMBERS) for report in reports} == {owner, "spare"}
     assert pumps.journal == [f"Start {owner}"]
     assert not [record for record in caplog.records if record.exc_info]
+
+
+def test_a_rename_is_refused_while_failover_uses_the_name(pumps, cluster, clock) -> None:
+    node = cluster(2, controllers={"pumps": {}})[1]
+    node.call("dcm", "cluster_apply", text=SERVICE, timeout=60)
+    owner = wait_for_state(node, "running")
+    (other,) = {"n1", "n2"} - {owner}
+    node.call("failover", "standby", name=other, timeout=60)
+
+    for name, reason in ((owner, "it runs the service water"), (other, "it is in standby")):
+        with pytest.raises(Refused, match=f"{name} cannot be renamed safely: {reason}"):
+            node.call("dcm", "node_modify", number=int(name[1]), name="renamed")
+    assert node.call("dcm", "node_modify", number=int(owner[1]), name=owner)["name"] == owner
+    clock.advance("15s")
+    assert pumps.journal == [f"Start {owner}"]

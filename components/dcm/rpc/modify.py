@@ -12,7 +12,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
-from ....errors import AlreadyDefined, NotFound, UsageError
+from ....errors import AlreadyDefined, NotFound, Refused, UsageError
 from ...interfaces.dcm import call_dcm
 from ..definitions import ClusterDefinition, NodeDefinition, check_name, check_name_not_id
 from ..lifecycle.watcher import Watcher
@@ -21,6 +21,7 @@ from ..model.endpoints import join_endpoint
 from ..model.node_transactions import Transaction, modify
 from ..network.validation import parse_node_address
 from ..node.cluster_queries import GlobalConfig, read_global, read_value
+from ..node.name_uses import find_name_uses
 from ..settings import PEER_TIMEOUT_SECONDS
 from .context import RpcContext
 
@@ -48,10 +49,12 @@ class ModifyHandlers:
         name: str | None = None,
         addresses: list[str] | None = None,
         port: int | None = None,
+        force: bool = False,
     ) -> NodeDefinition:
         """Change a node's name, `addresses` (ADDRESS/PREFIX) or `port`, and return its definition.
 
         This tells other nodes where to connect. The node's own YAML sets where it listens.
+        Without `force`, a new name is refused while a service or a setting refers to the node by its current one.
         """
         arguments: dict[str, Any] = {"name": name, "addresses": addresses, "port": port}
         changes = {key: value for key, value in arguments.items() if value is not None}
@@ -65,11 +68,24 @@ class ModifyHandlers:
             if port is not None and not 0 < port < 65535:
                 raise UsageError(f"invalid node port {port}", "use 1 to 65534; the next port is the join port")
             self._rpc.require_online("change a definition")
+            if name is not None and not force:
+                await self._require_unused_name(number, name)
             node = await self._modify_node(number, changes)
             await self._watcher.catch_up()
             if not changes.keys().isdisjoint(("addresses", "port")):
                 await self._announce_new_address(number)
             return node
+
+    async def _require_unused_name(self, number: int, new_name: str) -> None:
+        node = self._local_node.require_replica().nodes.nodes.get(number)
+        if node is None or node.name == new_name:
+            return
+        if uses := await find_name_uses(self._local_node.bus, node.name):
+            raise Refused(
+                f"{node.name} cannot be renamed safely: {'; '.join(uses)}",
+                "move its services, end its standby and remove it from each `nodes` list until it is renamed; "
+                "--force renames it now, which stops its services and leaves those lists outdated",
+            )
 
     async def _announce_new_address(self, moved: int) -> None:
         """Have the nodes that this change may cut off from the registry fetch the configuration from this node.

@@ -83,12 +83,12 @@ class Procedures(Area):
 
     @step("membership", commands=["node modify"], node=NODES, seconds=(1, 30))
     async def rename_node(self, node: str, seconds: float) -> None:
-        """Rename a node, and then take that back. Its services may move, since definitions name their nodes."""
+        """Rename a node, and then take that back. Services may move, since definitions name their nodes."""
         if await self._prepare():
             with self.world.disturbed.during([node]):
-                if (await self.world.covey(f"node modify {node} --name renamed")).code == 0:
+                if (await self.world.covey(f"node modify {node} --name renamed --force")).code == 0:
                     await asyncio.sleep(seconds)
-                    await self._follow(f"node modify renamed --name {node}")
+                    await self._follow(f"node modify renamed --name {node} --force")
 
     @step("membership", commands=["cluster modify"], seconds=(1, 30))
     async def rename_cluster(self, seconds: float) -> None:

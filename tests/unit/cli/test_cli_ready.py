@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from covey.errors import Timeout
+from covey.bus.rpc import client
+from covey.errors import NoDaemon, Timeout
 from support.status import cluster_status, node_status, server_status
 
 SERVERS = [server_status(1, "primary")]
@@ -81,3 +83,19 @@ def test_a_timeout_during_a_check_reports_the_previous_check(covey, bus, monkeyp
     monkeypatch.setattr(bus, "call", respond_once)
     result = covey("cluster", "wait-for", "ready", "--timeout", "500ms", "-o", "json")
     assert json.loads(result.stdout)["error"]["message"].endswith("n1: it is not in a cluster")
+
+
+@pytest.mark.parametrize(("refusals", "timeout", "exit_code"), [(2, "60s", 0), (1000, "0.05s", 9)])
+def test_a_daemon_that_is_still_starting_is_awaited(covey, bus, monkeypatch, refusals, timeout, exit_code) -> None:
+    monkeypatch.setattr("covey.cli.core.session.RECONNECT_DELAY_SECONDS", 0.001)
+    bus.responses.update(READY)
+    errors = [NoDaemon("no daemon is listening")] * refusals
+
+    @asynccontextmanager
+    async def connect(state):
+        if errors:
+            raise errors.pop()
+        yield bus
+
+    monkeypatch.setattr(client, "connect", connect)
+    assert covey("cluster", "wait-for", "ready", "--timeout", timeout).exit_code == exit_code
