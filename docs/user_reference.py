@@ -10,7 +10,7 @@ import click
 import covey
 import yaml
 from code_reference import classes_in, installed_components, package_of
-from covey.cli.core.command_types import Command
+from covey.cli.core.command_types import Command, CommandGroup
 from covey.cli.core.options import GlobalOption
 from covey.cli.diagnostics import explain
 from covey.cli.lab.scenario import Scenario
@@ -79,7 +79,7 @@ def _command(command: click.Command, path: str, level: str) -> Iterator[str]:
         yield from _options(command, [option for option in command.params if not isinstance(option, GlobalOption)])
         yield from code("\n".join(command.examples))
     subcommands = (
-        command.commands if isinstance(command, click.Group) else getattr(command, "verbs", {})
+        command.all_commands() if isinstance(command, CommandGroup) else getattr(command, "verbs", {})
     )  # `tap` is a command with subcommands.
     for name in sorted(subcommands):
         yield from _command(subcommands[name], f"{path} {name}", "###")

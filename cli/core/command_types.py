@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import click
@@ -43,11 +43,14 @@ class Command(click.Command):
 
 
 class CommandGroup(click.Group):
-    """A group of subcommands."""
+    """A group of subcommands. `load_others` returns more of them, which are imported only when they are needed."""
 
-    def __init__(self, name: str, **attributes: Any) -> None:
+    def __init__(
+        self, name: str, load_others: Callable[[], Iterable[click.Command]] = tuple, **attributes: Any
+    ) -> None:
         super().__init__(name, no_args_is_help=True, **attributes)
         self.params.extend(global_options())
+        self._load_others = load_others
 
     def subcommand(self, name: str, *, examples: Iterable[str]) -> Callable[[Function], Command]:
         """Return a decorator that adds a function as a subcommand, with its docstring as help text."""
@@ -59,8 +62,17 @@ class CommandGroup(click.Group):
 
         return register
 
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return self.commands.get(cmd_name) or self.all_commands().get(cmd_name)
+
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return sorted(self.commands)
+        return sorted(self.all_commands())
+
+    def all_commands(self) -> Mapping[str, click.Command]:
+        """Return the subcommands by name, including those that had not been imported."""
+        for command in self._load_others():
+            self.add_command(command)
+        return self.commands
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):

@@ -17,9 +17,7 @@ from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
 from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import TRANSIENT_ERRORS
-from ..locks.lock import locks
-from . import bulk, recovery, servers
-from .backups import backups
+from . import servers
 from .quota import format_size, quota, usage_of
 from .servers import server_name, servers_table
 
@@ -38,14 +36,25 @@ if TYPE_CHECKING:
 LONG_POLL_SECONDS = 20.0
 """Long-poll duration of a watch request."""
 
+
+def _load_rare_commands() -> list[click.Command]:
+    """Import them only when needed, so that `covey registry get` starts sooner."""
+    from ..locks.lock import locks
+    from . import bulk, recovery
+    from .backups import backups
+
+    return [*bulk.COMMANDS, *recovery.COMMANDS, backups, locks]
+
+
 command = CommandGroup(
     "registry",
+    _load_rare_commands,
     help="Read, write and administer the registry, the cluster's replicated key-value store.\n\n"
     "The registry is transactional and holds small values. Users can write keys under /app/. Every write has "
     "a revision, from which a watch can resume without gaps. When a cluster starts, reads become available "
     "before writes.",
 )
-for subcommand in (*bulk.COMMANDS, *recovery.COMMANDS, *servers.COMMANDS, backups, locks, quota):
+for subcommand in (*servers.COMMANDS, quota):
     command.add_command(subcommand)
 
 

@@ -208,13 +208,14 @@ def build_response(
     if not selectable and not owner.has_listed(query.cls):
         return LocalSelection([], [owner.reason] if owner.reason else [], undiscovered=True)
     items = []
-    reasons = set()
+    reasons: set[str] = set()
     for path in selectable:
-        resource = owner.poller.resources[path].resource
-        values = _resource_values(now, owner, path, path in late)
-        reasons |= {values.reason, values.warning or ""}
-        attributes = {**resource.key, **resource.attributes, **values.attributes}
-        if predicate(attributes, owner.poller.resources[path].unreadable):
+        polled = owner.poller.resources[path]
+        resource = polled.resource
+        reasons.update(_reason_and_warning(owner, path, path in late))
+        attributes = {**resource.key, **resource.attributes, **polled.values}
+        if predicate(attributes, polled.unreadable):
+            values = _resource_values(now, owner, path, path in late)
             row = Row(resource.cls, resource.id, resource.key, node, attributes, values.age_s)
             add_state(row, values)
             items.append(row)
@@ -222,19 +223,29 @@ def build_response(
     return LocalSelection(sort_rows(items), sorted(reasons - {""})[:MAX_REASONS], partial=is_partial or UNSET)
 
 
+def _reason_and_warning(owner: ControllerSupervisor, path: str, late: bool) -> tuple[str, str]:
+    """Return what is wrong with a resource's values, and with the list of its class. Either may be empty."""
+    polled = owner.poller.resources[path]
+    resource = polled.resource
+    failure = owner.failure_of(resource)
+    reason = polled.reason or failure or (STALE_VALUES_REASON if late else "")
+    if unapplied := format_unapplied(resource.cls, resource.version, resource.unapplied):
+        reason = f"{reason}; {unapplied}" if reason else unapplied
+    partial = "" if failure else owner.undiscovered.get(resource.cls)
+    return reason, f"the list is partial: {partial}" if partial else ""
+
+
 def _resource_values(now: float, owner: ControllerSupervisor | None, path: str, late: bool) -> DynamicValues:
     assert owner is not None
     polled = owner.poller.resources[path]
     resource = polled.resource
-    reason = polled.reason or owner.failure_of(resource) or (STALE_VALUES_REASON if late else "")
-    partial = "" if owner.failure_of(resource) else owner.undiscovered.get(resource.cls)
-    unapplied = format_unapplied(resource.cls, resource.version, resource.unapplied)
+    reason, warning = _reason_and_warning(owner, path, late)
     fields = polled.unknown_fields(now)
-    fields["reason"] = "; ".join(filter(None, (reason, unapplied)))
+    fields["reason"] = reason
     return DynamicValues(
         **fields,
-        unapplied=dict(resource.unapplied) if unapplied else UNSET,
-        warning=f"the list is partial: {partial}" if partial else UNSET,
+        unapplied=dict(resource.unapplied) if resource.unapplied else UNSET,
+        warning=warning or UNSET,
         id=resource.id,
         attributes=polled.values,
         age_s=round(polled.age(now), 3),
