@@ -52,8 +52,8 @@ def calls_by_string(path: Path) -> Iterator[str]:
     """Yield each call like `bus.call("dcm", "node_ls")`, whose method no type checker sees."""
     for node in ast.walk(ast.parse(path.read_text())):
         match node:
-            case ast.Call(func=ast.Attribute(attr="call"), args=[_, ast.Constant(value=str(verb)), *_]):
-                if verb not in {"describe", "ping"}:  # Every service has these.
+            case ast.Call(func=ast.Attribute(attr="call" | "send"), args=[_, ast.Constant(value=str(verb)), *_]):
+                if verb not in {"describe", "ping", "message"}:  # These are the same for every service.
                     yield f"{path}:{node.lineno}: {verb}"
 
 

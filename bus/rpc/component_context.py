@@ -11,7 +11,7 @@ from msgspec import UNSET
 
 from ...errors import CoveyError
 from ..messages import SubnetRoute
-from .interface import Interface
+from .interface import Interface, OneWay
 from .results import Maybe, Result
 
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
@@ -104,10 +104,8 @@ class ComponentContext:
 
     async def step(self, number: int, event: str, how: str = "done", *, heard: bool = False) -> None:
         """Record a step in the boot log. With `heard`, wait until it is written."""
-        if heard:
-            await _call_dcm(self.bus).step(number=number, component=self.name, event=event, how=how)
-        else:
-            await self.bus.send("dcm", "step", number=number, component=self.name, event=event, how=how)
+        dcm = _call_dcm(self.bus if heard else OneWay(self.bus))
+        await dcm.step(number=number, component=self.name, event=event, how=how)
 
     async def need(self, function: str) -> None:
         """Wait until a function is ready on this node. The DCM reports the dependency meanwhile."""

@@ -33,6 +33,21 @@ class Caller(Protocol):
         """Call a method and return its result as plain data."""
 
 
+class _Sender(Protocol):
+    async def send(self, service: str, verb: str, /, *arguments: Any, **keywords: Any) -> None: ...
+
+
+class OneWay:
+    """A caller that sends one-way requests, as `Client.send` does. It suits methods that return None."""
+
+    def __init__(self, sender: _Sender) -> None:
+        self._sender = sender
+
+    async def call(self, service: str, verb: str, /, *arguments: Any, **keywords: Any) -> None:
+        """Send the request without waiting for a response."""
+        await self._sender.send(service, verb, *arguments, **keywords)
+
+
 class Interface(Generic[Methods]):
     """Makes typed calls to a service: `await Interface("shop", Shop)(bus, node="n2").order(item="tea")`.
 

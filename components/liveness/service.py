@@ -23,9 +23,10 @@ from ...bus.messages import CUT_TOPIC, PEER_TOPIC, Role, SubnetRoute
 from ...bus.rpc.client import Client
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
-from ...bus.rpc.interface import ping
+from ...bus.rpc.interface import OneWay, ping
 from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, verb
+from ...bus.server.interface import call_broker
 from ...bus.transport.prefix_table import Prefixes
 from ...config.node_labels import NodeNames
 from ...errors import ConnectionLost, CoveyError, Denied, NotFound, Timeout
@@ -296,7 +297,7 @@ class LivenessService:
         if self._settings.interval <= MAX_VOUCH_PROBE_INTERVAL_SECONDS:
             with suppress(CoveyError):
                 # The report outlasts several refreshes, so that one that is lost or late does not let it expire.
-                await self._bus.send("bus", "vouch", nodes=nodes, seconds=3 * VOUCH_REFRESH_SECONDS)
+                await call_broker(OneWay(self._bus)).vouch(nodes=nodes, seconds=3 * VOUCH_REFRESH_SECONDS)
 
     def _on_probe(self, number: int, message: Heartbeat | HeartbeatAck, queue_delay: float) -> None:
         self._driver.feed(Received(Address("liveness", number), message, waited=queue_delay))

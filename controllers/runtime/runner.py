@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from ...bus.rpc.component_context import ComponentContext, Local
+from ...bus.rpc.interface import OneWay
 from ...config.known_secrets import scrub
 from ...errors import CoveyError, PluginError
 from ...plugins import log_handlers
@@ -22,7 +23,7 @@ from ...plugins.manager import PluginManager
 from ...plugins.tracebacks import find_plugin_root, format_traceback_tail
 from ..api.base import GROUP, Controller, Node
 from ..schema.description import description_files, load_builtin_description
-from ..schema.queries import Progress
+from ..schema.queries import Progress, query_resources
 from . import limits, options
 from .binding import BoundController, add_described_classes, bind
 from .dependencies import Dependencies
@@ -159,7 +160,7 @@ async def load_service(
 
     async def send_progress(run: str, reports: list[Progress]) -> None:
         if bus is not None:
-            await bus.send("resources", "action_progress", run=run, reports=reports)
+            await query_resources(OneWay(bus)).action_progress(run=run, reports=reports)
 
     def load() -> BoundController | None:
         bound: list[BoundController] = []

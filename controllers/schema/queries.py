@@ -100,7 +100,7 @@ class Progress(Result, frozen=True):
 
 
 class ResourceQueries(Protocol):
-    """The handlers are in `components/resources/service.py`."""
+    """The handlers are in `components/resources/`: `service.py` and `rpc/action_rpc.py`."""
 
     async def class_(self, *, cls: str, here: bool = ..., of_node: int | None = ...) -> ClassDetails: ...
     async def ls(
@@ -109,6 +109,7 @@ class ResourceQueries(Protocol):
     async def show(self, *, cls: str, key: Key, of_node: int | None = ..., fresh: bool = ...) -> Row: ...
     async def select_local(self, *, cls: str, select: str, fresh: bool = ..., wait: float = ...) -> LocalSelection: ...
     async def controllers(self) -> list[ControllerSummary]: ...
+    async def action_progress(self, *, run: str, reports: list[Progress]) -> None: ...
 
 
 query_resources = Interface("resources", ResourceQueries)

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -29,6 +29,8 @@ from ....bus.peers.outbound import endpoint
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
 from ....bus.rpc.driver import Background, Outbox
+from ....bus.rpc.interface import OneWay
+from ....bus.server.interface import call_broker
 from ....bus.transport.compression import compress
 from ....bus.transport.keys import Keys, load_keys
 from ....bus.transport.trust import Refusal
@@ -252,13 +254,13 @@ class PeerTransport:
             if self._direct:
                 self._direct.traffic.cut(*self._partition)
 
-    def _mirror_to_tap(self, direction: str, header_frame: bytes, body: bytes | memoryview) -> None:
+    def _mirror_to_tap(self, direction: Literal["in", "out"], header_frame: bytes, body: bytes | memoryview) -> None:
         """Give this node's broker a copy for its taps."""
         self._background.start(self._send_tap_copy(direction, header_frame, bytes(body)), "a copy for the tap")
 
-    async def _send_tap_copy(self, direction: str, header: bytes, body: bytes) -> None:
+    async def _send_tap_copy(self, direction: Literal["in", "out"], header: bytes, body: bytes) -> None:
         with suppress(CoveyError):
-            await self._bus.send("bus", "tap_show", direction=direction, header=header, body=body)
+            await call_broker(OneWay(self._bus)).tap_show(direction=direction, header=header, body=body)
 
     def _on_link_changed(self, number: int, up: bool, reason: str) -> None:
         stats = self._stats[number]
@@ -280,7 +282,7 @@ class PeerTransport:
 
     async def _report_counters(self, increments: dict[str, int]) -> None:
         with suppress(CoveyError):  # The registry's status has the counts too.
-            await self._bus.send("bus", "count", grown=increments)
+            await call_broker(OneWay(self._bus)).count(grown=increments)
 
     async def _publish_refusal(self, body: dict[str, Any]) -> None:
         with suppress(CoveyError):  # The refusal is still counted.

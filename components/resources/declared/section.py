@@ -11,7 +11,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....bus.rpc.interface import Interface
+from ....bus.rpc.interface import Interface, OneWay
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, from_wire, resource_id
 from ....errors import BadAttribute, CoveyError, Refused
@@ -56,6 +56,7 @@ class _PeerMethods(Protocol):
     async def declared_preview(
         self, *, before: dict[str, Declaration], after: dict[str, Declaration]
     ) -> list[DeclaredChange]: ...
+    async def declared_start_over(self) -> None: ...
 
 
 _call_peer = Interface(SERVICE, _PeerMethods)
@@ -104,7 +105,7 @@ class DeclarationSection:
         """Make the nodes check the unchanged declarations too. They learn of the changes by watching the registry."""
         for node in self._variants.table.nodes:
             with suppress(CoveyError):
-                await self._bus.send(SERVICE, "declared_start_over", node=node)
+                await _call_peer(OneWay(self._bus), node=node).declared_start_over()
 
     async def dump(self) -> dict[str, dict[str, Any]]:
         """Leave an empty section out, so that a node of an older release can apply the dump."""

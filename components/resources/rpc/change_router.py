@@ -22,6 +22,7 @@ import msgspec
 from ....bus import models
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background
+from ....bus.rpc.interface import OneWay
 from ....bus.rpc.service import Request
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.queries import Row
@@ -29,7 +30,7 @@ from ....errors import CoveyError, NoVerb, Overloaded, ResourceManaged, Unsuppor
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import ActionOutcome, ActionRun
 from ..effects import EffectRunner
-from ..messages import SERVICE, ChangeRequest, ChangeState, Withdrawn
+from ..messages import ChangeRequest, ChangeState, Withdrawn
 from ..peers import PeerMethods, call_peer
 from .action_history import ActionHistory, Run
 from .caller_watch import wait_for_disconnect
@@ -173,7 +174,7 @@ class ChangeRouter:
             yield call_peer(self._bus, node=node, timeout=request.budget or DEFAULT_TIMEOUT_SECONDS), change
         except asyncio.CancelledError:  # The other node's timeout started later, so it has not expired yet.
             with suppress(CoveyError):
-                await self._bus.send(SERVICE, "withdraw_local", node=node, run=change.run)
+                await call_peer(OneWay(self._bus), node=node).withdraw_local(run=change.run)
             raise
 
     async def _check(self, change: ChangeRequest, node: int, caller: str, uid: int) -> None:
