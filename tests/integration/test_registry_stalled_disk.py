@@ -101,3 +101,19 @@ async def test_a_rolled_back_replica_requests_a_rebuild_only_after_its_marker_is
                 server._on_direct_message(2, heartbeat, "")
             assert sent == [peer_messages.RebuildRequest] and (replica_directory / DISTRUSTED_FILE).exists()
             await server.close()
+
+
+async def test_a_server_that_is_stopped_while_it_opens_its_replica_unlocks_the_files(folder: Path) -> None:
+    async with server_and_client(folder) as (server_node, _, _):
+        replica_directory = registry_directory(server_node.directory / CLUSTER)
+        with syncs_off_the_loop() as syncs:
+            syncs.running.clear()
+            opening = asyncio.ensure_future(EmbeddedEngine.open(server_node.bus, replica_directory, CLUSTER, 1))
+            assert await asyncio.to_thread(syncs.stalled.wait, 20)
+            opening.cancel()
+            syncs.running.set()
+            with pytest.raises(asyncio.CancelledError):
+                await opening
+        disk, _ = Disk.open(replica_directory, CLUSTER)
+        assert disk
+        disk.close()

@@ -11,7 +11,9 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from mmap import mmap
+from operator import itemgetter
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -31,13 +33,14 @@ from .. import messages
 from ..machine import RegistryMachine
 from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
 from ..raft.peer_messages import DirectEndpoints, RebuildRequest, server_address
-from ..raft.replay import recover
+from ..raft.replay import Recovered, recover
 from ..raft.states import STALE_HINT
 from ..settings import Settings
 from ..state import records, snapshot_codec
 from ..storage.durable_files import NoSpaceError
 from ..storage.wal_writer import Writer
 from ..storage.write_ahead_log import Disk
+from .disk_opening import open_in_thread
 from .peer_transport import PeerTransport
 
 log = logging.getLogger(__name__)
@@ -98,15 +101,12 @@ class EmbeddedEngine:
         `is_new` suppresses the error log for a server not yet seeded. `local` provides keys and peers for direct links.
         """
         settings = settings or Settings()
-        disk, loaded = await asyncio.to_thread(Disk.open, directory, cluster_id, settings)
-        recovered = await asyncio.to_thread(recover, loaded, settings, str(directory))
+        load = partial(_load_replica, directory, cluster_id, settings)
+        disk, generation, recovered = await open_in_thread(load, itemgetter(0))
         for damage in () if is_new else recovered.damaged:
             log.error("%s", damage.error().message)
         for damage in recovered.repaired:
             log.warning("%s: %s", damage.location, damage.reason)
-        if recovered.damaged and disk:
-            await asyncio.to_thread(disk.close)
-            disk = None
 
         def rebuild_disk(data: Sequence[bytes], generation: int) -> Disk:
             hard_state, snapshot, *entries = data
@@ -115,9 +115,13 @@ class EmbeddedEngine:
             )
 
         machine = RegistryMachine(node, recovered, settings, Random(secrets.randbits(128)))
-        engine = cls(bus, machine, disk, on_leading, rebuild_disk, loaded.identity.generation if loaded.identity else 0)
+        engine = cls(bus, machine, disk, on_leading, rebuild_disk, generation)
         if local is not None:
-            await engine._transport.open(local)
+            try:
+                await engine._transport.open(local)
+            except BaseException:
+                await engine.close()
+                raise
         return engine
 
     async def run(self) -> None:
@@ -278,7 +282,8 @@ class EmbeddedEngine:
                 writer, self._writer = self._writer, None
                 await writer.close()
             self._disk_generation = _generation_after(write.data, self._disk_generation)
-            self._disk = await asyncio.to_thread(self._rebuild_disk, write.data, self._disk_generation)
+            rebuild = partial(self._rebuild_disk, write.data, self._disk_generation)
+            self._disk = await open_in_thread(rebuild, lambda disk: disk)
         except NoSpaceError as no_space:
             self._writes_during_rebuild = None
             self._on_disk_full(str(no_space))
@@ -339,6 +344,21 @@ class EmbeddedEngine:
 
     def _on_files_trimmed(self) -> None:
         self._driver.feed(messages.SnapshotWritten(self._snapshot_index))
+
+
+def _load_replica(directory: Path, cluster_id: str, settings: Settings) -> tuple[Disk | None, int, Recovered]:
+    """Return a replica's open files unless it is damaged, its generation and its state. Blocks."""
+    disk, loaded = Disk.open(directory, cluster_id, settings)
+    try:
+        recovered = recover(loaded, settings, str(directory))
+    except BaseException:
+        if disk:
+            disk.abandon()
+        raise
+    if recovered.damaged and disk:
+        disk.close()
+        disk = None
+    return disk, loaded.identity.generation if loaded.identity else 0, recovered
 
 
 def _generation_after(data: Sequence[bytes], current: int) -> int:
