@@ -95,8 +95,10 @@ def test_the_results_of_a_release_decode_whole(node: Node, release: Path) -> Non
     node.python = f"{sys.prefix}/release-{release.name}/bin/python"
     node.start()
     node.wait_online()
-    node.wait("the resources", lambda listing: listing["items"], ask=("resources", "ls"), cls="Job")
-    if release.name in since(V0_2):
+    expected = {"dcm.cluster_status", "dcm.node_ls", "registry.status", "bus.status"}
+    if release.name in since(V0_2):  # The fixture of the first release has no resources.
+        expected |= {"resources.ls", "failover.ls"}
+        node.wait("the resources", lambda listing: listing["items"], ask=("resources", "ls"), cls="Job")
         node.wait("the services", lambda services: services, ask=("failover", "ls"))
 
     async def check_all() -> dict[str, str]:
@@ -108,5 +110,5 @@ def test_the_results_of_a_release_decode_whole(node: Node, release: Path) -> Non
             }
 
     problems = asyncio.run(check_all())
-    assert problems.keys() >= {"dcm.cluster_status", "dcm.node_ls", "registry.status", "resources.ls", "bus.status"}
+    assert problems.keys() >= expected
     assert not any(problems.values()), "\n".join(f"{name}: {text}" for name, text in problems.items() if text)
