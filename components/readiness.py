@@ -15,8 +15,8 @@ import msgspec
 from ..bus.rpc.client import Client
 from ..bus.rpc.retry_delay import RetryDelay
 from ..errors import CoveyError, NoVerb, Timeout
-from .failover.messages import MEMBERS, SERVICES, STATES, Definition, Member, State
-from .failover.placement import Situation
+from .failover.model.messages import MEMBERS, SERVICES, STATES, Definition, Member, State
+from .failover.model.placement import Situation
 from .interfaces.dcm import DcmMethods, call_dcm
 from .interfaces.health import ClusterStatus, NodeStatus
 from .interfaces.resources import ClassListing, ResourcesMethods, call_resources

@@ -116,7 +116,7 @@ async def _services(session: Session, status: ClusterStatus) -> list[ServiceSumm
     """List the failover services. The component has no process while none is defined, and is not started for this."""
     _require_quorum(status)
     from ...components.failover.interface import call_failover
-    from ...components.failover.messages import SERVICES
+    from ...components.failover.model.messages import SERVICES
 
     try:
         services = await call_failover(session).ls()

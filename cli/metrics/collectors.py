@@ -14,7 +14,7 @@ from msgspec import UNSET
 from ...components.backups import SCHEDULES_PREFIX
 from ...components.backups.interface import call_backups
 from ...components.failover.interface import STATES, call_failover
-from ...components.failover.messages import SERVICES
+from ...components.failover.model.messages import SERVICES
 from ...components.interfaces.health import ClusterStatus
 from ...components.interfaces.registry import failures_tolerated_now
 from ...errors import CoveyError, NoService

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from ...components.connection import Connection
 from ...components.failover.interface import call_failover
-from ...components.failover.messages import SERVICES
+from ...components.failover.model.messages import SERVICES
 from ...components.interfaces.dcm import call_dcm
 from ...components.interfaces.health import ClusterStatus
 from ...components.registry.locks.client import Lock

@@ -37,10 +37,10 @@ def covey_component() -> covey.Component:
     return covey.Component(
         name="failover",
         summary="Runs each service on one node, and moves it when that node fails.",
-        main="covey.components.failover.service:main",
+        main="covey.components.failover.component.service:main",
         offers={"failover": needs, "section.failover": needs, "doctor.failover": needs},
         data=("dcm", "registry", "resources"),
-        options="covey.components.failover.options:Options",
+        options="covey.components.failover.component.options:Options",
         stop_timeout=10.0,
         on_demand="/failover/",
         features=(FEATURE,),

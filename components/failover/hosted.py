@@ -12,12 +12,12 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-from .guard import Guard
-from .guard_files import GuardFiles
-from .guard_link import LINE_BYTES, SOCKET, injected_launchers
-from .messages import Order
-from .worker import Worker
-from .worker_link import WorkerLink
+from .component.guard_link import LINE_BYTES, SOCKET, injected_launchers
+from .guard.files import GuardFiles
+from .guard.server import Guard
+from .guard.worker_link import WorkerLink
+from .model.messages import Order
+from .worker.server import Worker
 
 EXIT_TIMEOUT_SECONDS = 60.0
 """How long the guards may take to stop their services at the end of a test."""

@@ -7,7 +7,7 @@ import msgspec
 from msgspec import UNSET
 
 from ...bus.rpc.results import Maybe, Result, Time, one_of
-from .messages import Definition, Digests, Hazard
+from .model.messages import Definition, Digests, Hazard
 
 STATES = ("running", "failing", "starting", "stopping", "waiting", "stopped", "paused", "blocked", "unknown")
 

@@ -12,7 +12,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from .worker_messages import KEEPER_NAME
+from .model.worker_messages import KEEPER_NAME
 
 PR_SET_CHILD_SUBREAPER = 36
 """From linux/prctl.h. Python has no wrapper for it."""
@@ -28,9 +28,9 @@ def main(descriptor: int) -> None:
     Path("/proc/self/comm").write_text(KEEPER_NAME)
     if not os.fork():
         Path("/proc/self/comm").write_text("covey-worker")
-        from . import worker  # After the fork, so that the keeper stays small.
+        from .worker import server  # After the fork, so that the keeper stays small.
 
-        worker.main(descriptor)
+        server.main(descriptor)
     os.close(descriptor)
     with suppress(ChildProcessError):
         while True:

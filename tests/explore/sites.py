@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 import psutil
 from covey.components.dcm.process.inline import run_node
 from covey.components.dcm.process.test_harness import SHIPPED
-from covey.components.failover.guard_link import has_guard
+from covey.components.failover.component.guard_link import has_guard
 from covey.components.failover.hosted import hosted_guards
 from covey.config.node import load_node
 from covey.testing import Clock, Cluster

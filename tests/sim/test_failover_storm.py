@@ -11,12 +11,13 @@ import os
 from random import Random
 
 import pytest
-from covey.components.failover import machine, stopping
-from covey.components.failover.machine import Decision, ServiceMachine
-from covey.components.failover.messages import Definition, Member, Mode, Order, ResourceRef, State
-from covey.components.failover.placement import Situation
-from covey.components.failover.runner import Runner
-from covey.components.failover.steps import Kill, Outcome, Step
+from covey.components.failover.component import machine
+from covey.components.failover.component.machine import Decision, ServiceMachine
+from covey.components.failover.guard import stopping
+from covey.components.failover.guard.runner import Runner
+from covey.components.failover.model.messages import Definition, Member, Mode, Order, ResourceRef, State
+from covey.components.failover.model.placement import Situation
+from covey.components.failover.model.steps import Kill, Outcome, Step
 from msgspec.structs import replace
 
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "12"))

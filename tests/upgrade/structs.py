@@ -49,10 +49,10 @@ ENCODED = {
     "components.dcm.node.cluster_queries": "DefinitionStatus",
     "components.dcm.storage.boot_log": "Record",
     "components.dcm.support.node_report": "NodeReport",
-    "components.failover.guard_files": "StartRecord",
+    "components.failover.guard.files": "StartRecord",
     "components.failover.interface": "Inspection",
-    "components.failover.messages": "Definition State Member Event Command Report",
-    "components.failover.worker_messages": "Perform Interrupt Result Heartbeat LogLine",
+    "components.failover.model.messages": "Definition State Member Event Command Report",
+    "components.failover.model.worker_messages": "Perform Interrupt Result Heartbeat LogLine",
     "components.groups.client": "GroupMember",
     "components.groups.messages": "Entry Takeover Propose Outdated Announce Heartbeat Fetch FastSend FastRefused Fast"
     " RecoverFast RecoverFastResponse FetchResponse CallVote Votes",

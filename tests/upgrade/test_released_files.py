@@ -18,8 +18,8 @@ import msgspec
 import pytest
 import yaml
 from covey.cli.node.systemd_unit import render_packaged_unit
-from covey.components.failover import messages as failover
-from covey.components.failover.guard_files import StartRecord
+from covey.components.failover.guard.files import StartRecord
+from covey.components.failover.model import messages as failover
 from covey.testing import Cluster, Node, run_covey, running_cluster
 from support.failover.flags import kill_guard, remove_cgroups
 from support.nodes.backup_package import KEY, put_backup

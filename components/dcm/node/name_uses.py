@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.client import Client
-from ...failover.messages import STANDBY, STATES, State
+from ...failover.model.messages import STANDBY, STATES, State
 from ...interfaces.dcm import call_dcm
 from ...registry.client import read_prefix
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from covey.components.failover.processes import kill_processes, service_cgroup
+from covey.components.failover.host.processes import kill_processes, service_cgroup
 from covey.testing import Cluster, HostedCluster, Node
 
 from support.waiting import block_until

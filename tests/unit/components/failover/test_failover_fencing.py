@@ -5,10 +5,10 @@ from __future__ import annotations
 from unittest.mock import AsyncMock
 
 import pytest
-from covey.components.failover import explain
-from covey.components.failover.machine import ServiceMachine
-from covey.components.failover.messages import Definition, Member, ResourceRef, State, Status
-from covey.components.failover.mirror import Mirror
+from covey.components.failover.component import explain
+from covey.components.failover.component.machine import ServiceMachine
+from covey.components.failover.component.mirror import Mirror
+from covey.components.failover.model.messages import Definition, Member, ResourceRef, State, Status
 from msgspec.structs import replace
 from support.status import cluster_status, node_status, registry_summary, server_status
 

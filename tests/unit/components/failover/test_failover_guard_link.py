@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from covey.components.failover import guard_link
+from covey.components.failover.component import guard_link
 
 SILENT = """
 import socket, sys

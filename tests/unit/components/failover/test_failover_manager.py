@@ -11,10 +11,10 @@ from unittest.mock import AsyncMock, Mock
 import covey
 import msgspec
 import pytest
-from covey.components.failover import manager
-from covey.components.failover.guard_link import GuardLink
-from covey.components.failover.messages import Definition, Member, ResourceRef, Status
-from covey.components.failover.mirror import Mirror
+from covey.components.failover.component import manager
+from covey.components.failover.component.guard_link import GuardLink
+from covey.components.failover.component.mirror import Mirror
+from covey.components.failover.model.messages import Definition, Member, ResourceRef, Status
 from covey.testing import Clock
 
 WEB = Definition((ResourceRef("A", "address"),))

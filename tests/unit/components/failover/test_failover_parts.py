@@ -14,12 +14,12 @@ from unittest.mock import Mock
 import covey
 import pytest
 from covey.components import failover
-from covey.components.failover import watchdog as watchdog_module
-from covey.components.failover.expressions import find_misspelling
-from covey.components.failover.messages import Definition, ResourceRef, State
-from covey.components.failover.mirror import Mirror
-from covey.components.failover.resources import interpret
-from covey.components.failover.watchdog import Watchdog, inspect_watchdog
+from covey.components.failover.component.expressions import find_misspelling
+from covey.components.failover.component.mirror import Mirror
+from covey.components.failover.host import watchdog as watchdog_module
+from covey.components.failover.host.watchdog import Watchdog, inspect_watchdog
+from covey.components.failover.model.messages import Definition, ResourceRef, State
+from covey.components.failover.model.resources import interpret
 
 INTERFACE_MODULES = ("interfaces.", "bus.rpc.results", "controllers.schema.queries")
 
@@ -27,12 +27,14 @@ INTERFACE_MODULES = ("interfaces.", "bus.rpc.results", "controllers.schema.queri
 def test_only_public_names_of_covey_are_used() -> None:
     """The interfaces only give types to RPC methods that any plugin may call."""
     public = set(covey.__all__)
-    for path in Path(failover.__file__).parent.rglob("*.py"):
+    package = Path(failover.__file__).parent
+    for path in package.rglob("*.py"):
+        depth = len(path.relative_to(package).parts)
         for node in ast.walk(ast.parse(path.read_text())):
             where = f"{path.name}:{getattr(node, 'lineno', 0)}"
             if isinstance(node, ast.ImportFrom):
                 module = node.module or ""
-                assert node.level < 2 or module.startswith(INTERFACE_MODULES), where
+                assert node.level <= depth or module.startswith(INTERFACE_MODULES), where
                 assert not module.startswith("covey"), where
             elif isinstance(node, ast.Import):
                 assert not [one for one in node.names if one.name.startswith("covey.")], where

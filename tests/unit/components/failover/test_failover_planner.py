@@ -10,11 +10,11 @@ from unittest.mock import AsyncMock, Mock
 import covey
 import msgspec
 import pytest
-from covey.components.failover import explain, planner
-from covey.components.failover.guard_link import GuardLink
-from covey.components.failover.manager import Manager
-from covey.components.failover.messages import Definition, Member, ResourceRef, Status
-from covey.components.failover.mirror import Mirror
+from covey.components.failover.component import explain, planner
+from covey.components.failover.component.guard_link import GuardLink
+from covey.components.failover.component.manager import Manager
+from covey.components.failover.component.mirror import Mirror
+from covey.components.failover.model.messages import Definition, Member, ResourceRef, Status
 from support.status import cluster_status
 
 WEB, DB = Definition((ResourceRef("Address", "a"),)), Definition((ResourceRef("Database", "a"),))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from covey.components.failover import explain
-from covey.components.failover.hazards import collect_hazards, inspect_host
-from covey.components.failover.messages import VERSION, Definition, Member, ResourceRef, SlowStart, State, Status
-from covey.components.failover.placement import Situation
-from covey.components.failover.settings import depends_on, digest_settings
+from covey.components.failover.component import explain
+from covey.components.failover.component.hazards import collect_hazards, inspect_host
+from covey.components.failover.model.messages import VERSION, Definition, Member, ResourceRef, SlowStart, State, Status
+from covey.components.failover.model.placement import Situation
+from covey.components.failover.model.settings import depends_on, digest_settings
 from covey.controllers.builtin.ocf.metadata import class_name
 from msgspec.structs import replace
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from covey.components.failover.messages import Definition, Order, ResourceRef
-from covey.components.failover.runner import Runner
-from covey.components.failover.steps import Cancel, Kill, Step
+from covey.components.failover.guard.runner import Runner
+from covey.components.failover.model.messages import Definition, Order, ResourceRef
+from covey.components.failover.model.steps import Cancel, Kill, Step
 from msgspec.structs import replace
 
 ADDRESS, SERVER, QUERY = ResourceRef("A", "address"), ResourceRef("B", "server"), ResourceRef("C", "query")

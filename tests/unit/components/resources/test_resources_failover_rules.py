@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.failover import messages as failover
-from covey.components.failover.definition import ServiceEntry
+from covey.components.failover.component.definition import ServiceEntry
+from covey.components.failover.model import messages as failover
 from covey.components.interfaces.registry import RegistryEntry
 from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.rpc.failover_rules import (

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 import covey
 from msgspec.structs import replace
 
-from ..interfaces.registry import call_registry
+from ...interfaces.registry import call_registry
+from ..model.messages import LOCKS, Order, Plan, State
 from .fence import fence
 from .guard_link import GuardLink
 from .history import History
 from .machine import Decision, ServiceMachine
-from .messages import LOCKS, Order, Plan, State
 from .mirror import RETRY, Mirror
 
 log = logging.getLogger(__name__)

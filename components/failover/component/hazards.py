@@ -12,12 +12,12 @@ from dataclasses import dataclass
 import covey
 import msgspec
 
-from ..interfaces.resources import call_resources
-from .messages import Definition, Digests, Hazard, ResourceRef, Status
-from .processes import cgroup_root, delegated_cgroup
-from .resources import is_address, is_delegated, is_unit, narrow_source, observe_unit, observed_hazards
-from .settings import digest_settings
-from .watchdog import inspect_watchdog
+from ...interfaces.resources import call_resources
+from ..host.processes import cgroup_root, delegated_cgroup
+from ..host.watchdog import inspect_watchdog
+from ..model.messages import Definition, Digests, Hazard, ResourceRef, Status
+from ..model.resources import is_address, is_delegated, is_unit, narrow_source, observe_unit, observed_hazards
+from ..model.settings import digest_settings
 
 SHOW_TIMEOUT_SECONDS = 3.0
 

@@ -17,14 +17,14 @@ from typing import Any
 import covey
 from msgspec.structs import replace
 
-from .guard_files import GuardFiles
-from .messages import Hazard, Order, Phase, Plan, ResourceRef, SlowStart, Status
-from .processes import cgroup_root
-from .resources import is_unit, observed_hazards
+from ..host.processes import cgroup_root
+from ..model.messages import Hazard, Order, Phase, Plan, ResourceRef, SlowStart, Status
+from ..model.resources import is_unit, observed_hazards
+from ..model.steps import Cancel, Effect, Kill, Step
+from ..model.worker_messages import Observation, Result
+from .files import GuardFiles
 from .runner import Runner
-from .steps import Cancel, Effect, Kill, Step
 from .worker_link import WorkerLink
-from .worker_messages import Observation, Result
 
 log = logging.getLogger("covey.failover.guard")
 

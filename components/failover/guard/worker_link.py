@@ -15,11 +15,11 @@ from pathlib import Path
 import msgspec
 import psutil
 
-from .guard_link import HUNG, LINE_BYTES
-from .messages import ResourceRef, Source
-from .processes import find_processes, kill_processes, service_cgroup
-from .steps import Step
-from .worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Perform, Result
+from ..component.guard_link import HUNG, LINE_BYTES
+from ..host.processes import find_processes, kill_processes, service_cgroup
+from ..model.messages import ResourceRef, Source
+from ..model.steps import Step
+from ..model.worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Perform, Result
 
 log = logging.getLogger("covey.failover.guard")
 
@@ -166,7 +166,7 @@ class WorkerLink:
 def _spawn(connection: socket.socket) -> None:
     """Start a keeper, which detaches itself. It must not write bytecode, since that disk may hang."""
     with connection:
-        words = [sys.executable, "-P", "-B", "-m", f"{__package__}.keeper", str(connection.fileno())]
+        words = [sys.executable, "-P", "-B", "-m", "covey.components.failover.keeper", str(connection.fileno())]
         null = subprocess.DEVNULL
         subprocess.run(
             words,

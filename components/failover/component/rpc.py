@@ -12,20 +12,20 @@ import covey
 import msgspec
 from msgspec.structs import asdict, replace
 
-from ..interfaces.dcm import call_dcm
-from ..interfaces.registry import call_registry
-from ..interfaces.resources import call_resources
+from ...interfaces.dcm import call_dcm
+from ...interfaces.registry import call_registry
+from ...interfaces.resources import call_resources
+from ..interface import Dependent, ExplainedService, Inspection, Service, ServiceEvent, UndefinedService, call_failover
+from ..model.messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, State, Status
+from ..model.placement import Situation
+from ..model.settings import depends_on
 from . import explain
 from .hazards import collect_hazards, inspect_host, inspect_settings, inspect_units
 from .history import append_event, new_event, read_history
-from .interface import Dependent, ExplainedService, Inspection, Service, ServiceEvent, UndefinedService, call_failover
-from .messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, State, Status
 from .mirror import Mirror
-from .placement import Situation
 from .requirements import suggest_requirement
 from .restart_pauses import RestartPauses, check_restartable, is_owner_ready
 from .section import FailoverSection
-from .settings import depends_on
 
 POLL = 0.05
 """Seconds between reads while a call waits for its effect."""

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from .messages import VERSION, Command, Order, Plan, Report, Status
+from ..model.messages import VERSION, Command, Order, Plan, Report, Status
 
 log = logging.getLogger(__name__)
 
@@ -178,7 +178,7 @@ class GuardLink:
 
     def _spawn(self) -> str:
         """Start a guard, which detaches itself. Return what went wrong, or ""."""
-        words = [sys.executable, "-P", "-m", f"{__package__}.guard", str(self._folder)]
+        words = [sys.executable, "-P", "-m", "covey.components.failover.guard", str(self._folder)]
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
             self._folder.chmod(0o700)

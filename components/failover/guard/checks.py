@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import covey
 
-from .messages import Definition, ResourceRef
-from .steps import Operation, Outcome, Step
+from ..model.messages import Definition, ResourceRef
+from ..model.steps import Operation, Outcome, Step
 
 TOLERANCE_SECONDS = 10.0
 """How long a check may be overdue before the service is shown as failing, and by default how long checks may fail."""

@@ -19,11 +19,11 @@ from pathlib import Path
 import covey
 import msgspec
 
-from .guard_files import GuardFiles
-from .guard_link import HEARTBEAT, LINE_BYTES, SOCKET
+from ..component.guard_link import HEARTBEAT, LINE_BYTES, SOCKET
+from ..host.watchdog import FEED, Watchdog
+from ..model.messages import VERSION, Command, Order, Report
+from .files import GuardFiles
 from .guarded_service import GuardedService
-from .messages import VERSION, Command, Order, Report
-from .watchdog import FEED, Watchdog
 from .worker_link import WorkerLink
 
 log = logging.getLogger("covey.failover.guard")
@@ -174,7 +174,3 @@ def main(directory: str) -> None:
             exit_code = 1
         files.close()
         os._exit(exit_code)  # A thread that waits for the disk or for a kill must not keep the lock.
-
-
-if __name__ == "__main__":
-    main(sys.argv[1])

@@ -9,12 +9,24 @@ from typing import Any, TypeVar
 import covey
 import msgspec
 
-from ..interfaces.dcm import call_dcm
-from ..interfaces.health import ClusterStatus, NodeStatus
-from ..interfaces.registry import Comparison, Operation, call_registry
-from . import FEATURE
-from .messages import LOCKS, MEMBERS, PREFIX, SERVICES, STANDBY, STATES, VERSION, Definition, Member, ResourceRef, State
-from .placement import Situation
+from ...interfaces.dcm import call_dcm
+from ...interfaces.health import ClusterStatus, NodeStatus
+from ...interfaces.registry import Comparison, Operation, call_registry
+from .. import FEATURE
+from ..model.messages import (
+    LOCKS,
+    MEMBERS,
+    PREFIX,
+    SERVICES,
+    STANDBY,
+    STATES,
+    VERSION,
+    Definition,
+    Member,
+    ResourceRef,
+    State,
+)
+from ..model.placement import Situation
 
 log = logging.getLogger(__name__)
 

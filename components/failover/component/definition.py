@@ -8,7 +8,7 @@ import covey
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field
 
-from .messages import Definition, ResourceRef
+from ..model.messages import Definition, ResourceRef
 
 MAX_SERVICES = 100
 MAX_RESOURCES = 32

@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 import psutil
 
-from .worker_messages import KEEPER_NAME
+from ..model.worker_messages import KEEPER_NAME
 
 EXIT_TIMEOUT_SECONDS = 30.0
 """How long killed processes may take to exit. One that is blocked in the kernel never does."""

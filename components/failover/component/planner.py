@@ -8,13 +8,13 @@ from contextlib import suppress
 
 import covey
 
-from ...controllers.schema.queries import ControllerSummary
-from ..interfaces.dcm import call_dcm
-from ..interfaces.resources import call_resources
+from ....controllers.schema.queries import ControllerSummary
+from ...interfaces.dcm import call_dcm
+from ...interfaces.resources import call_resources
+from ..model.messages import Definition, Plan, ResourceRef, Source, Wait
+from ..model.resources import narrow_source
 from .hazards import HostFacts, inspect_host
-from .messages import Definition, Plan, ResourceRef, Source, Wait
 from .mirror import Mirror
-from .resources import narrow_source
 
 CONTROLLERS_TIMEOUT_SECONDS = 30.0
 """How long to wait for controllers that are starting, before their classes count as missing."""

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import msgspec
 
+from ..model.messages import Definition, Order, Phase, ResourceRef, Status
+from ..model.steps import Effect, Kill, Operation, Outcome, Step
 from .checks import Check, Failures
-from .messages import Definition, Order, Phase, ResourceRef, Status
-from .steps import Effect, Kill, Operation, Outcome, Step
 from .stopping import RECOVERY_STOP_SECONDS, StopSequence
 
 STANDBY_PROBE_SECONDS = 30.0

@@ -7,8 +7,8 @@ from ipaddress import ip_address, ip_interface
 
 import covey
 
-from .messages import Definition, ResourceRef
-from .resources import is_address
+from ..model.messages import Definition, ResourceRef
+from ..model.resources import is_address
 
 LIST_TIMEOUT_SECONDS = 3.0
 

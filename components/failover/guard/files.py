@@ -15,7 +15,7 @@ from urllib.parse import quote
 import covey
 import msgspec
 
-from .messages import Plan, ResourceRef
+from ..model.messages import Plan, ResourceRef
 
 log = logging.getLogger("covey.failover.guard")
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import covey
 
-from .messages import ResourceRef
-from .resources import RUNNING, STOPPED, is_agent, is_unit, state_attribute
+from ..model.messages import ResourceRef
+from ..model.resources import RUNNING, STOPPED, is_agent, is_unit, state_attribute
 
 UNIT_VALUES = {
     "ActiveState": (

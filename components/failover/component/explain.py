@@ -8,11 +8,11 @@ from datetime import UTC, datetime
 
 import covey
 
-from ..interfaces.health import Severity
-from .interface import Service, ServiceResource
-from .messages import VERSION, Hazard, SlowStart, Status, Wait
-from .placement import ACTIVITY, Situation
-from .settings import compare_settings
+from ...interfaces.health import Severity
+from ..interface import Service, ServiceResource
+from ..model.messages import VERSION, Hazard, SlowStart, Status, Wait
+from ..model.placement import ACTIVITY, Situation
+from ..model.settings import compare_settings
 
 WITNESS_HINT = (
     "use three registry servers: a small third host will do as a witness (`covey node define`, then "

@@ -11,7 +11,7 @@ from contextlib import suppress
 import covey
 import msgspec
 
-from .messages import HISTORY, SERVICES, Event, Status
+from ..model.messages import HISTORY, SERVICES, Event, Status
 from .mirror import RETRY
 
 log = logging.getLogger(__name__)

@@ -9,18 +9,18 @@ from typing import Any
 import covey
 import msgspec
 
-from ..interfaces.registry import call_registry
-from ..interfaces.resources import call_resources
+from ...interfaces.registry import call_registry
+from ...interfaces.resources import call_resources
+from ..interface import Inspection
+from ..model.messages import HISTORY, SERVICES, STATES, Definition, Hazard, ResourceRef
+from ..model.resources import is_unit, state_attribute
+from ..model.settings import compare_settings
 from .definition import MAX_SERVICES, ServiceEntry, fits, shortest_lease, stored, written
 from .explain import OLD_RELEASE, majority_hint, new_terms_hint, old_terms
 from .expressions import find_misspelling
 from .inspection import inspect_nodes
-from .interface import Inspection
-from .messages import HISTORY, SERVICES, STATES, Definition, Hazard, ResourceRef
 from .mirror import Mirror
 from .requirements import suggest_requirement
-from .resources import is_unit, state_attribute
-from .settings import compare_settings
 
 Path = Sequence[str | int]
 

@@ -15,11 +15,11 @@ from pathlib import Path
 import covey
 import msgspec
 
-from .guard_link import LINE_BYTES
-from .processes import enter_cgroup
-from .resources import interpret, is_unit, observe_unit
-from .settings import digest_settings
-from .worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Observation, Perform, Result
+from ..component.guard_link import LINE_BYTES
+from ..host.processes import enter_cgroup
+from ..model.resources import interpret, is_unit, observe_unit
+from ..model.settings import digest_settings
+from ..model.worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Observation, Perform, Result
 
 log = logging.getLogger("covey.failover.worker")
 

@@ -17,8 +17,8 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from .messages import VERSION, Member, Mode, State, Status
-from .placement import Situation
+from ..model.messages import VERSION, Member, Mode, State, Status
+from ..model.placement import Situation
 
 Action = Literal["wait", "acquire", "adopt", "fence", "write", "release", "finish"]
 """*adopt* resumes a lease of this node's previous process. *finish* means that nothing is left to do here."""

@@ -10,7 +10,7 @@ from functools import partial
 
 import covey
 
-from .messages import Definition
+from ..model.messages import Definition
 
 
 async def fence(definition: Definition, service: str, node: str) -> None:

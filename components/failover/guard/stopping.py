@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from .messages import Definition, Order, ResourceRef
-from .steps import Cancel, Effect, Kill, Outcome, Step
+from ..model.messages import Definition, Order, ResourceRef
+from ..model.steps import Cancel, Effect, Kill, Outcome, Step
 
 VERIFY_INTERVAL_SECONDS = 0.2
 """The time between probes of a resource that is still active after its stop action has succeeded."""

@@ -13,11 +13,11 @@ from contextlib import asynccontextmanager, suppress
 
 import covey
 
+from ..model.messages import VERSION
+from ..model.placement import Situation
 from . import explain
 from .history import append_event, new_event
-from .messages import VERSION
 from .mirror import RETRY, Mirror
-from .placement import Situation
 
 log = logging.getLogger(__name__)
 

@@ -12,11 +12,11 @@ import covey
 import msgspec
 from msgspec.structs import replace
 
+from ..model.messages import MEMBERS, VERSION, VERSIONS, Member, Status
 from .agent import Agent, Shared
 from .guard_link import GuardLink
 from .hazards import HostFacts, collect_hazards
 from .history import History, describe_change
-from .messages import MEMBERS, VERSION, VERSIONS, Member, Status
 from .mirror import RETRY, Mirror
 from .planner import Planner
 

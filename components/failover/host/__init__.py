@@ -1,0 +1,1 @@
+"""The processes, control groups and watchdog of this host."""

@@ -1,0 +1,1 @@
+"""Values, messages and rules that the component, the guard and the workers share."""
