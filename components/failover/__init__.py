@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import covey
 
-FEATURE = "failover.2"
-"""Version 2 of the registry values, whose fields an older node would drop or ignore."""
+FEATURES = {2: "failover.2", 3: "failover.3"}
+"""The feature for each version of the registry values, whose fields an older node would drop or ignore."""
 
 FINDINGS = {
     "doctor.failover_blocked": "A failover service could not be stopped, so no node starts it. Stop its resources on "
@@ -43,7 +43,7 @@ def covey_component() -> covey.Component:
         options="covey.components.failover.component.options:Options",
         stop_timeout=10.0,
         on_demand="/failover/",
-        features=(FEATURE,),
+        features=tuple(FEATURES.values()),
         findings=FINDINGS,
         in_use=("/failover/services/", "/failover/state/"),
         public_settings=(

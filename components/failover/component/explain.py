@@ -10,7 +10,7 @@ import covey
 
 from ...interfaces.health import Severity
 from ..interface import Service, ServiceResource
-from ..model.messages import VERSION, Hazard, SlowStart, Status, Wait
+from ..model.messages import Hazard, SlowStart, Status, Wait
 from ..model.placement import ACTIVITY, Situation
 from ..model.settings import compare_settings
 
@@ -315,7 +315,7 @@ def _warnings(situation: Situation, owner: str) -> Iterator[covey.Finding]:
     for node, member in sorted(situation.members.items()):
         status, candidate = situation.status(node), not definition.nodes or node in definition.nodes
         hazards = [*(status.hazards if status else ())]
-        hazards += [OLD_RELEASE] if member.version < VERSION and not definition.fence else []
+        hazards += [OLD_RELEASE] if member.version == 1 and not definition.fence else []
         for hazard in hazards:
             if hazard.kind != "takeover" and (
                 hazard.kind != "unprotected" or (candidate and status and not status.missing)

@@ -34,12 +34,12 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 class ServiceMachine:
-    """The decisions of the node `me`."""
+    """The decisions of the node `me`, with one method for each situation."""
 
     def __init__(self, me: str) -> None:
         self.guard_version = VERSION
         self._me = me
-        self._yielding: int | None = None  # the token under which a hand-over began; it is never called off
+        self._handover_token: int | None = None  # A hand-over is never called off under the token that began it.
         self._mode: Mode | None = None
         self._healthy_since: float | None = None
 
@@ -51,45 +51,161 @@ class ServiceMachine:
         `status` is the guard's, or None until it has acknowledged the last order. `token` is that of the lock, if this
         node holds it. `retiring` means that the service was undefined or that the node is leaving.
         """
-        if status is not None:  # the registry's copy of this node's report lags behind
+        if status is not None:  # The registry's copy of this node's report lags behind.
             own = Member({situation.name: status}, leaving=retiring)
             situation = dataclasses.replace(situation, members=situation.members | {self._me: own})
-            healthy = status.phase == "running" and not status.failing and bool(situation.state.fenced)
-            self._healthy_since = (self._healthy_since or now) if healthy else None
+            self._track_health(now, situation.state, status)
         decision = self._decide(now, situation, status, token, retiring)
         self._mode = decision.mode or self._mode
         return decision
 
+    def _track_health(self, now: float, state: State, status: Status) -> None:
+        """Note since when the service has run without a failing check, after a node was fenced for a failed stop."""
+        is_healthy = status.phase == "running" and not status.failing
+        if not (is_healthy and state.fenced):
+            self._healthy_since = None
+        elif self._healthy_since is None:
+            self._healthy_since = now
+
     def _decide(
         self, now: float, situation: Situation, status: Status | None, token: int | None, retiring: bool
     ) -> Decision:
-        state, me = situation.state, self._me
-        mine = state.active and state.owner == me
-        let_go: Action = "release" if token is not None else "finish" if retiring else "wait"
-        if me in state.blocked or (state.paused and (state.unguarded or not mine)):
-            return Decision("leave", let_go if status is not None else "wait")
-        if status is not None and (status.phase, status.epoch) == ("blocked", state.epoch):
-            escalate = situation.defined and not state.stopped
-            return Decision(None, "write", state.blocking(me, status.problem, situation.definition.resources, escalate))
-        if token is None and situation.holder == me:
+        state = situation.state
+        if self._is_unmanaged(state):
+            return self._leave_alone(status, token, retiring)
+        if status is not None and status.phase == "blocked" and status.epoch == state.epoch:
+            return self._record_failed_stop(situation, status)
+        if token is not None:
+            return self._with_lock(now, situation, status, token, retiring)
+        if situation.holder == self._me:
             return Decision(None, "adopt")
-        if token is None:
-            return self._without_lock(situation, status, retiring)
-        claimed = mine and state.token == token
-        if state.paused and claimed and self._yielding != token:
-            return Decision(None, "write", replace(state, unguarded=True))
-        if retiring or self._yielding == token or (claimed and self._must_yield(situation, status)):
-            self._yielding = token
-            if not self._stopped(status):
-                return Decision("stop")
-            if not mine:
-                return Decision("stop", "release")
-            return Decision("stop", "write", replace(state.ended(), fenced=""))
-        if claimed and not state.unguarded:
-            return self._running(now, situation)
-        return self._claiming(situation, status, token)
+        return self._without_lock(situation, status, retiring)
 
-    def _running(self, now: float, situation: Situation) -> Decision:
+    # --- paused or blocked ------------------------------------------------------------------------------------
+
+    def _is_unmanaged(self, state: State) -> bool:
+        """Whether the guard must leave the service alone. The owner first records that a pause has reached it."""
+        if self._me in state.blocked:
+            return True
+        return state.paused and (state.unguarded or not self._is_owner(state))
+
+    def _leave_alone(self, status: Status | None, token: int | None, retiring: bool) -> Decision:
+        if status is None:
+            return Decision("leave")
+        if token is not None:
+            return Decision("leave", "release")
+        return Decision("leave", "finish" if retiring else "wait")
+
+    def _record_failed_stop(self, situation: Situation, status: Status) -> Decision:
+        state = situation.state
+        escalate = situation.defined and not state.stopped
+        blocked = state.blocking(self._me, status.problem, situation.definition.resources, escalate)
+        return Decision(None, "write", blocked)
+
+    # --- without the lock -------------------------------------------------------------------------------------
+
+    def _without_lock(self, situation: Situation, status: Status | None, retiring: bool) -> Decision:
+        if status is None:
+            must_stop = retiring or self._mode in ("run", "stop")
+            return Decision("stop" if must_stop else "keep")
+        if status.epoch != situation.state.epoch and status.phase in ("stopped", "found", "blocked"):
+            return Decision("keep")  # The guard probes again when it learns of the new epoch.
+        if status.phase == "probing":
+            must_stop = retiring or self._mode == "run"
+            return Decision("stop" if must_stop else "keep")
+        is_chosen = not retiring and self._is_chosen(situation, status)
+        if status.phase == "stopped":
+            return self._stand_by(situation, status, is_chosen, retiring)
+        if status.phase == "found" and is_chosen:
+            return self._seek_lock(situation)
+        return Decision("stop")
+
+    def _is_chosen(self, situation: Situation, status: Status) -> bool:
+        has_probed = status.fingerprint == situation.definition.fingerprint
+        return has_probed and not situation.holder and situation.choice == self._me
+
+    def _stand_by(self, situation: Situation, status: Status, is_chosen: bool, retiring: bool) -> Decision:
+        """The service is stopped here."""
+        state = situation.state
+        if self._is_owner(state):
+            # A resource that was left running during a pause may still run, even if it can no longer be found.
+            is_verified = not (state.unguarded and status.missing)
+            if is_verified:
+                return Decision("keep", "write", state.ended())
+            if not situation.defined:  # Nothing would probe an undefined service again.
+                return Decision("keep", "write", state.blocking(self._me, status.missing, ()))
+        if retiring:
+            return Decision("stop", "finish" if self._stopped(status) else "wait")
+        if is_chosen:
+            return self._seek_lock(situation)
+        return Decision("keep")
+
+    def _seek_lock(self, situation: Situation) -> Decision:
+        can_proceed = situation.fence_target or not situation.obstacle(self._me)
+        return Decision("keep", "acquire" if can_proceed else "wait")
+
+    # --- with the lock ----------------------------------------------------------------------------------------
+
+    def _with_lock(
+        self, now: float, situation: Situation, status: Status | None, token: int, retiring: bool
+    ) -> Decision:
+        state = situation.state
+        has_claimed = self._is_owner(state) and state.token == token
+        is_handing_over = self._handover_token == token
+        if state.paused and has_claimed and not is_handing_over:
+            return Decision(None, "write", replace(state, unguarded=True))
+        if retiring or is_handing_over or (has_claimed and self._must_hand_over(situation, status)):
+            self._handover_token = token
+            return self._hand_over(state, status)
+        if has_claimed and not state.unguarded:
+            return self._keep_running(now, situation)
+        if status is None:
+            return Decision("keep")
+        if state.token == token and not state.paused:
+            return self._reclaim(situation, token)
+        return self._take_over(situation, token)
+
+    def _take_over(self, situation: Situation, token: int) -> Decision:
+        """The lock is newly acquired."""
+        if situation.choice != self._me:
+            return Decision("keep", "release")
+        if node := situation.fence_target:
+            return Decision("keep", "fence", situation.state.after_fencing(node), node)
+        if situation.obstacle(self._me):
+            return Decision("keep", "release")
+        return self._write_claim(situation, self._new_claim(situation, token))
+
+    def _reclaim(self, situation: Situation, token: int) -> Decision:
+        """A pause has ended before this node released the lock, so the lock's terms still apply."""
+        state = situation.state
+        claim = replace(self._new_claim(situation, token), blocked=state.blocked, terms=state.terms)
+        return self._write_claim(situation, claim)
+
+    def _new_claim(self, situation: Situation, token: int) -> State:
+        state, definition = situation.state, situation.definition
+        move_is_pending = state.unguarded and state.target != self._me
+        keeps_target = definition.failback or move_is_pending
+        return State(
+            self._me,
+            token,
+            definition.fingerprint,
+            active=True,
+            epoch=state.epoch,
+            target=state.target if keeps_target else "",
+            terms=definition.terms,
+            resources=definition.resources,
+            stopped=state.stopped,
+            fenced=state.fenced,
+        )
+
+    def _write_claim(self, situation: Situation, claim: State) -> Decision:
+        """Record this node as the owner, after fencing a previous one that has not confirmed its stop."""
+        state = situation.state
+        if situation.definition.fence and state.active and state.owner != self._me:
+            return Decision("keep", "fence", claim, state.owner)
+        return Decision("keep", "write", claim)
+
+    def _keep_running(self, now: float, situation: Situation) -> Decision:
         state, definition = situation.state, situation.definition
         if node := situation.fence_target:
             return Decision("run", "fence", state.after_fencing(node), node)
@@ -97,71 +213,34 @@ class ServiceMachine:
             # Resources were appended, and no other node has them active.
             extended = replace(state, fingerprint=definition.fingerprint, resources=definition.resources)
             return Decision("run", "write", extended)
-        if state.fenced and self._healthy_since is not None and now >= self._healthy_since + definition.failure_window:
+        has_recovered = self._healthy_since is not None and now >= self._healthy_since + definition.failure_window
+        if state.fenced and has_recovered:
             return Decision("run", "write", replace(state, fenced=""))
         return Decision("run")
 
-    def _without_lock(self, situation: Situation, status: Status | None, retiring: bool) -> Decision:
-        state, me = situation.state, self._me
-        if status is None:
-            return Decision("stop" if retiring or self._mode in ("run", "stop") else "keep")
-        if status.epoch != state.epoch and status.phase in ("stopped", "found", "blocked"):
-            return Decision("keep")  # probe again first
-        if status.phase == "probing":
-            return Decision("stop" if retiring or self._mode == "run" else "keep")
-        current = status.fingerprint == situation.definition.fingerprint
-        chosen = current and not retiring and not situation.holder and situation.choice == me
-        if status.phase != "stopped" and not (status.phase == "found" and chosen):
-            return Decision("stop")
-        unverified = state.unguarded and status.missing
-        if status.phase == "stopped" and state.active and state.owner == me:
-            if not unverified:
-                return Decision("keep", "write", state.ended())
-            if not situation.defined:  # nothing would probe it again
-                return Decision("keep", "write", state.blocking(me, status.missing, ()))
-        if retiring:
-            return Decision("stop", "finish") if self._stopped(status) else Decision("stop")
-        can_proceed = situation.fence_target or not situation.obstacle(me)
-        return Decision("keep", "acquire" if chosen and can_proceed else "wait")
-
-    def _claiming(self, situation: Situation, status: Status | None, token: int) -> Decision:
-        state, definition, me = situation.state, situation.definition, self._me
-        if status is None:
-            return Decision("keep")
-        resumed = state.token == token and not state.paused  # before the lock was released for the pause
-        if not resumed and situation.choice == me and (node := situation.fence_target):
-            return Decision("keep", "fence", state.after_fencing(node), node)
-        if not resumed and (situation.choice != me or situation.obstacle(me)):
-            return Decision("keep", "release")
-        claim = State(
-            me,
-            token,
-            definition.fingerprint,
-            active=True,
-            epoch=state.epoch,
-            target=state.target if definition.failback or (state.unguarded and state.target != me) else "",
-            terms=definition.terms,
-            resources=definition.resources,
-            stopped=state.stopped,
-            fenced=state.fenced,
-        )
-        if resumed:
-            claim = replace(claim, blocked=state.blocked, terms=state.terms)
-        if definition.fence and state.active and state.owner != me:
-            return Decision("keep", "fence", claim, state.owner)
-        return Decision("keep", "write", claim)
-
-    def _must_yield(self, situation: Situation, status: Status | None) -> bool:
-        state, definition, me = situation.state, situation.definition, self._me
-        if state.stopped or me in situation.standby or (definition.nodes and me not in definition.nodes):
+    def _must_hand_over(self, situation: Situation, status: Status | None) -> bool:
+        state, definition = situation.state, situation.definition
+        is_listed = not definition.nodes or self._me in definition.nodes
+        if state.stopped or self._me in situation.standby or not is_listed:
             return True
         can_extend = self.guard_version > 1 and definition.extends(state.resources)
         if state.fingerprint != definition.fingerprint and not can_extend:
             return True
         if status is None:
             return False
-        failed = status.failed and not status.retry
-        return bool(failed or status.missing or status.unmet or situation.successor(me))
+        has_failed = status.failed and not status.retry
+        return bool(has_failed or status.missing or status.unmet or situation.successor(self._me))
+
+    def _hand_over(self, state: State, status: Status | None) -> Decision:
+        """Stop the service, record that, and release the lock."""
+        if not self._stopped(status):
+            return Decision("stop")
+        if self._is_owner(state):
+            return Decision("stop", "write", replace(state.ended(), fenced=""))
+        return Decision("stop", "release")
+
+    def _is_owner(self, state: State) -> bool:
+        return state.active and state.owner == self._me
 
     def _stopped(self, status: Status | None) -> bool:
         """Whether the service is stopped and the guard knows that it must stay so."""

@@ -12,7 +12,7 @@ import msgspec
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, NodeStatus
 from ...interfaces.registry import Comparison, Operation, call_registry
-from .. import FEATURE
+from .. import FEATURES
 from ..model.messages import (
     LOCKS,
     MEMBERS,
@@ -20,7 +20,6 @@ from ..model.messages import (
     SERVICES,
     STANDBY,
     STATES,
-    VERSION,
     Definition,
     Member,
     ResourceRef,
@@ -166,11 +165,11 @@ class Mirror:
         comparisons = tuple(Comparison(**comparison) for comparison in compare)
         return (await call_registry(self._bus, timeout=3.0).txn(compare=comparisons, then=(operation,))).succeeded
 
-    async def require_current_version(self, subject: str) -> None:
-        """Raise Refused unless every node that may take part in failover understands the current registry values."""
+    async def require_version(self, version: int, subject: str) -> None:
+        """Raise Refused unless every node that may take part in failover understands a version of the values."""
         # A member reports the version of its guard, which may have outlived an upgrade of the daemon.
-        known = {node: member.version >= VERSION for node, member in self.members.items()}
-        await covey.require_feature(self._bus, FEATURE, subject, component="failover", known=known)
+        known = {node: member.version >= version for node, member in self.members.items()}
+        await covey.require_feature(self._bus, FEATURES[version], subject, component="failover", known=known)
 
     def _clear(self) -> None:
         self.definitions, self.states, self.members, self.standby, self._revisions = {}, {}, {}, {}, {}

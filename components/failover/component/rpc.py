@@ -152,7 +152,7 @@ class FailoverService:
     @covey.verb(covey.Role.OPERATOR)
     async def stop(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Stop a service and keep it stopped, and wait until its node has confirmed that or is unreachable."""
-        await (await self._load(name)).require_current_version("`failover stop`")
+        await (await self._load(name)).require_version(2, "`failover stop`")
 
         def change(situation: Situation) -> State:
             _check_managed(situation)
@@ -190,7 +190,7 @@ class FailoverService:
     async def standby(self, request: covey.Request, *, name: str | int, wait: bool = True) -> list[Service]:
         """Keep all services off a node, given by name or number, and wait until they have left. It keeps its vote."""
         node = await self._node_name(name)
-        await (await self._load()).require_current_version("`failover standby`")
+        await (await self._load()).require_version(2, "`failover standby`")
         mirror = await self._load()
         moving = [each for each in _names(mirror) if _is_active_on(mirror.situation(each), node)]
         if paused := [each for each in moving if mirror.states[each].paused]:

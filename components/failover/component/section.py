@@ -137,7 +137,7 @@ async def _check_versions(draft: covey.SectionDraft, mirror: Mirror, names: Sequ
     if not names:
         return
     try:
-        await mirror.require_current_version("`requires`, `failures`, `kill` or `check_only`")
+        await mirror.require_version(2, "`requires`, `failures`, `kill` or `check_only`")
     except covey.Refused as error:
         for name in names:
             draft.error((name,), error.message, error.hint)

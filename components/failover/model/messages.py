@@ -26,8 +26,8 @@ VERSIONS = "/failover-versions/"
 LOCKS = "failover."
 """Prefix of the services' lock names."""
 
-VERSION = 2
-"""The version of the registry values and of the guard's protocol. Version 2 only adds fields, which version 1 drops."""
+VERSION = 3
+"""The version of the registry values and of the guard's protocol. Each only adds fields, which older ones drop."""
 
 DRIFT = 0.01
 """The share of a lease that is set aside for clock drift."""
