@@ -1,9 +1,10 @@
-"""One stop of a service: stop, verify, and kill if that is not enough. Pure: no I/O.
+"""One stop of a service, or of its last resources: stop, verify, and kill if that is not enough. Pure: no I/O.
 
 Invariants: 1. A resource counts as stopped only after a probe has said so, or, if it cannot be probed, after its stop
 action has succeeded. 2. Resources stop in reverse order, each after the previous one has ended, unless waiting would
 leave it no time before the lease expires. 3. Unless killing is ruled out, the service's processes are killed when a
-stop fails and when the lease is about to expire, and none is left at the end.
+stop fails and when the lease is about to expire, and none is left at the end of a complete stop. 4. A kill is repeated
+until the stop has finished.
 """
 
 from __future__ import annotations
@@ -21,9 +22,14 @@ VERIFY_INTERVAL_SECONDS = 0.2
 KILL_RESERVE_SECONDS = 2.0
 """The part of the stop time that is kept for the kill and what follows it; see `kill_time`."""
 
+KILL_INTERVAL_SECONDS = 0.25
+"""The time between the repetitions of a kill."""
 
 RECOVERY_STOP_SECONDS = 120.0
 """How long a service that has failed may take to stop, unless its `stop_timeout` is longer. A unit may allow hours."""
+
+FAILED_RESOURCE_STOP_SECONDS = 30.0
+"""The same for the resource that has failed. A program that ignores its checks is likely to ignore its stop too."""
 
 
 def kill_time(order: Order) -> float | None:
@@ -39,10 +45,12 @@ class _Progress:
     """A resource whose stop has begun. Its next step is `operation`, at `due_at`."""
 
     ref: ResourceRef
+    began_at: float
     operation: Literal["stop", "verify"] = "stop"
     due_at: float = 0.0
     pending: Step | None = None
     stop_succeeded_at: float | None = None
+    needs_kill: bool = False
     killed: bool = False
     retried: bool = False
 
@@ -50,26 +58,50 @@ class _Progress:
 class StopSequence:
     """Stops `resources` in the given order. `start` is a start in progress, which is cancelled first.
 
-    A stop that has not finished at `give_up_at` counts as failed.
+    A stop that has not finished at `give_up_at` counts as failed. `failed` is the resource whose failure is the reason
+    for the stop. A `partial` stop leaves other resources running, so it does not end with a kill of what is left. A
+    kill that becomes necessary still hits the whole service, so the caller must then `widen` the stop.
 
     When it is `finished`, `errors` has the resources that may still be active, and `kill_reason` says why a kill was
     needed.
     """
 
     def __init__(
-        self, now: float, resources: Sequence[ResourceRef], start: Step | None, give_up_at: float | None = None
+        self,
+        now: float,
+        resources: Sequence[ResourceRef],
+        start: Step | None,
+        give_up_at: float | None = None,
+        *,
+        failed: ResourceRef | None = None,
+        partial: bool = False,
     ) -> None:
         self.began_at = now
         self.errors: dict[ResourceRef | None, str] = {}
         self.kill_reason = ""
         self.finished = False
+        self.partial = partial
         self._give_up_at = give_up_at
+        self._failed = failed
         self._queue = list(resources)
         self._count = len(resources)
         self._active: list[_Progress] = []
-        self._start, self._start_cancelled = start, False
+        self._start = start
+        self._start_cancelled = False
         self._kill: Kill | None = None
-        self._kill_wanted = self._killed_for_lease = self._swept = False
+        self._kill_wanted = False
+        self._killed_for_lease = False
+        self._repeat_kill_at: float | None = None
+        self._swept = False
+
+    # --- inputs -----------------------------------------------------------------------------------------------
+
+    def widen(self, resources: Sequence[ResourceRef]) -> None:
+        """Turn a partial stop into a complete one, which goes on with `resources`."""
+        self._queue += resources
+        self._count += len(resources)
+        self.partial = False
+        self.finished = False
 
     def done(self, now: float, step: Step, outcome: Outcome, reason: str, definition: Definition, order: Order) -> None:
         """Take the result of a step."""
@@ -78,85 +110,128 @@ class StopSequence:
         progress = next((progress for progress in self._active if progress.pending is step), None)
         if progress is None:
             return
-        progress.pending, succeeded_at = None, progress.stop_succeeded_at
-        if step.operation == "stop" and outcome == "stopped":
-            progress.operation, progress.stop_succeeded_at = "verify", now
-        elif step.operation == "verify" and (
-            outcome == "stopped" or (outcome == "unknown" and succeeded_at is not None)
-        ):
-            self._active.remove(progress)
-        elif step.operation == "verify" and progress.killed and not progress.retried:
-            progress.operation, progress.retried = "stop", True  # A kill does not remove an address or a mount.
-        elif succeeded_at is not None and now < succeeded_at + definition.stop_timeout and step.operation == "verify":
-            progress.due_at = now + VERIFY_INTERVAL_SECONDS
-        elif _may_kill(definition, order) and not order.paused and not progress.killed:
-            self._kill_wanted, self.kill_reason = True, self.kill_reason or step.describe(outcome, reason)
+        progress.pending = None
+        if step.operation == "stop":
+            has_failed = not self._record_stop(now, progress, outcome)
         else:
-            self._active.remove(progress)
-            self.errors[step.ref] = step.describe(outcome, reason)
+            has_failed = not self._record_probe(now, progress, outcome, definition)
+        if has_failed:
+            self._escalate(progress, step.describe(outcome, reason), definition, order)
 
     def killed(self, kill: Kill, problem: str) -> None:
         """Take the result of a kill. `problem` is empty if the processes are gone."""
-        if kill is self._kill:
-            self._kill = None
-            if kill.interrupt:
-                self._start = None
-            elif problem:
-                self.errors[None] = problem
+        if kill is not self._kill:
+            return
+        self._kill = None
+        if kill.interrupt:
+            self._start = None
+        elif problem and not kill.repeated:
+            self.errors[None] = problem
+
+    def _record_stop(self, now: float, progress: _Progress, outcome: Outcome) -> bool:
+        """Return whether the stop action has succeeded."""
+        if outcome != "stopped":
+            return False
+        progress.operation = "verify"
+        progress.stop_succeeded_at = now
+        return True
+
+    def _record_probe(self, now: float, progress: _Progress, outcome: Outcome, definition: Definition) -> bool:
+        """Return whether the resource has stopped, or still may."""
+        succeeded_at = progress.stop_succeeded_at
+        must_trust_action = outcome == "unknown" and succeeded_at is not None
+        if outcome == "stopped" or must_trust_action:
+            self._active.remove(progress)
+        elif progress.killed and not progress.retried:
+            progress.operation = "stop"  # A kill does not remove an address or a mount.
+            progress.retried = True
+        elif succeeded_at is not None and now < succeeded_at + definition.stop_timeout:
+            progress.due_at = now + VERIFY_INTERVAL_SECONDS
+        else:
+            return False
+        return True
+
+    def _escalate(self, progress: _Progress, problem: str, definition: Definition, order: Order) -> None:
+        if _may_kill_early(definition, order) and not progress.killed:
+            progress.needs_kill = True
+            self._want_kill(problem)
+        else:
+            self._active.remove(progress)
+            self.errors[progress.ref] = problem
+
+    # --- decisions --------------------------------------------------------------------------------------------
 
     def wake_times(self, definition: Definition, order: Order) -> list[float | None]:
         """Return the times at which `advance` may have something to do."""
-        return [
-            self._give_up_at,
-            kill_time(order),
-            self._hurry_time(definition, order),
-            *(each.due_at for each in self._active),
-        ]
+        times = [self._give_up_at, kill_time(order), self._repeat_kill_at, self._hurry_time(definition, order)]
+        for progress in self._active:
+            times += [progress.due_at, self._hang_time(progress, definition)]
+        return times
 
     def advance(self, now: float, definition: Definition, order: Order) -> list[Effect]:
         """Return the effects that are due."""
-        effects: list[Effect] = []
-        if self._start is not None and not self._start_cancelled:
-            self._start_cancelled = True
-            effects.append(Cancel(self._start))
-        may_kill, kill_at = _may_kill(definition, order), kill_time(order)
-        remaining = bool(self._queue or self._active or self._start)
-        if may_kill and remaining and kill_at is not None and now >= kill_at and not self._killed_for_lease:
-            self._killed_for_lease = self._kill_wanted = True
-            self.kill_reason = self.kill_reason or "the stop could not finish before the lease expires"
-        if may_kill and remaining and not order.paused and self._give_up_at is not None and now >= self._give_up_at:
-            self._give_up_at, self._kill_wanted = None, True
-            self.kill_reason = self.kill_reason or f"it has failed, and has not stopped in {now - self.began_at:.0f} s"
-        if self._kill_wanted and self._kill is None:
-            effects.append(self._begin_kill())
-        while self._queue and (
-            not (self._active or self._start or self._kill) or self._is_late(now, definition, order)
-        ):
-            self._active.append(_Progress(self._queue.pop(0)))
-        for progress in self._active:
-            waits_for_kill = progress.killed and self._kill is not None
-            if progress.pending is None and now >= progress.due_at and not waits_for_kill:
-                progress.pending = Step(progress.operation, progress.ref)
-                effects.append(progress.pending)
-        if not remaining and self._kill is None:
-            if may_kill and not order.paused and not self._swept:
-                # Processes can outlive a stop that the probes confirm, such as the backends of a database.
-                self._swept, self._kill = True, Kill(interrupt=False)
-                effects.append(self._kill)
-            else:
-                self.finished = True
-        return effects
+        if not (self._queue or self._active or self._start):
+            return self._finish(definition, order)
+        effects = self._cancel_start()
+        self._check_lease(now, definition, order)
+        self._check_patience(now, definition, order)
+        effects += self._due_kill(now, definition, order)
+        while self._queue and self._may_stop_next(now, definition, order):
+            self._active.append(_Progress(self._queue.pop(0), now))
+        return effects + self._due_steps(now)
 
-    def _begin_kill(self) -> Kill:
-        self._kill_wanted, self._kill = False, Kill(interrupt=True)
-        for progress in self._active:
-            progress.operation, progress.due_at, progress.pending = "verify", 0.0, None
-            progress.killed, progress.retried = True, False
-        return self._kill
+    def _cancel_start(self) -> list[Effect]:
+        if self._start is None or self._start_cancelled:
+            return []
+        self._start_cancelled = True
+        return [Cancel(self._start)]
 
-    def _is_late(self, now: float, definition: Definition, order: Order) -> bool:
-        hurry_at = self._hurry_time(definition, order)
-        return hurry_at is not None and now >= hurry_at
+    def _check_lease(self, now: float, definition: Definition, order: Order) -> None:
+        if _may_kill(definition, order) and _is_due(kill_time(order), now) and not self._killed_for_lease:
+            self._killed_for_lease = True
+            self._want_kill("the stop could not finish before the lease expires")
+
+    def _check_patience(self, now: float, definition: Definition, order: Order) -> None:
+        """Limit the stop of a service that has failed, since no other node can serve meanwhile."""
+        hangs = any(_is_due(self._hang_time(progress, definition), now) for progress in self._active)
+        if _may_kill_early(definition, order) and (hangs or _is_due(self._give_up_at, now)):
+            self._give_up_at = None
+            self._failed = None
+            self._want_kill(f"it has failed, and has not stopped in {now - self.began_at:.0f} s")
+
+    def _hang_time(self, progress: _Progress, definition: Definition) -> float | None:
+        """When the stop of a failed resource counts as hung. A resource that is only checked may stand for any."""
+        if self._failed != progress.ref and self._failed not in definition.checks:
+            return None
+        return progress.began_at + max(FAILED_RESOURCE_STOP_SECONDS, definition.stop_timeout)
+
+    def _want_kill(self, reason: str) -> None:
+        self._kill_wanted = True
+        self.kill_reason = self.kill_reason or reason
+
+    def _due_kill(self, now: float, definition: Definition, order: Order) -> list[Effect]:
+        if self._kill is not None:
+            return []
+        may_repeat = _may_kill(definition, order) and (self._killed_for_lease or not order.paused)
+        if self._kill_wanted:
+            self._kill_wanted = False
+            self._kill = Kill(interrupt=True)
+            self._active = [_after_kill(progress) for progress in self._active]
+        elif may_repeat and _is_due(self._repeat_kill_at, now):
+            self._kill = Kill(interrupt=False, repeated=True)
+        else:
+            return []
+        self._repeat_kill_at = now + KILL_INTERVAL_SECONDS
+        return [self._kill]
+
+    @property
+    def _interrupting(self) -> bool:
+        """Whether a kill is in progress that would end a new step too."""
+        return self._kill is not None and not self._kill.repeated
+
+    def _may_stop_next(self, now: float, definition: Definition, order: Order) -> bool:
+        is_its_turn = not (self._active or self._start or self._interrupting)
+        return is_its_turn or _is_due(self._hurry_time(definition, order), now)
 
     def _hurry_time(self, definition: Definition, order: Order) -> float | None:
         """When the next stop no longer waits. Each remaining resource is sure of half of an equal share of the time."""
@@ -164,9 +239,46 @@ class StopSequence:
         if not self._queue or begins is None or order.expires is None:
             return None
         if self.began_at > order.expires:
-            return None  # It is too late already, so the order matters more.
-        return order.expires - len(self._queue) * (order.expires - begins) / (2 * self._count)
+            return None  # The lease has expired already, so the order of the stops matters more than their time.
+        share = (order.expires - begins) / self._count
+        return order.expires - len(self._queue) * share / 2
+
+    def _due_steps(self, now: float) -> list[Effect]:
+        steps: list[Effect] = []
+        for progress in self._active:
+            waits_for_kill = progress.needs_kill or (progress.killed and self._interrupting)
+            if progress.pending is None and now >= progress.due_at and not waits_for_kill:
+                progress.pending = Step(progress.operation, progress.ref)
+                steps.append(progress.pending)
+        return steps
+
+    def _finish(self, definition: Definition, order: Order) -> list[Effect]:
+        """Processes can outlive a stop that the probes confirm, such as the backends of a database."""
+        if self._kill is not None:
+            return []
+        if _may_kill_early(definition, order) and not self.partial and not self._swept:
+            self._swept = True
+            self._kill = Kill(interrupt=False)
+            return [self._kill]
+        self.finished = True
+        return []
+
+
+def _after_kill(progress: _Progress) -> _Progress:
+    """The step in progress is abandoned, and a probe shows what the kill has left."""
+    return _Progress(
+        progress.ref, progress.began_at, "verify", stop_succeeded_at=progress.stop_succeeded_at, killed=True
+    )
+
+
+def _is_due(at: float | None, now: float) -> bool:
+    return at is not None and now >= at
 
 
 def _may_kill(definition: Definition, order: Order) -> bool:
     return definition.kill and order.mode != "leave"
+
+
+def _may_kill_early(definition: Definition, order: Order) -> bool:
+    """Whether a kill is allowed for another reason than the end of the lease."""
+    return _may_kill(definition, order) and not order.paused

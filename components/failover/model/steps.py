@@ -44,10 +44,12 @@ class Cancel:
 class Kill:
     """Kill the service's processes, and report `killed` when they are gone or cannot be killed.
 
-    With `interrupt`, the steps in progress are ended first, by force if necessary.
+    With `interrupt`, the steps in progress are ended first, by force if necessary. A `repeated` kill runs beside the
+    steps, and hits only what may have come back: the daemons of systemd units, and the users of mounts.
     """
 
     interrupt: bool
+    repeated: bool = False
 
 
 Effect = Step | Cancel | Kill
