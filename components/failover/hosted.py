@@ -12,10 +12,11 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-from .component.guard_link import LINE_BYTES, SOCKET, injected_launchers
+from .component.guard_link import injected_launchers
 from .guard.files import GuardFiles
 from .guard.server import Guard
 from .guard.worker_link import WorkerLink
+from .lines import MAX_LINE_BYTES, SOCKET
 from .model.messages import Order
 from .worker.server import Worker
 
@@ -36,7 +37,7 @@ class _HostedWorkerLink(WorkerLink):
         return 0, []
 
     async def _start_worker(self, connection: socket.socket) -> None:
-        reader, writer = await asyncio.open_unix_connection(sock=connection, limit=LINE_BYTES)
+        reader, writer = await asyncio.open_unix_connection(sock=connection, limit=MAX_LINE_BYTES)
         self._serving = asyncio.create_task(Worker(writer, keeper=0, pid=0).serve(reader))
         self._serving.add_done_callback(lambda _: writer.close())
 

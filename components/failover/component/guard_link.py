@@ -17,23 +17,16 @@ from pathlib import Path
 
 import msgspec
 
+from ..lines import MAX_LINE_BYTES, SOCKET, PeerHung, encode_line, read_timely_lines
 from ..model.messages import VERSION, Command, Order, Plan, Report, Status
 
 log = logging.getLogger(__name__)
 
-FOLDER, SOCKET = "failover", "sock"
+FOLDER = "failover"
 """In the state directory. Only the daemon's user can enter the folder."""
 
-LINE_BYTES = 64 * 1024 * 1024
-
-HEARTBEAT = 1.0
-"""Seconds between the guard's reports if nothing changes."""
-
-HUNG = 30
-"""Missed heartbeats after which a guard is killed."""
-
 LATE = 5
-"""Missed heartbeats after which its last report is no longer evidence that a service is healthy."""
+"""Missed heartbeats after which the guard's last report is no longer evidence that a service is healthy."""
 
 RESPAWN = 2.0
 """Seconds between attempts to start a guard."""
@@ -122,32 +115,24 @@ class GuardLink:
 
     def _send(self, command: Command) -> None:
         if self._writer is not None and not self._writer.is_closing():
-            self._writer.write(msgspec.json.encode(command) + b"\n")
+            self._writer.write(encode_line(command))
 
     async def _listen(self, reader: asyncio.StreamReader, pid: int) -> None:
-        missed = 0  # counted, not timed, so that a pause of this process does not condemn the guard
-        while missed < HUNG:
-            try:
-                async with asyncio.timeout(HEARTBEAT):
-                    line = await reader.readline()
-            except TimeoutError:
-                missed += 1
-                self._set_late(missed >= LATE)
-                continue
-            if not line.endswith(b"\n"):
-                return
-            missed, report = 0, msgspec.json.decode(line, type=Report)
-            self._set_late(False)
-            if pid and self._can_replace(report):
-                log.warning("replacing the guard, process %d, which belongs to an older release", pid)
-                os.kill(pid, signal.SIGKILL)  # On SIGTERM it would stop the services.
-                return
-            if report != self.report:
-                self.report, self.problem = report, ""
-                self._changed()
-        if pid:
-            log.error("killing the guard, process %d, which does not respond", pid)
-            os.kill(pid, signal.SIGKILL)
+        try:
+            async for line in read_timely_lines(reader, lambda missed: self._set_late(missed >= LATE)):
+                report = msgspec.json.decode(line, type=Report)
+                self._set_late(False)
+                if pid and self._can_replace(report):
+                    log.warning("replacing the guard, process %d, which belongs to an older release", pid)
+                    os.kill(pid, signal.SIGKILL)  # On SIGTERM it would stop the services.
+                    return
+                if report != self.report:
+                    self.report, self.problem = report, ""
+                    self._changed()
+        except PeerHung:
+            if pid:
+                log.error("killing the guard, process %d, which does not respond", pid)
+                os.kill(pid, signal.SIGKILL)
 
     def _set_late(self, late: bool) -> None:
         if late != self.late:
@@ -164,7 +149,7 @@ class GuardLink:
         spawned = -RESPAWN
         while True:
             with suppress(OSError):
-                return await asyncio.open_unix_connection(str(self._folder / SOCKET), limit=LINE_BYTES)
+                return await asyncio.open_unix_connection(str(self._folder / SOCKET), limit=MAX_LINE_BYTES)
             if injected_launchers:
                 injected_launchers[-1](self._folder)
             elif time.monotonic() >= spawned + RESPAWN:

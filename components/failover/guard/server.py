@@ -19,8 +19,8 @@ from pathlib import Path
 import covey
 import msgspec
 
-from ..component.guard_link import HEARTBEAT, LINE_BYTES, SOCKET
 from ..host.watchdog import FEED, Watchdog
+from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, SOCKET, encode_line, read_lines
 from ..model.messages import VERSION, Command, Order, Report
 from .files import GuardFiles
 from .guarded_service import GuardedService
@@ -50,7 +50,7 @@ class Guard:
 
     async def run(self, socket: Path) -> None:
         """Serve on a socket until there is nothing left to do."""
-        server = await asyncio.start_unix_server(self._serve, socket, limit=LINE_BYTES)
+        server = await asyncio.start_unix_server(self._serve, socket, limit=MAX_LINE_BYTES)
         while True:
             self._wake.clear()
             now = covey.lease_clock()
@@ -88,7 +88,9 @@ class Guard:
         self._client, self._wait_until, self._sent = writer, 0.0, (0.0, None)
         self._wake.set()
         try:
-            while (line := await reader.readline()).endswith(b"\n") and self._client is writer:
+            async for line in read_lines(reader):
+                if self._client is not writer:
+                    break
                 self._obey(msgspec.json.decode(line, type=Command))
                 self._wake.set()
         except (OSError, ValueError, msgspec.DecodeError) as error:
@@ -125,9 +127,9 @@ class Guard:
             return
         statuses = {name: (service.number, service.status(now)) for name, service in self._services.items()}
         report = Report(statuses, VERSION, self._watchdog.problem)
-        if report != self._sent[1] or now >= self._sent[0] + HEARTBEAT:
+        if report != self._sent[1] or now >= self._sent[0] + HEARTBEAT_SECONDS:
             self._sent = (now, report)
-            self._client.write(msgspec.json.encode(report) + b"\n")
+            self._client.write(encode_line(report))
 
     # --- the watchdog -----------------------------------------------------------------------------------------
 

@@ -15,11 +15,11 @@ from pathlib import Path
 import msgspec
 import psutil
 
-from ..component.guard_link import HUNG, LINE_BYTES
 from ..host.processes import find_processes, kill_processes, service_cgroup
+from ..lines import MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
 from ..model.messages import ResourceRef, Source
 from ..model.steps import Step
-from ..model.worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Perform, Result
+from ..model.worker_messages import Heartbeat, Interrupt, LogLine, Perform, Result
 
 log = logging.getLogger("covey.failover.guard")
 
@@ -106,7 +106,7 @@ class WorkerLink:
                 self._worker.kill()
 
     def _send(self, request: Perform | Interrupt) -> None:
-        line = msgspec.json.encode(request) + b"\n"
+        line = encode_line(request)
         if self._writer is None:
             self._unsent.append(line)
         elif not self._writer.is_closing():
@@ -120,7 +120,7 @@ class WorkerLink:
     async def _run(self) -> None:
         try:
             ours, theirs = socket.socketpair()
-            reader, writer = await asyncio.open_unix_connection(sock=ours, limit=LINE_BYTES)
+            reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MAX_LINE_BYTES)
             try:
                 await self._start_worker(theirs)
                 self._writer = writer
@@ -133,19 +133,12 @@ class WorkerLink:
             log.error("%s: the worker failed: %s", self._service, error)
 
     async def _listen(self, reader: asyncio.StreamReader) -> None:
-        decoder, missed = msgspec.json.Decoder(Result | Heartbeat | LogLine), 0
-        while missed < HUNG:
-            try:
-                async with asyncio.timeout(HEARTBEAT_SECONDS):
-                    line = await reader.readline()
-            except TimeoutError:
-                missed += 1
-                continue
-            if not line.endswith(b"\n"):
-                return
-            missed = 0
-            self._receive(decoder.decode(line))
-        log.error("%s: killing the worker, which does not respond", self._service)
+        decoder = msgspec.json.Decoder(Result | Heartbeat | LogLine)
+        try:
+            async for line in read_timely_lines(reader):
+                self._receive(decoder.decode(line))
+        except PeerHung:
+            log.error("%s: killing the worker, which does not respond", self._service)
 
     def _receive(self, message: Result | Heartbeat | LogLine) -> None:
         if isinstance(message, Result):

@@ -7,8 +7,6 @@ import msgspec
 from .messages import Digests, Hazard, ResourceRef, Source
 from .steps import Operation, Outcome
 
-HEARTBEAT_SECONDS = 1.0
-
 KEEPER_NAME = "covey-keeper"
 """The process name by which a later guard recognises a keeper, which it leaves to reap its children and to exit."""
 

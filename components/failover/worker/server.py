@@ -15,11 +15,11 @@ from pathlib import Path
 import covey
 import msgspec
 
-from ..component.guard_link import LINE_BYTES
 from ..host.processes import enter_cgroup
+from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
 from ..model.resources import interpret, is_unit, observe_unit
 from ..model.settings import digest_settings
-from ..model.worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Observation, Perform, Result
+from ..model.worker_messages import Heartbeat, Interrupt, LogLine, Observation, Perform, Result
 
 log = logging.getLogger("covey.failover.worker")
 
@@ -60,7 +60,7 @@ class Worker(logging.Handler):
         heartbeats = asyncio.create_task(self._send_heartbeats())
         decoder = msgspec.json.Decoder(Perform | Interrupt)
         with suppress(OSError):
-            while (line := await reader.readline()).endswith(b"\n"):
+            async for line in read_lines(reader):
                 request = decoder.decode(line)
                 if isinstance(request, Perform):
                     cancel = asyncio.Event()
@@ -77,7 +77,7 @@ class Worker(logging.Handler):
 
     def _send(self, message: Result | Heartbeat | LogLine) -> None:
         if not self._writer.is_closing():
-            self._writer.write(msgspec.json.encode(message) + b"\n")
+            self._writer.write(encode_line(message))
 
     async def _send_heartbeats(self) -> None:
         while True:
@@ -150,7 +150,7 @@ class Worker(logging.Handler):
 
 
 async def _run(descriptor: int) -> None:
-    reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=descriptor), limit=LINE_BYTES)
+    reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=descriptor), limit=MAX_LINE_BYTES)
     worker = Worker(writer, os.getppid(), os.getpid())
     logging.basicConfig(level=logging.INFO, format="%(message)s", handlers=[worker])
     await worker.serve(reader)

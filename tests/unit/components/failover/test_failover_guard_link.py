@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from covey.components.failover import lines
 from covey.components.failover.component import guard_link
 
 SILENT = """
@@ -25,7 +26,7 @@ async def test_a_guard_that_hung_before_the_component_started_is_killed(
 ) -> None:
     """Otherwise this node would count as probing for ever, and no other could start a service."""
     monkeypatch.chdir(tmp_path)  # keeps the socket's path short
-    monkeypatch.setattr(guard_link, "HEARTBEAT", 0.001)
+    monkeypatch.setattr(lines, "HEARTBEAT_SECONDS", 0.001)
     monkeypatch.setattr(guard_link.GuardLink, "_spawn", lambda _: "")
     (tmp_path / guard_link.FOLDER).mkdir()
     pipe = asyncio.subprocess.PIPE
