@@ -109,6 +109,8 @@ class ControllerSection:
             # Removing entries needs no support, so it stays possible while older nodes are members.
             if any(change.action != "delete" for change in changes):
                 await require_feature(self._bus, "controllers", f"the section `{SECTION}`")
+            if any(map(_sets_check_level, changes)):
+                await require_feature(self._bus, "failover.3", "`check_level`")
         except Refused as error:
             return [Problem((SECTION,), "cluster.refused", error.message, error.hint, at_key=True)]
         if file.role < Role.ADMIN:
@@ -187,6 +189,15 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
     if not problems:
         return []
     return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
+
+
+def _sets_check_level(change: Change) -> bool:
+    """An older node would refuse the options, and lose all of its OCF resources at its next start."""
+    if change.name != "ocf":
+        return False
+    options = (change.after or {}).get("options") or {}
+    agents = options.get("agents") or {}
+    return any("check_level" in agent for agent in agents.values())
 
 
 def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings: list[str]) -> list[Problem]:

@@ -22,7 +22,7 @@ def _paths(text: str) -> tuple[Path, ...]:
     return tuple((*keys[:-1], last) for keys in split for last in keys[-1].split(","))
 
 
-_CONTROLLERS = "controllers.*.poll,discover,memory controllers.ocf.options.agents.*.agent,sensitive"
+_CONTROLLERS = "controllers.*.poll,discover,memory controllers.ocf.options.agents.*.agent,sensitive,check_level"
 
 NODE_FILE = _paths(f"""
     node.name,state_dir,adapters,port node.identity.source

@@ -164,6 +164,8 @@ class Instance:
             "OCF_RESKEY_CRM_meta_interval": str(round(interval * 1000)),
             **{f"OCF_RESKEY_{name}": value for name, value in self.parameters.items()},
         }
+        if action == "monitor" and not resource.probe:  # A probe only asks whether the resource is active.
+            variables["OCF_CHECK_LEVEL"] = str(self.options.check_level)
         if action == "start" and self._state:
             self._state = "starting"  # From now on, a probe does not excuse a failing monitor.
         return run_agent(self._controller_options, self.options.agent, action, variables, timeout, abort)

@@ -53,6 +53,14 @@ class AgentOptions(Settings):
         "100ms to 1d. Default: what the agent advises.",
         examples=[{"start": "2m"}],
     )
+    check_level: int = Field(
+        default=0,
+        ge=0,
+        le=100,
+        description="OCF_CHECK_LEVEL for monitors other than probes, 0 to 100. Most agents that have deeper checks "
+        "know 10 and 20. Default 0.",
+        examples=[20],
+    )
     sensitive: tuple[str, ...] = Field(
         default=(),
         description="Parameters to hide, besides those that are named like secrets. They are hidden in all of the "
