@@ -14,11 +14,14 @@ ID_PATTERN = re.compile(r"[0-9]{1,10}-[0-9a-f]{12}")
 UNIT_CLASS = "Service"
 """The class of systemd's services, whose names may be written without their suffix, as for systemctl."""
 
+UNIT_SUFFIXES = (".service", ".socket", ".mount", ".timer")
+"""The types of units that the class can have."""
+
 
 def to_key_text(cls: str, key: str | float | Mapping[str, Any]) -> str:
     """Return a text that `names_resource` understands for any form of a key."""
     text = format_named_key(key) if isinstance(key, Mapping) else value_text(key)
-    is_short_unit = cls == UNIT_CLASS and text and not text.endswith(".service") and not ID_PATTERN.fullmatch(text)
+    is_short_unit = cls == UNIT_CLASS and text and not text.endswith(UNIT_SUFFIXES) and not ID_PATTERN.fullmatch(text)
     return f"{text}.service" if is_short_unit else text
 
 

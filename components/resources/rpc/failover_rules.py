@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from ....controllers.schema.key_notation import UNIT_SUFFIXES
 from ....errors import ResourceManaged
 from ...interfaces.registry import RegistryEntry
 from ..messages import ChangeRequest
@@ -97,6 +98,6 @@ def managed_resources(cls: str, items: Iterable[RegistryEntry]) -> list[ManagedR
 
 def is_among_units(key: str, units: Iterable[str]) -> bool:
     """Return whether a key names one of these systemd units, or an instance of a template. Its suffix is optional."""
-    unit = key.removesuffix(".service") + ".service"
+    unit = key if key.endswith(UNIT_SUFFIXES) else f"{key}.service"
     prefix, at_sign, _ = unit.partition("@")
     return not {unit, f"{prefix}@.service" if at_sign else unit}.isdisjoint(units)

@@ -25,9 +25,10 @@ from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resourc
 from ...api.progress import cancelled
 from ...commands.command_options import CommandOptions
 from ...runtime.lifecycle import discovery_deadline
-from . import cgroups, shutdown_order
+from ...schema.key_notation import UNIT_SUFFIXES
+from . import bus_activation, cgroups, shutdown_order
 from .systemctl import Systemctl
-from .units import Unit, with_parts
+from .units import Unit, find_starters, with_parts
 
 CACHE_SECONDS = 2.0
 """How long unit states are cached, which is enough to poll several hundred units."""
@@ -56,7 +57,7 @@ def _normalize_unit_name(name: str) -> str:
         raise validation_error(
             "bad_value", f"invalid unit name {quoted(name)}", "write ssh.service, or a pattern: nginx*"
         )
-    return name if name.endswith((".service", "*")) else f"{name}.service"
+    return name if name.endswith((*UNIT_SUFFIXES, "*")) else f"{name}.service"
 
 
 UnitName = Annotated[str, Field(min_length=1, max_length=255), AfterValidator(_normalize_unit_name)]
@@ -67,8 +68,8 @@ class ServiceOptions(CommandOptions):
 
     units: tuple[UnitName, ...] = Field(
         default=(),
-        description="Unit names or aliases, which need not exist, or shell patterns that match loaded units. Default: "
-        "all loaded services that are enabled or not inactive.",
+        description="Unit names or aliases, which need not exist, or shell patterns that match loaded services. A "
+        "socket, mount or timer needs its full name. Default: all loaded services that are enabled or not inactive.",
         examples=[["ssh.service", "nginx*"]],
     )
     timeout: Annotated[Duration, between("100ms", "1h")] = Field(
@@ -83,7 +84,7 @@ class ServiceOptions(CommandOptions):
 
 
 class Service(Controller):
-    """systemd services."""
+    """systemd services, and the sockets, mounts and timers that are configured by name."""
 
     description = "service.yaml"
     options: ServiceOptions
@@ -120,7 +121,9 @@ class Service(Controller):
             # An instance of a template exists whatever its name, and some templates have one for each connection.
             self._listed = {name for name in names if "@" not in name}
             self._units = {name: units[name] for name in names}
-            self._units |= {part.name: part for name in names for part in with_parts(units, name)}
+            members = {part.name: part for name in names for part in with_parts(units, name)}
+            triggers = {name for unit in members.values() for name in unit.unit_names("TriggeredBy")}
+            self._units |= members | {name: units[name] for name in triggers & units.keys()}
             self._failure, self._cached_at = None, time.monotonic()
             self._action_seconds = deadlines = {name: _action_seconds(with_parts(units, name)) for name in names}
         if self._own_unit:
@@ -145,6 +148,10 @@ class Service(Controller):
             "Populated": any(populated) or (None if None in populated else False),
             "Aliases": sorted({unit.name, *unit.unit_names("Names")} - {name}),
             "Umbrella": _grouped_services(unit),
+            "StartedBy": find_starters(units, members),
+            "BusActivation": bus_activation.find_file(unit),
+            "Daemons": [member.name for member in members if member.is_daemon],
+            "Where": unit["Where"] or None,
         }
 
     @action("Service", "Start")
@@ -163,10 +170,13 @@ class Service(Controller):
         """Stop the unit and the services that it consists of, and verify that they have stopped."""
         with self._acting("Stop", resource) as (systemctl, name):
             systemctl.run("stop", "--no-block", "--", name)
+            if not name.endswith(".service"):
+                self._stop_triggered(systemctl, name)
             members = self._wait_for_stop_jobs(name)
         for unit in members:
             if unit["ActiveState"] not in ("inactive", "failed"):
-                raise Failed(f"{unit.name} is {unit['ActiveState']} after its stop", "something has started it again")
+                hint = f"{unit['Where']} may be busy" if unit["Where"] else "something has started it again"
+                raise Failed(f"{unit.name} is {unit['ActiveState']} after its stop", hint)
         # With any other KillMode, processes are meant to survive, like the sessions of an SSH server.
         checked = [
             unit for unit in members if self.options.supervised or unit["KillMode"] in ("control-group", "mixed")
@@ -241,6 +251,12 @@ class Service(Controller):
         systemctl = self._systemctl(self.options.timeout)
         if any(unit["Job"] or unit["ActiveState"] == "activating" for unit in systemctl.show([name]).values()):
             systemctl.run("stop", "--no-block", "--", name)
+
+    def _stop_triggered(self, systemctl: Systemctl, name: str) -> None:
+        """systemd would leave the services of a socket or a timer running."""
+        parts = with_parts(systemctl.add_parts(systemctl.show([name])), name)[1:]
+        if running := [part.name for part in parts if part["Job"] or part["ActiveState"] not in ("inactive", "failed")]:
+            systemctl.run("stop", "--no-block", "--", *running)
 
     def _wait_for_stop_jobs(self, name: str) -> list[Unit]:
         """Wait until a unit and its parts have finished stopping, and return them.

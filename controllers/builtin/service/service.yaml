@@ -2,8 +2,8 @@ covey: 1
 controller: service
 classes:
   Service:
-    version: 2
-    summary: A systemd service.
+    version: 3
+    summary: A systemd service, socket, mount or timer.
     key: [Name]
     attributes:
       Name:        {type: string, kind: persistent, summary: 'Unit name, such as ssh.service.'}
@@ -17,6 +17,10 @@ classes:
       Restarts:    {type: uint32, kind: dynamic, summary: Number of automatic restarts.}
       StartTime:   {type: timestamp, kind: dynamic, summary: When the unit became active; null if inactive.}
       WantedBy:    {type: [string], kind: dynamic, summary: Loaded units that start this unit along with themselves.}
+      StartedBy:   {type: [string], kind: dynamic, summary: 'Other units that start it or a part, by a dependency or as an armed socket, timer, path or automount.'}
+      BusActivation: {type: string, kind: dynamic, summary: 'The file by which D-Bus starts it on demand, or null.'}
+      Daemons:     {type: [string], kind: dynamic, summary: 'The unit and its parts, without mounts and services that remain active without a process.'}
+      Where:       {type: string, kind: dynamic, summary: 'The mount point of a mount, or null.'}
       Aliases:     {type: [string], kind: dynamic, summary: Other names of the unit.}
       Umbrella:    {type: [string], kind: dynamic, summary: 'The services that this unit groups, if it runs nothing itself.'}
       ControlGroups: {type: [string], kind: dynamic, summary: 'The cgroups of the unit and its parts, relative to the cgroup v2 mount point.'}

@@ -33,9 +33,13 @@ class Systemctl:
         return parse_units(self.run("show", "--all", f"--property={','.join(PROPERTIES)}", "--", *sorted(names)))
 
     def add_parts(self, units: Mapping[str, Unit]) -> dict[str, Unit]:
-        """Return `units` together with the services that they consist of."""
+        """Return `units` together with their parts, and with the sockets and timers that start them."""
         result, requested = dict(units), set(units)
-        while missing := {name for unit in result.values() for name in unit.service_names("ConsistsOf")} - requested:
+        while missing := {name for unit in result.values() for name in _related(unit)} - requested:
             requested |= missing
             result |= self.show(missing)
         return result
+
+
+def _related(unit: Unit) -> list[str]:
+    return unit.parts + unit.unit_names("TriggeredBy")

@@ -14,10 +14,15 @@ from typing import Any
 START_COMMANDS = ("ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost")
 STOP_COMMANDS = ("ExecStop", "ExecStopPost")
 
+DEPENDENTS = ("WantedBy", "RequiredBy", "BoundBy", "UpheldBy", "OnFailureOf", "OnSuccessOf")
+"""The properties that name the units which start a unit when they start, run or end."""
+
 PROPERTIES = (
     *("Id", "Names", "Description", "LoadState", "ActiveState", "SubState", "UnitFileState", "FragmentPath", "Job"),
     *("MainPID", "MemoryCurrent", "NRestarts", "ActiveEnterTimestampMonotonic", "Slice", "ControlGroup", "KillMode"),
-    *("ConsistsOf", "Wants", "Requires", "WantedBy", "Before", "After", "TimeoutStartUSec", "TimeoutStopUSec"),
+    *("ConsistsOf", "Wants", "Requires", "Before", "After", "TimeoutStartUSec", "TimeoutStopUSec", "TimeoutUSec"),
+    *("Triggers", "TriggeredBy", "Type", "Restart", "RemainAfterExit", "BusName", "Where"),
+    *DEPENDENTS,
     *START_COMMANDS,
     *STOP_COMMANDS,
 )
@@ -53,25 +58,51 @@ class Unit:
         return self["Id"]
 
     @property
+    def is_service(self) -> bool:
+        """Whether it is a service, as opposed to a socket, a mount or a timer."""
+        return self.name.endswith(".service")
+
+    @property
+    def parts(self) -> list[str]:
+        """The services that declare `PartOf=` the unit, and those that a socket or a timer starts."""
+        return self.service_names("ConsistsOf", "Triggers")
+
+    @property
+    def is_daemon(self) -> bool:
+        """Whether the unit consists of processes, or starts some. Others only leave a state that their stop undoes."""
+        leaves_state = self["RemainAfterExit"] == "yes" and (self["Type"] == "oneshot" or self["Restart"] == "no")
+        return not (leaves_state or self.name.endswith(".mount"))
+
+    @property
+    def is_armed(self) -> bool:
+        """Whether a socket, timer or other trigger is active, or will be after a boot."""
+        return self["ActiveState"] == "active" or bool(self.unit_names(*DEPENDENTS))
+
+    @property
     def is_stopping(self) -> bool:
         """Whether a requested stop has yet to finish."""
         return bool(self["Job"]) or self["ActiveState"] == "deactivating"
 
     @property
     def runs_nothing(self) -> bool:
-        """Whether the unit is loaded and has no start command other than `true`."""
+        """Whether the unit is a loaded service without a start command other than `true`."""
         commands = [command for name in START_COMMANDS for command in self.properties.get(name, ())]
-        return self["LoadState"] == "loaded" and all(re.match(r"\{ path=(\S*/)?true ;", text) for text in commands)
+        is_loaded = self.is_service and self["LoadState"] == "loaded"
+        return is_loaded and all(re.match(r"\{ path=(\S*/)?true ;", text) for text in commands)
 
     @property
     def max_start_seconds(self) -> float:
         """How long systemd lets the start take. Its timeout applies to each command."""
-        return _parse_timeout(self["TimeoutStartUSec"]) * max(self._count_commands(START_COMMANDS), 1)
+        return _parse_timeout(self["TimeoutStartUSec"] or self["TimeoutUSec"]) * max(
+            self._count_commands(START_COMMANDS), 1
+        )
 
     @property
     def max_stop_seconds(self) -> float:
         """How long systemd lets the stop take. Its timeout applies to each command, to SIGTERM and to SIGKILL."""
-        return _parse_timeout(self["TimeoutStopUSec"]) * (self._count_commands(STOP_COMMANDS) + 2)
+        return _parse_timeout(self["TimeoutStopUSec"] or self["TimeoutUSec"]) * (
+            self._count_commands(STOP_COMMANDS) + 2
+        )
 
     def unit_names(self, *properties: str) -> list[str]:
         """Return the sorted names in these list properties. systemd quotes a name that contains a backslash."""
@@ -119,12 +150,20 @@ def parse_units(output: str) -> dict[str, Unit]:
 
 
 def with_parts(units: Mapping[str, Unit], name: str) -> list[Unit]:
-    """Return a unit, followed by the services that it consists of (`PartOf=`), directly or indirectly."""
+    """Return a unit, followed by its parts and theirs."""
     result = [units[name]]
     for unit in result:
-        parts = [units[part] for part in unit.service_names("ConsistsOf") if part in units]
+        parts = [units[part] for part in unit.parts if part in units]
         result += [part for part in parts if all(part.name != listed.name for listed in result)]
     return result
+
+
+def find_starters(units: Mapping[str, Unit], members: list[Unit]) -> list[str]:
+    """Return the other units that make systemd start one of `members`. `units` has their triggers."""
+    starters = {name for member in members for name in member.unit_names(*DEPENDENTS)}
+    triggers = {name for member in members for name in member.unit_names("TriggeredBy")}
+    starters.update(name for name in triggers if name in units and units[name].is_armed)
+    return sorted(starters - {member.name for member in members})
 
 
 def _parse_timeout(text: str) -> float:
