@@ -8,38 +8,43 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 from .component.guard_link import injected_launchers
 from .guard.files import GuardFiles
+from .guard.launcher import Launcher
 from .guard.server import Guard
-from .guard.worker_link import WorkerLink
-from .lines import MAX_LINE_BYTES, SOCKET
+from .host.processes import Targets
+from .lines import SOCKET
 from .model.messages import Order
-from .worker.server import Worker
+from .worker.server import serve_connection
 
 EXIT_TIMEOUT_SECONDS = 60.0
 """How long the guards may take to stop their services at the end of a test."""
 
 
-class _HostedWorkerLink(WorkerLink):
-    """Runs the worker as a task, which ends when the link closes its socket."""
+class _HostedLauncher(Launcher):
+    """Runs each worker as a task, which ends when the link closes its socket."""
 
-    _serving: asyncio.Task[None] | None = None
+    def __init__(self) -> None:
+        super().__init__()
+        self._serving: set[asyncio.Task[None]] = set()
 
-    @staticmethod
-    def choose_cgroup(guard_directory: Path, service: str) -> None:
+    def choose_cgroup(self, guard_directory: Path, service: str) -> None:
         return None
 
-    async def kill_processes(self, cgroups: Collection[Path]) -> tuple[int, list[int]]:
+    async def kill(self, targets: Targets) -> tuple[int, list[int]]:
         return 0, []
 
-    async def _start_worker(self, connection: socket.socket) -> None:
-        reader, writer = await asyncio.open_unix_connection(sock=connection, limit=MAX_LINE_BYTES)
-        self._serving = asyncio.create_task(Worker(writer, keeper=0, pid=0).serve(reader))
-        self._serving.add_done_callback(lambda _: writer.close())
+    async def start(self, connection: socket.socket, group: str | None) -> None:
+        task = asyncio.create_task(serve_connection(connection, keeper=0, pid=0))
+        self._serving.add(task)
+        task.add_done_callback(self._serving.discard)
+
+    def release(self, group: str | None) -> None:
+        """No process is shared."""
 
 
 class _HostedGuard(Guard):
@@ -61,7 +66,7 @@ async def hosted_guards() -> AsyncIterator[None]:
         if folder not in guards or guards[folder][1].done():
             folder.mkdir(mode=0o700, exist_ok=True)
             files = GuardFiles(folder)
-            guard = _HostedGuard(files, _HostedWorkerLink)
+            guard = _HostedGuard(files, _HostedLauncher())
             guards[folder] = guard, asyncio.create_task(_run_guard(guard, files))
 
     injected_launchers.append(launch)

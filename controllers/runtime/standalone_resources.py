@@ -7,6 +7,7 @@ import itertools
 import json
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from importlib import import_module
 from typing import Any
 
 from ...bus.messages import Role
@@ -20,13 +21,14 @@ from ..schema.queries import query_resources
 from ..schema.selection import compile_selection
 from .interface import call_controller
 from .rpc import ControllerService
-from .runner import load_service
+from .runner import load_service, preload
 
 CALL_TIMEOUT_SECONDS = 3.0
 """The timeout for fetching a resource's stored attributes and its controller's revision."""
 
 _REQUEST = Request("standalone", 0, Role.COMPONENT)
 _INSTANCE_FIELDS = ("controller", "revision", "options", "folder", "node")
+_PRELOADED_MODULES = ("builtin.exec", "builtin.ocf.instance", "builtin.service")
 _run_numbers = itertools.count(1)
 
 
@@ -146,6 +148,13 @@ class StandaloneResources:
 
     def __init__(self) -> None:
         self._instances: dict[str, _SharedController] = {}
+
+    @staticmethod
+    def preload() -> None:
+        """Import the built-in controllers that run programs, so that processes forked later share their memory."""
+        for name in _PRELOADED_MODULES:
+            import_module(f"..{name}", __package__)
+        preload(PluginManager(), {})
 
     @asynccontextmanager
     async def open(self, source: Mapping[str, Any]) -> AsyncIterator[StandaloneResource]:

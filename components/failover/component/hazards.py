@@ -16,7 +16,7 @@ from ...interfaces.resources import call_resources
 from ..host.processes import cgroup_root, delegated_cgroup
 from ..host.watchdog import inspect_watchdog
 from ..model.messages import Definition, Digests, Hazard, ResourceRef, Status
-from ..model.resources import is_address, is_delegated, is_unit, narrow_source, observe_unit, observed_hazards
+from ..model.resources import is_address, is_delegated, is_mount, is_unit, narrow_source, observe_unit, observed_hazards
 from ..model.settings import digest_settings
 
 SHOW_TIMEOUT_SECONDS = 3.0
@@ -24,12 +24,16 @@ SHOW_TIMEOUT_SECONDS = 3.0
 
 @dataclass(frozen=True)
 class HostFacts:
-    """What protects a service on this host. `kill_obstacle` says why its processes cannot be killed."""
+    """What protects a service on this host. `kill_obstacle` says why its processes cannot be killed.
+
+    `mount` is its first resource that is a mount.
+    """
 
     kill_obstacle: str = ""
     has_watchdog: bool = False
     has_fence: bool = False
     hazards: tuple[Hazard, ...] = ()
+    mount: ResourceRef | None = None
 
 
 def inspect_host(definition: Definition, watchdog: str | None) -> HostFacts:
@@ -39,7 +43,8 @@ def inspect_host(definition: Definition, watchdog: str | None) -> HostFacts:
     if watchdog_problem:
         hazards.append(_watchdog_hazard(watchdog_problem))
     has_watchdog = bool(watchdog) and not watchdog_problem
-    return HostFacts(_kill_obstacle(definition), has_watchdog, bool(definition.fence), tuple(hazards))
+    mount = next(filter(is_mount, definition.resources), None)
+    return HostFacts(_kill_obstacle(definition), has_watchdog, bool(definition.fence), tuple(hazards), mount)
 
 
 async def inspect_units(context: covey.ComponentContext, definition: Definition) -> list[Hazard]:
@@ -68,20 +73,29 @@ async def inspect_settings(context: covey.ComponentContext, definition: Definiti
 
 
 def collect_hazards(host: HostFacts, status: Status, watchdog_problem: str = "") -> tuple[Hazard, ...]:
-    """Combine the host's facts with what the guard reports. Any one of kill, watchdog and fence protects a service."""
+    """Combine the host's facts with what the guard reports. Any of kill, watchdog and fence protects a process."""
     hazards = [*host.hazards, *(hazard for hazard in status.hazards if hazard.kind != "unprotected")]
     if watchdog_problem:
         hazards.append(_watchdog_hazard(watchdog_problem))
+    has_watchdog = host.has_watchdog and not watchdog_problem
+    if not host.has_fence and not has_watchdog:
+        hazards += _unprotected_hazards(host, status)
+    return tuple(dict.fromkeys(hazards))
+
+
+def _unprotected_hazards(host: HostFacts, status: Status) -> Iterator[Hazard]:
+    """Yield what a kill alone cannot enforce."""
     obstacles = [host.kill_obstacle, *(hazard.message for hazard in status.hazards if hazard.kind == "unprotected")]
     hint = "set a `fence` command or a watchdog"
     if status.adopted:
         obstacles.append(f"{status.adopted[0]} was not started by this guard")
+    if host.mount is not None:
+        message = f"there is no watchdog and no fencing for the mount {host.mount}"
+        yield Hazard("unprotected", f"{message}; if it cannot be unmounted in a partition, two hosts mount it", hint)
     if obstacle := next(filter(None, obstacles), ""):
         hint += "" if obstacle == host.kill_obstacle else ", or move or restart the service once"
-        if not host.has_fence and not (host.has_watchdog and not watchdog_problem):
-            message = f"there is no watchdog, no fence command and no way to kill it, because {obstacle}"
-            hazards.append(Hazard("unprotected", f"{message}; if a stop hangs in a partition, it runs twice", hint))
-    return tuple(dict.fromkeys(hazards))
+        message = f"there is no watchdog, no fence command and no way to kill it, because {obstacle}"
+        yield Hazard("unprotected", f"{message}; if a stop hangs in a partition, it runs twice", hint)
 
 
 def _watchdog_hazard(problem: str) -> Hazard:

@@ -24,6 +24,9 @@ from .requirements import suggest_requirement
 
 Path = Sequence[str | int]
 
+VERSIONED_SETTINGS = {2: "`requires`, `failures`, `kill` or `check_only`", 3: "a socket, mount or timer unit"}
+"""What each version has added to a definition."""
+
 
 class FailoverSection(covey.Section):
     """Validates and stores definitions."""
@@ -60,7 +63,7 @@ class FailoverSection(covey.Section):
         mirror = await Mirror(self._bus).load()
         await mirror.load_cluster()
         inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
-        await _check_versions(draft, mirror, [name for name in changed if definitions[name].version > 1])
+        await _check_versions(draft, mirror, {name: definitions[name].version for name in changed})
         for name in changed:
             definition = definitions[name]
             _check_settings(draft, name, definition, list(mirror.nodes))
@@ -132,15 +135,14 @@ class FailoverSection(covey.Section):
             draft.delete(HISTORY + name)
 
 
-async def _check_versions(draft: covey.SectionDraft, mirror: Mirror, names: Sequence[str]) -> None:
-    """Refuse these services, which have settings of version 2, while an older node may take part in failover."""
-    if not names:
-        return
-    try:
-        await mirror.require_version(2, "`requires`, `failures`, `kill` or `check_only`")
-    except covey.Refused as error:
-        for name in names:
-            draft.error((name,), error.message, error.hint)
+async def _check_versions(draft: covey.SectionDraft, mirror: Mirror, versions: dict[str, int]) -> None:
+    """Refuse the services that need a newer version than a node has that may take part in failover."""
+    for version in sorted(VERSIONED_SETTINGS.keys() & versions.values()):
+        try:
+            await mirror.require_version(version, VERSIONED_SETTINGS[version])
+        except covey.Refused as error:
+            for name in (name for name, needed in versions.items() if needed == version):
+                draft.error((name,), error.message, error.hint)
 
 
 def _unsettled(mirror: Mirror, name: str, ref: ResourceRef) -> str:

@@ -17,14 +17,15 @@ from typing import Any
 import covey
 from msgspec.structs import replace
 
-from ..host.processes import cgroup_root
+from ..host.processes import Targets, cgroup_root, find_processes
 from ..model.messages import Hazard, Order, Phase, Plan, ResourceRef, SlowStart, Status
 from ..model.resources import is_unit, observed_hazards
 from ..model.steps import Cancel, Effect, Kill, Step
 from ..model.worker_messages import Observation, Result
 from .files import GuardFiles
+from .launcher import Launcher
 from .runner import Runner
-from .worker_link import WorkerLink
+from .service_workers import ServiceWorkers
 
 log = logging.getLogger("covey.failover.guard")
 
@@ -49,7 +50,7 @@ class GuardedService:
         files: GuardFiles,
         wake: Callable[[], None],
         arm: Callable[[Order], None],
-        worker_link: type[WorkerLink],
+        launcher: Launcher,
     ) -> None:
         record = files.load_record(name)
         self.number = 0
@@ -60,9 +61,9 @@ class GuardedService:
         self._had_processes = record is not None and record.had_processes
         inherited = record is not None or (order.mode in ("run", "stop") and order.expires is not None)
         self.runner = Runner(self._used.definition, order, inherited=inherited)
-        self._worker_link = worker_link
-        self._cgroup = worker_link.choose_cgroup(files.directory, name)
-        self._worker = worker_link(name, self._cgroup)
+        self._launcher = launcher
+        self._cgroup = launcher.choose_cgroup(files.directory, name)
+        self._workers = ServiceWorkers(name, self._cgroup, launcher)
         self._observations: dict[ResourceRef, Observation] = {}
         self._unit_cgroups: set[Path] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -83,6 +84,8 @@ class GuardedService:
         if self._can_replace_plan():
             self._wake()
         self._update_record(previous_phase)
+        if self.runner.phase == "stopped" and self.runner.order.mode != "run":
+            self._workers.rest()
         self._log_changes(self.runner.status(now))
 
     def _log_changes(self, status: Status) -> None:
@@ -99,8 +102,8 @@ class GuardedService:
         status, resources = self.runner.status(now), self._used.definition.resources
         observed = {ref: self._observations[ref] for ref in resources if ref in self._observations}
         hazards = list(observed_hazards(self._used.definition, observed))
-        if self._worker.cgroup_problem:
-            hazards.append(Hazard("unprotected", self._worker.cgroup_problem))
+        if (worker := self._workers.own) and worker.cgroup_problem:
+            hazards.append(Hazard("unprotected", worker.cgroup_problem))
         adopted = [ref for ref in resources if ref not in self._started and not is_unit(ref)]
         report_at, start = self._last_start or (now, None)
         return replace(
@@ -114,7 +117,7 @@ class GuardedService:
 
     async def close(self) -> None:
         """End the worker, and remove the cgroup unless the service is left running."""
-        await self._worker.close()
+        await self._workers.close()
         await asyncio.gather(*self._tasks)
         for _ in range(20 if self.runner.phase == "stopped" else 1):  # The keeper exits just after the worker.
             with suppress(OSError):
@@ -126,7 +129,7 @@ class GuardedService:
     def _update_record(self, previous_phase: Phase) -> None:
         phase = self.runner.phase
         if phase == "running" and previous_phase != "running":
-            has_processes = self._worker.has_processes()
+            has_processes = bool(find_processes([self._cgroup] if self._cgroup else [], *self._workers.pids))
             if previous_phase != "starting" and self._had_processes and not has_processes:
                 self._started.clear()  # Somebody has restarted it by hand, for example during a pause.
             self._had_processes = has_processes
@@ -153,14 +156,14 @@ class GuardedService:
         cleared = runner.phase == "blocked" and order.epoch != runner.failures.epoch
         claimed = order.mode != "run" or order.fingerprint == self._wanted.definition.fingerprint
         return (
-            (runner.phase == "stopped" or cleared) and claimed and (self._needs_new_plan() or bool(self._worker.stuck))
+            (runner.phase == "stopped" or cleared) and claimed and (self._needs_new_plan() or bool(self._workers.stuck))
         )
 
     def _follow_plan(self) -> None:
         runner, used, wanted = self.runner, self._used, self._wanted
         if self._can_replace_plan():
-            self._run_task(self._worker.close())
-            self._used, self._worker, self._observations = wanted, self._worker_link(self._name, self._cgroup), {}
+            self._workers.renew(share_again=self._needs_new_plan())
+            self._used, self._observations = wanted, {}
             self._first_watched_sources = wanted.watched_sources
             self._unit_cgroups.clear()  # A unit may have been passed to another service.
             self.runner = Runner(wanted.definition, runner.order, failures=runner.failures)
@@ -180,7 +183,7 @@ class GuardedService:
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Cancel):
-            self._worker.interrupt(lambda step: step is effect.step)
+            self._workers.interrupt(lambda step: step is effect.step)
         elif isinstance(effect, Kill):
             self._run_task(self._kill(self.runner, effect))
         else:
@@ -201,9 +204,7 @@ class GuardedService:
                 asyncio.get_running_loop().call_later(UNIT_READ_DELAY_SECONDS, self._read_unit, effect.ref)
 
     def _send(self, step: Step) -> asyncio.Future[Result]:
-        if self._worker.ended:
-            self._worker = self._worker_link(self._name, self._cgroup)
-        return self._worker.perform(step, self._used.source(step.ref))
+        return self._workers.perform(step, self._used.source(step.ref), self._used, self.runner.phase)
 
     def _read_unit(self, ref: ResourceRef) -> None:
         if self.runner.phase in ("starting", "running", "stopping"):
@@ -226,7 +227,7 @@ class GuardedService:
 
     async def _kill(self, runner: Runner, kill: Kill) -> None:
         try:
-            remaining = await (self._interrupt_and_kill() if kill.interrupt else self._kill_processes())
+            remaining = await (self._interrupt_and_kill(kill) if kill.interrupt else self._kill_processes(kill))
             problem = f"its processes could not be killed: {', '.join(map(str, remaining[:10]))}" if remaining else ""
         except Exception as error:  # A kill without a result would hold up the stop.
             log.exception("%s: the kill failed", self._name)
@@ -236,25 +237,36 @@ class GuardedService:
         runner.killed(kill, problem)
         self._wake()
 
-    async def _interrupt_and_kill(self) -> list[int]:
+    async def _interrupt_and_kill(self, kill: Kill) -> list[int]:
         """Kill at once, and again when no step is left that could start something."""
         log.warning("%s: killing it, because %s", self._name, self.runner.status(covey.lease_clock()).killed)
-        worker, resources = self._worker, self._used.definition.resources
-        results = worker.interrupt(lambda step: step.ref in resources)
-        if remaining := await self._kill_processes():
+        worker, resources = self._workers.own, self._used.definition.resources
+        results = self._workers.interrupt(lambda step: step.ref in resources)
+        if remaining := await self._kill_processes(kill):
             return remaining
         unfinished = (await asyncio.wait(results, timeout=INTERRUPT_TIMEOUT_SECONDS))[1] if results else ()
-        if unfinished or worker.stuck.intersection(resources):
+        if worker is not None and (unfinished or worker.stuck.intersection(resources)):
             log.warning("%s: replacing the worker, since a controller does not respond", self._name)
             worker.abort()
-        return await self._kill_processes()
+        return await self._kill_processes(kill)
 
-    async def _kill_processes(self) -> list[int]:
-        cgroups = [*self._unit_cgroups, *([self._cgroup] if self._cgroup else [])]
-        count, remaining = await self._worker.kill_processes(cgroups)
+    async def _kill_processes(self, kill: Kill) -> list[int]:
+        count, remaining = await self._launcher.kill(self._targets(kill))
         if count:
             log.info("%s: killed %d of its processes", self._name, count)
         return remaining
+
+    def _targets(self, kill: Kill) -> Targets:
+        keeper, worker = self._workers.pids
+        cgroups = [*self._unit_cgroups, *([self._cgroup] if self._cgroup else [])]
+        daemons = [unit for observation in self._observations.values() for unit in observation.daemons]
+        mount_points = [each.mount_point for each in self._observations.values() if each.mount_point]
+        if kill.interrupt:
+            return Targets(cgroups, keeper, worker, daemons, mount_points)
+        if kill.repeated:  # The other cgroups have the commands that are removing an address or a mount.
+            cgroups = [path for path in self._unit_cgroups if path.name.removeprefix("_") in daemons]
+            return Targets(cgroups, 0, worker, daemons, mount_points)
+        return Targets(cgroups, keeper, worker)
 
     def _run_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)

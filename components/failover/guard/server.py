@@ -24,7 +24,7 @@ from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, SOCKET, encode_line, read
 from ..model.messages import VERSION, Command, Order, Report
 from .files import GuardFiles
 from .guarded_service import GuardedService
-from .worker_link import WorkerLink
+from .launcher import Launcher
 
 log = logging.getLogger("covey.failover.guard")
 
@@ -35,9 +35,9 @@ FIRST_CONTACT = 30.0
 class Guard:
     """Drives the runners, the watchdog and the connection to the component."""
 
-    def __init__(self, files: GuardFiles, worker_link: type[WorkerLink] = WorkerLink) -> None:
+    def __init__(self, files: GuardFiles, launcher: Launcher) -> None:
         self._files = files
-        self._worker_link = worker_link
+        self._launcher = launcher
         self._services: dict[str, GuardedService] = {}
         self._watchdog = Watchdog()
         self._device: str | None = None
@@ -67,6 +67,7 @@ class Guard:
         server.close()
         socket.unlink(missing_ok=True)
         await asyncio.gather(*self._closing, *(service.close() for service in self._services.values()))
+        self._launcher.close()
 
     def _idle(self, now: float) -> bool:
         wanted = not self._terminating and (self._client is not None or now < self._wait_until)
@@ -114,7 +115,7 @@ class Guard:
             order = msgspec.structs.replace(order, mode="stop")
         if service is None and plan is not None:
             service = GuardedService(
-                command.service, plan, order, self._files, self._wake.set, self._arm, self._worker_link
+                command.service, plan, order, self._files, self._wake.set, self._arm, self._launcher
             )
             self._services[command.service] = service
         if service is not None:
@@ -170,7 +171,7 @@ def main(directory: str) -> None:
         files, exit_code = GuardFiles(Path(directory)), 0
         logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", handlers=[files.log])
         try:
-            asyncio.run(_run(Guard(files)))
+            asyncio.run(_run(Guard(files, Launcher())))
         except Exception:
             log.exception("the guard failed")
             exit_code = 1

@@ -6,20 +6,18 @@ import asyncio
 import itertools
 import logging
 import socket
-import subprocess
-import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 import psutil
 
-from ..host.processes import find_processes, kill_processes, service_cgroup
 from ..lines import MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
 from ..model.messages import ResourceRef, Source
 from ..model.steps import Step
 from ..model.worker_messages import Heartbeat, Interrupt, LogLine, Perform, Result
+from .launcher import Launcher
 
 log = logging.getLogger("covey.failover.guard")
 
@@ -30,14 +28,17 @@ EXIT_TIMEOUT_SECONDS = 6.0
 class WorkerLink:
     """Starts a worker and passes steps to it. Once it has `ended`, all steps fail.
 
-    `stuck` has the resources for which a call has timed out, and may keep the controller from serving the next.
+    `stuck` has the resources for which a call has timed out, and may keep the controller from serving the next. With
+    a `group`, the process also serves other links, and is killed only if it hangs.
     """
 
-    def __init__(self, service: str, cgroup: Path | None) -> None:
+    def __init__(self, service: str, cgroup: Path | None, launcher: Launcher, group: str | None = None) -> None:
+        self.group = group
         self.stuck: set[ResourceRef] = set()
         self.cgroup_problem = ""
         self._service = service
         self._cgroup = cgroup
+        self._launcher = launcher
         self._numbers = itertools.count()
         self._pending: dict[int, tuple[Step, asyncio.Future[Result]]] = {}
         self._unsent: list[bytes] = []
@@ -47,15 +48,21 @@ class WorkerLink:
         self._task = asyncio.create_task(self._run())
         self._task.add_done_callback(lambda _: self._fail_pending())
 
-    @staticmethod
-    def choose_cgroup(guard_directory: Path, service: str) -> Path | None:
-        """Return the cgroup for a service's workers, or None if they cannot have one."""
-        return service_cgroup(guard_directory, service)
-
     @property
     def ended(self) -> bool:
         """Whether the process is gone."""
         return self._task.done()
+
+    @property
+    def idle(self) -> bool:
+        """Whether no step is in progress."""
+        return not self._pending
+
+    @property
+    def pids(self) -> tuple[int, int]:
+        """The process ids of the keeper and the worker. 0 stands for one that does not exist."""
+        keeper, worker = (each.pid if each and each.is_running() else 0 for each in (self._keeper, self._worker))
+        return keeper, worker
 
     def perform(self, step: Step, source: Source | None) -> asyncio.Future[Result]:
         """Send a step, and return its result."""
@@ -73,18 +80,11 @@ class WorkerLink:
             self._send(Interrupt(number))
         return [self._pending[number][1] for number in numbers]
 
-    def has_processes(self) -> bool:
-        """Return whether anything that this worker or an earlier one has started is still running."""
-        return bool(find_processes([self._cgroup] if self._cgroup else [], *self._pids()))
-
-    async def kill_processes(self, cgroups: Collection[Path]) -> tuple[int, list[int]]:
-        """Kill the service's processes; see `processes.kill_processes`."""
-        return await asyncio.to_thread(kill_processes, cgroups, *self._pids())
-
     def abort(self) -> None:
         """End the worker at once."""
         self._task.cancel()
-        self._kill_worker()
+        if self.group is None:
+            self._kill_worker()
 
     async def close(self) -> None:
         """Let the worker tear its controllers down, and wait for it to exit."""
@@ -93,12 +93,6 @@ class WorkerLink:
                 self._writer.write_eof()
             await asyncio.wait([self._task], timeout=EXIT_TIMEOUT_SECONDS)
         self.abort()
-
-    def _pids(self) -> list[int]:
-        return [each.pid if each and each.is_running() else 0 for each in (self._keeper, self._worker)]
-
-    async def _start_worker(self, connection: socket.socket) -> None:
-        await asyncio.to_thread(_spawn, connection)
 
     def _kill_worker(self) -> None:
         if self._worker is not None:
@@ -122,14 +116,16 @@ class WorkerLink:
             ours, theirs = socket.socketpair()
             reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MAX_LINE_BYTES)
             try:
-                await self._start_worker(theirs)
+                await self._launcher.start(theirs, self.group)
                 self._writer = writer
                 writer.writelines(self._unsent)
                 await self._listen(reader)
             finally:
                 writer.close()
-                self._kill_worker()
-        except (OSError, ValueError, subprocess.CalledProcessError) as error:
+                self._launcher.release(self.group)
+                if self.group is None:
+                    self._kill_worker()
+        except (OSError, ValueError) as error:
             log.error("%s: the worker failed: %s", self._service, error)
 
     async def _listen(self, reader: asyncio.StreamReader) -> None:
@@ -139,6 +135,9 @@ class WorkerLink:
                 self._receive(decoder.decode(line))
         except PeerHung:
             log.error("%s: killing the worker, which does not respond", self._service)
+            self._kill_worker()
+            if self._worker is None:
+                self._launcher.kill_server()
 
     def _receive(self, message: Result | Heartbeat | LogLine) -> None:
         if isinstance(message, Result):
@@ -154,19 +153,3 @@ class WorkerLink:
                 with suppress(psutil.Error):
                     self._worker = psutil.Process(message.worker)
                     self._keeper = psutil.Process(message.keeper)
-
-
-def _spawn(connection: socket.socket) -> None:
-    """Start a keeper, which detaches itself. It must not write bytecode, since that disk may hang."""
-    with connection:
-        words = [sys.executable, "-P", "-B", "-m", "covey.components.failover.keeper", str(connection.fileno())]
-        null = subprocess.DEVNULL
-        subprocess.run(
-            words,
-            stdin=null,
-            stdout=null,
-            stderr=null,
-            pass_fds=[connection.fileno()],
-            start_new_session=True,
-            check=True,
-        )

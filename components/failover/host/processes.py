@@ -7,24 +7,49 @@ the processes are signalled one by one instead of through `cgroup.kill`.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
+import logging
 import os
 import signal
+import subprocess
 import time
 from collections.abc import Callable, Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import cache
+from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from urllib.parse import quote
 
 import psutil
 
 from ..model.worker_messages import KEEPER_NAME
+from .mounts import find_mount_users
+
+log = logging.getLogger("covey.failover.guard")
 
 EXIT_TIMEOUT_SECONDS = 30.0
 """How long killed processes may take to exit. One that is blocked in the kernel never does."""
 
 MAX_SUSPEND_ROUNDS = 20
+
+SYSTEMCTL_TIMEOUT_SECONDS = 1.0
+"""How long systemd may take to accept the stop jobs that accompany a kill."""
+
+
+@dataclass(frozen=True)
+class Targets:
+    """What a kill hits: the processes in `cgroups` and below `keeper`, and the users of the mounts at `mount_points`.
+
+    `units` are stopped at the same time. 0 stands for a keeper or worker that does not exist.
+    """
+
+    cgroups: Collection[Path] = ()
+    keeper: int = 0
+    worker: int = 0
+    units: Collection[str] = ()
+    mount_points: Collection[str] = ()
 
 
 @cache
@@ -56,15 +81,56 @@ def enter_cgroup(cgroup: Path, pids: Iterable[int]) -> None:
         (cgroup / "cgroup.procs").write_text(str(pid))
 
 
+async def kill_targets(targets: Targets) -> tuple[int, list[int]]:
+    """Return how many processes were killed, and the ids of those that remain.
+
+    Each part has a thread of its own, so that a file system or a systemd that hangs does not delay the others.
+    """
+    kills = [partial(kill_processes, targets.cgroups, targets.keeper, targets.worker)]
+    kills += [partial(_kill_found, partial(_find_busy, point, targets.worker)) for point in targets.mount_points]
+    loop, threads = asyncio.get_running_loop(), ThreadPoolExecutor(len(kills) + 1)
+    stopping = loop.run_in_executor(threads, _queue_stop_jobs, targets.units)
+    killing = [loop.run_in_executor(threads, kill) for kill in kills]
+    threads.shutdown(wait=False)
+    results = await asyncio.gather(*killing)
+    await stopping
+    return sum(count for count, _ in results), sorted({pid for _, remaining in results for pid in remaining})
+
+
+def _queue_stop_jobs(units: Collection[str]) -> None:
+    """systemd does not restart a unit that has a stop job. Other units are left to stop in their turn."""
+    if not units:
+        return
+    options = ["--no-ask-password", "--no-block", "--job-mode=ignore-dependencies"]
+    try:
+        command = ["systemctl", "stop", *options, "--", *units]
+        subprocess.run(command, capture_output=True, timeout=SYSTEMCTL_TIMEOUT_SECONDS, check=False)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        log.warning("systemd may restart %s: %s", ", ".join(units), error)
+
+
+def _find_busy(mount_point: str, worker: int) -> set[int]:
+    """Return the users of a mount, except process 1, covey, and the commands that the worker is running."""
+    users = find_mount_users(mount_point) - {1, os.getpid()}
+    if worker:
+        users -= _with_descendants({worker})
+    return {pid for pid in users if _is_victim(pid) and not _is_covey(pid)}
+
+
+def _is_covey(pid: int) -> bool:
+    """The daemon's first process has the name of the interpreter, but it names its children."""
+    return _name(pid).startswith(b"covey") or any(_name(child).startswith(b"covey:") for child in _children(pid))
+
+
 def kill_processes(cgroups: Collection[Path], keeper: int, worker: int) -> tuple[int, list[int]]:
     """Kill a service's processes, except keepers and the current worker. Blocks until they have exited.
 
     Return how many there were, and the ids of those that remain.
     """
+    return _kill_found(partial(find_processes, cgroups, keeper, worker))
 
-    def find() -> set[int]:
-        return find_processes(cgroups, keeper, worker)
 
+def _kill_found(find: Callable[[], set[int]]) -> tuple[int, list[int]]:
     victims: set[psutil.Process] = set()
     give_up_at = time.monotonic() + EXIT_TIMEOUT_SECONDS
     while True:
@@ -118,20 +184,30 @@ def find_processes(cgroups: Collection[Path], keeper: int, worker: int) -> set[i
         members = _read_pids(cgroup, "**/cgroup.procs")
         if os.getpid() not in members:  # A service must not be able to name the guard's own unit.
             found |= members
-    unvisited = list(found := found - spared)
+    return set(filter(_is_victim, _with_descendants(found - spared, spared)))
+
+
+def _with_descendants(pids: set[int], spared: Collection[int] = ()) -> set[int]:
+    found, unvisited = set(pids), list(pids)
     while unvisited:
-        children = _children(unvisited.pop()) - found - spared
+        children = _children(unvisited.pop()).difference(found, spared)
         found |= children
         unvisited += children
-    return set(filter(_is_victim, found))
+    return found
 
 
 def _is_victim(pid: int) -> bool:
     try:
-        process = psutil.Process(pid)
-        return _is_alive(process) and Path(f"/proc/{pid}/comm").read_bytes().strip() != KEEPER_NAME.encode()
+        return _is_alive(psutil.Process(pid)) and _name(pid) != KEEPER_NAME.encode()
     except (psutil.NoSuchProcess, OSError):
         return False
+
+
+def _name(pid: int) -> bytes:
+    try:
+        return Path(f"/proc/{pid}/comm").read_bytes().strip()
+    except OSError:
+        return b""
 
 
 def _children(pid: int) -> set[int]:

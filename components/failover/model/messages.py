@@ -34,6 +34,9 @@ DRIFT = 0.01
 REACTION = 0.2
 """Seconds set aside for the guard to notice a deadline."""
 
+OTHER_UNIT_SUFFIXES = (".socket", ".mount", ".timer")
+"""The types of systemd units besides services that can be resources, since version 3."""
+
 
 class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
     """A resource that a service runs or checks. Without a `running` expression, its attributes decide."""
@@ -50,7 +53,7 @@ class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def identity(self) -> tuple[str, str]:
         """The class and the full key. The suffix of a systemd unit may be omitted in a definition."""
-        short = self.cls == "Service" and not self.key.endswith(".service")
+        short = self.cls == "Service" and not self.key.endswith((".service", *OTHER_UNIT_SUFFIXES))
         return self.cls, f"{self.key}.service" if short else self.key
 
 
@@ -79,6 +82,9 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def version(self) -> int:
         """The oldest version that understands all of the settings."""
+        units = [ref.key for ref in self.resources + self.watched if ref.cls == "Service"]
+        if any(unit.endswith(OTHER_UNIT_SUFFIXES) for unit in units):
+            return 3
         return 2 if self.checks or self.requires or self.failures is not None or not self.kill else 1
 
     @property

@@ -7,7 +7,7 @@ from typing import Any
 
 import covey
 
-from .messages import Definition, Hazard, ResourceRef, Source
+from .messages import OTHER_UNIT_SUFFIXES, Definition, Hazard, ResourceRef, Source
 from .steps import Operation, Outcome
 from .worker_messages import Observation
 
@@ -37,6 +37,9 @@ DELEGATING_AGENTS = (
 )
 """The ends of the class names of OCF agents that have another daemon or the kernel run their processes."""
 
+TRIGGER_SUFFIXES = (".socket", ".timer", ".path", ".automount")
+"""The types of systemd units that start another one on an event."""
+
 Values = Mapping[str, Any]
 
 
@@ -53,6 +56,17 @@ def is_agent(ref: ResourceRef) -> bool:
 def is_address(ref: ResourceRef) -> bool:
     """Return whether a resource is a floating IP address."""
     return ref.cls.startswith(("OcfHeartbeatIPaddr", "OcfHeartbeatIPv6addr"))
+
+
+def is_mount(ref: ResourceRef) -> bool:
+    """Return whether a resource is a mounted file system."""
+    return ref.cls == "OcfHeartbeatFilesystem" or (is_unit(ref) and ref.key.endswith(".mount"))
+
+
+def mount_point(ref: ResourceRef, values: Values) -> str:
+    """Return the directory of a resource that is a mount, or ""."""
+    attribute = "Where" if is_unit(ref) else "directory"
+    return str(values.get(attribute) or "") if is_mount(ref) else ""
 
 
 def is_delegated(ref: ResourceRef) -> bool:
@@ -132,27 +146,58 @@ def _describe_state(name: str, values: Values) -> str:
 
 def observe_unit(ref: ResourceRef, values: Values) -> Observation:
     """Return what the guard keeps of a read of a systemd unit."""
-    _, unit = ref.identity
-    cgroups = tuple(values.get("ControlGroups") or ())
+    hazards = tuple(_unit_hazards(ref.identity[1], values))
+    starters = [*(values.get("WantedBy") or ()), *(values.get("StartedBy") or ())]
+    if values.get("Enabled") == "enabled":  # Disabling the unit removes it from the targets that want it.
+        starters = [unit for unit in starters if not unit.endswith(".target")]
+    return Observation(
+        cgroups=tuple(values.get("ControlGroups") or ()),
+        hazards=hazards,
+        wanted_by=() if values.get("Umbrella") else tuple(dict.fromkeys(starters)),
+        daemons=tuple(values.get("Daemons") or ()),
+        restarts=values.get("Restarts"),
+    )
+
+
+def _unit_hazards(unit: str, values: Values) -> Iterator[Hazard]:
     if members := values.get("Umbrella"):
         message = f"{unit} runs nothing itself, so its state says nothing about {', '.join(members)}"
         key = members[0].removesuffix(".service")
-        hint = f"use `key: {key}{'INSTANCE' if key.endswith('@') else ''}` instead"
-        return Observation(cgroups, hazards=(Hazard("invalid", message, hint),))
+        instance = "INSTANCE" if key.endswith("@") else ""
+        yield Hazard("invalid", message, f"use `key: {key}{instance}` instead")
+        return
     if values.get("Enabled") == "enabled":
-        hazard = Hazard("unsafe", f"{unit} is enabled, so it starts at boot", f"run `systemctl disable {unit}` there")
-        return Observation(cgroups, hazards=(hazard,))
-    return Observation(cgroups, wanted_by=tuple(values.get("WantedBy") or ()))
+        yield Hazard("unsafe", f"{unit} is enabled, so it starts at boot", f"run `systemctl disable {unit}` there")
+    if file := values.get("BusActivation"):
+        yield Hazard("unsafe", f"{unit} is started by D-Bus when a client calls it", f"remove {file} there")
 
 
 def observed_hazards(definition: Definition, observations: Mapping[ResourceRef, Observation]) -> Iterator[Hazard]:
     """Yield the ways in which systemd can run a service's processes without covey knowing."""
     own_units = {ref.identity[1] for ref in filter(is_unit, definition.resources)}
+    own_units.update(unit for observation in observations.values() for unit in observation.daemons)
     for ref, observation in observations.items():
         yield from observation.hazards
-        if starters := [unit for unit in observation.wanted_by if unit not in own_units]:
-            hint = (
-                "write `manual` into its start.conf" if "postgresql.service" in starters else "remove that dependency"
-            )
-            message = f"{ref.identity[1]} is started together with {', '.join(starters)}, for example at boot"
-            yield Hazard("unsafe", message, f"{hint} there, and run `systemctl daemon-reload`")
+        starters = [unit for unit in observation.wanted_by if unit not in own_units]
+        triggers = [unit for unit in starters if unit.endswith(TRIGGER_SUFFIXES)]
+        for trigger in triggers:
+            yield _trigger_hazard(ref.identity[1], trigger)
+        if dependents := [unit for unit in starters if unit not in triggers]:
+            yield _dependency_hazard(ref.identity[1], dependents)
+
+
+def _trigger_hazard(unit: str, trigger: str) -> Hazard:
+    hint = f"run `systemctl disable --now {trigger}` there"
+    if trigger.endswith(OTHER_UNIT_SUFFIXES):
+        hint += ", and list that unit in the service's `resources` if it is needed"
+    return Hazard("unsafe", f"{unit} is started by {trigger}, also where the service does not run", hint)
+
+
+def _dependency_hazard(unit: str, dependents: list[str]) -> Hazard:
+    remedy = "remove that dependency"
+    if "postgresql.service" in dependents:
+        remedy = "write `manual` into its start.conf"
+    elif unit.endswith(".mount") and {"local-fs.target", "remote-fs.target"}.intersection(dependents):
+        remedy = "add `noauto` to its line in /etc/fstab"
+    message = f"{unit} is started together with {', '.join(dependents)}, for example at boot"
+    return Hazard("unsafe", message, f"{remedy} there, and run `systemctl daemon-reload`")

@@ -10,6 +10,12 @@ from .steps import Operation, Outcome
 KEEPER_NAME = "covey-keeper"
 """The process name by which a later guard recognises a keeper, which it leaves to reap its children and to exit."""
 
+FORK_OPTION = "--fork"
+"""The argument that makes `keeper.py` a fork server."""
+
+OWN_WORKER, SHARED_WORKER = b"own", b"shared"
+"""The requests to a fork server. Each comes with a socket."""
+
 
 class Perform(msgspec.Struct, frozen=True, tag=True):
     """Perform a step. Before a start, the worker enters `cgroup`."""
@@ -28,23 +34,34 @@ class Interrupt(msgspec.Struct, frozen=True, tag=True):
 
 
 class Observation(msgspec.Struct, frozen=True):
-    """What a read has shown besides the state. `cgroups` are those of a systemd unit, and `wanted_by` start it."""
+    """What a read has shown besides the state.
+
+    `cgroups` are those of a systemd unit, and `wanted_by` start it. `daemons` are the unit and those of its parts that
+    can start processes again after a kill. `restarts` is systemd's count of automatic restarts.
+    """
 
     cgroups: tuple[str, ...] = ()
     digests: Digests | None = None
     hazards: tuple[Hazard, ...] = ()
     wanted_by: tuple[str, ...] = ()
     start_timeout: float | None = None
+    daemons: tuple[str, ...] = ()
+    restarts: int | None = None
+    mount_point: str = ""
 
 
 class Result(msgspec.Struct, frozen=True, tag=True):
-    """The result of a step. `timed_out` means that the controller's code may still be running."""
+    """The result of a step.
+
+    `timed_out` means that the controller's code may still be running, and `unloadable` that the step was not attempted.
+    """
 
     number: int
     outcome: Outcome
     reason: str = ""
     observation: Observation | None = None
     timed_out: bool = False
+    unloadable: bool = False
 
 
 class Heartbeat(msgspec.Struct, frozen=True, tag=True):

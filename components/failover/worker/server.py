@@ -1,6 +1,7 @@
 """A service's worker: the process in which its controllers run, so that whatever they start can be found and killed.
 
 It keeps the code and the secrets that it has loaded until the guard replaces it. It exits when its socket is closed.
+Services that are only probed share a process, in which each has its own `Worker` and controllers.
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ import asyncio
 import logging
 import os
 import socket
+from collections.abc import Coroutine
 from contextlib import AsyncExitStack, suppress
+from contextvars import ContextVar
 from pathlib import Path
 
 import covey
@@ -17,7 +20,7 @@ import msgspec
 
 from ..host.processes import enter_cgroup
 from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
-from ..model.resources import interpret, is_unit, observe_unit
+from ..model.resources import interpret, is_unit, mount_point, observe_unit
 from ..model.settings import digest_settings
 from ..model.worker_messages import Heartbeat, Interrupt, LogLine, Observation, Perform, Result
 
@@ -31,29 +34,30 @@ RETRY_TIMEOUT_SECONDS = 20.0
 
 TEARDOWN_TIMEOUT_SECONDS = 5.0
 
+MAX_REQUEST_BYTES = 64
 
-class Worker(logging.Handler):
+
+class Worker:
     """Performs the guard's steps concurrently, and passes log lines to it.
 
     `keeper` and `pid` are the processes that the guard may kill together with what they have started.
     """
 
     def __init__(self, writer: asyncio.StreamWriter, keeper: int, pid: int) -> None:
-        super().__init__()
         self._writer = writer
         self._loop = asyncio.get_running_loop()
         self._keeper, self._pid = keeper, pid
         self._standalone = covey.StandaloneResources()
         self._stack = AsyncExitStack()
-        self._opened: dict[bytes, covey.StandaloneResource] = {}
+        self._opened: dict[bytes, asyncio.Task[covey.StandaloneResource]] = {}
         self._steps: dict[int, tuple[asyncio.Task[None], asyncio.Event]] = {}
         self._in_cgroup = False
         self._cgroup_problem = ""
 
-    def emit(self, record: logging.LogRecord) -> None:
+    def send_log_line(self, line: LogLine) -> None:
         """Forward a log line from any thread."""
         with suppress(RuntimeError):  # The loop is closed.
-            self._loop.call_soon_threadsafe(self._send, LogLine(record.levelno, self.format(record)))
+            self._loop.call_soon_threadsafe(self._send, line)
 
     async def serve(self, reader: asyncio.StreamReader) -> None:
         """Serve until the guard is gone, then tear the controllers down."""
@@ -98,7 +102,9 @@ class Worker(logging.Handler):
             resource = await self._open(request)
         except covey.CoveyError as error:
             absent = isinstance(error, covey.ResourceNotFound | covey.Unsupported) or request.operation == "probe"
-            return Result(request.number, "missing" if absent else "failed", error.message)
+            return Result(request.number, "missing" if absent else "failed", error.message, unloadable=True)
+        if request.operation == "start":  # See `_enter_cgroup`.
+            await asyncio.wait(self._opened.values())
         give_up_at = covey.lease_clock() + RETRY_TIMEOUT_SECONDS
         while not cancel.is_set():
             try:
@@ -128,7 +134,9 @@ class Worker(logging.Handler):
             observation = observe_unit(ref, values)
         else:
             observation = Observation(digests=digest_settings(ref, resource.description, values))
-        observation = msgspec.structs.replace(observation, start_timeout=resource.deadline(ref.start))
+        observation = msgspec.structs.replace(
+            observation, start_timeout=resource.deadline(ref.start), mount_point=mount_point(ref, values)
+        )
         return Result(request.number, outcome, reason, observation)
 
     def _enter_cgroup(self, cgroup: str | None) -> None:
@@ -145,21 +153,77 @@ class Worker(logging.Handler):
             raise covey.ResourceNotFound(f"no controller has the class {request.ref.cls}")
         key = msgspec.json.encode(request.source)
         if key not in self._opened:
-            self._opened[key] = await self._stack.enter_async_context(self._standalone.open(request.source))
-        return self._opened[key]
+            opening = self._stack.enter_async_context(self._standalone.open(request.source))
+            self._opened[key] = asyncio.create_task(opening)
+        try:
+            return await self._opened[key]
+        except Exception:
+            self._opened.pop(key, None)  # The next step tries again.
+            raise
 
 
-async def _run(descriptor: int) -> None:
-    reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=descriptor), limit=MAX_LINE_BYTES)
-    worker = Worker(writer, os.getppid(), os.getpid())
-    logging.basicConfig(level=logging.INFO, format="%(message)s", handlers=[worker])
-    await worker.serve(reader)
+class _LogForwarder(logging.Handler):
+    """Passes a line to the guard through the worker that caused it, or else through the latest one."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if worker := _current_worker.get(None) or next(reversed(_workers), None):
+            worker.send_log_line(LogLine(record.levelno, self.format(record)))
 
 
-def main(descriptor: int) -> None:
-    """Serve the guard on a socket. Does not return."""
-    os.set_inheritable(descriptor, False)
+_workers: list[Worker] = []
+_current_worker = ContextVar[Worker]("worker")
+
+
+async def serve_connection(connection: socket.socket, keeper: int, pid: int) -> None:
+    """Serve one service until the guard closes the socket."""
+    reader, writer = await asyncio.open_unix_connection(sock=connection, limit=MAX_LINE_BYTES)
+    worker = Worker(writer, keeper, pid)
+    _current_worker.set(worker)
+    _workers.append(worker)
     try:
-        asyncio.new_event_loop().run_until_complete(_run(descriptor))
+        await worker.serve(reader)
+    finally:
+        _workers.remove(worker)
+        writer.close()
+
+
+def receive_socket(control: socket.socket) -> tuple[bytes, int] | None:
+    """Wait for a request of the guard, and return it with its descriptor. Return None if the guard is gone."""
+    request, descriptors, _, _ = socket.recv_fds(control, MAX_REQUEST_BYTES, 1)
+    if not descriptors:
+        return None
+    os.set_inheritable(descriptors[0], False)
+    return request, descriptors[0]
+
+
+async def _serve_connections(control: socket.socket) -> None:
+    tasks: set[asyncio.Task[None]] = set()
+    while request := await asyncio.to_thread(receive_socket, control):
+        task = asyncio.create_task(serve_connection(socket.socket(fileno=request[1]), 0, os.getpid()))
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
+    await asyncio.gather(*tasks)
+
+
+def preload() -> None:
+    """Load what every worker needs, in the process from which they are forked."""
+    covey.StandaloneResources.preload()
+
+
+def serve_service(descriptor: int) -> None:
+    """Serve the guard on a socket, as a keeper's child. Does not return."""
+    os.set_inheritable(descriptor, False)
+    _run(serve_connection(socket.socket(fileno=descriptor), os.getppid(), os.getpid()))
+
+
+def serve_group(descriptor: int) -> None:
+    """Serve each socket that the guard passes through this one. Does not return."""
+    _run(_serve_connections(socket.socket(fileno=descriptor)))
+
+
+def _run(work: Coroutine[None, None, None]) -> None:
+    logging.basicConfig(level=logging.INFO, format="%(message)s", handlers=[_LogForwarder()])
+    try:
+        asyncio.new_event_loop().run_until_complete(work)
     finally:
         os._exit(0)  # A controller's hung thread must not keep the process alive.
