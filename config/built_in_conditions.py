@@ -37,6 +37,11 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "severity": "critical",
         "summary": "A failover service could not be stopped, so no node starts it.",
     },
+    "fence-device-broken": {
+        "class": "Finding",
+        "event": 'Code == "doctor.fence_device"',
+        "summary": "A fence device has failed its check.",
+    },
     "registry-at-risk": {
         "class": "ClusterRegistry",
         "event": "FailedServers > 0 && FailuresTolerated == 0",

@@ -130,6 +130,7 @@ answers:
   failover.history: [failover:ServiceEvent]
   failover.pause: [failover:Service]
   failover.resume: [failover:Service]
+  failover.fence: failover:FenceResult
   failover.clear: [failover:Service]
 
   group.ls: [groups:GroupSummary]

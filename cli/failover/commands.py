@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from ...components.failover.interface import (
         DefinedService,
         FailoverMethods,
+        FenceResult,
         Service,
         ServiceEvent,
         UndefinedService,
@@ -217,7 +219,7 @@ def resume(name: str | None, force: bool) -> int:
 
     It is probed on all nodes, and adopted without a restart where it is running.
 
-    If it has a fence command, its node must report first. The command waits up to a minute for that, and otherwise
+    If its node can be fenced, that node must report first. The command waits up to a minute for that, and otherwise
     leaves the service paused.
     """
     if force:
@@ -235,3 +237,29 @@ def clear(name: str | None, force: bool) -> int:
     The service is probed again on all nodes. A requested move is forgotten too.
     """
     return _run(lambda failover: failover.clear(name=name, force=force), _table)
+
+
+@command.subcommand("fence", examples=["covey failover fence n2 --test", "covey failover fence n2"])
+@click.argument("node")
+@click.option("--test", is_flag=True, help="Only ask each of its devices for the status. Exits with 1 if one fails.")
+@yes_option
+def fence(node: str, test: bool, yes: bool) -> int:
+    """Turn a node off with its fence devices, and let the others take its services over.
+
+    Refused if the node runs a paused service, or the registry needs it for a majority. On a terminal, it asks first.
+    """
+    if not test and sys.stdin.isatty():
+        confirm(f"Turn {node} off without shutting it down?", yes)
+
+    def render(result: FenceResult) -> list[Block]:
+        if result.fenced:
+            return [f"node {result.node}: turned off by {' and '.join(each.device for each in result.devices)}"]
+        rows = [(each.device, each.level, each.status, each.error) for each in result.devices]
+        return [Table(("device", "level", "status", "error"), rows)]
+
+    return run_query(
+        lambda session: _call(session, lambda failover: failover.fence(name=node, test=test)),
+        render,
+        timeout=WAIT_TIMEOUT_SECONDS,
+        code=lambda result: int(any(each.status == "failed" for each in result.devices)),
+    )

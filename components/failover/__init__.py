@@ -27,6 +27,8 @@ FINDINGS = {
     "watchdog and no fence command. If the stop hangs during a partition, the service runs on two nodes.",
     "doctor.failover_unsafe": "A resource of a failover service can be active without covey knowing, for example "
     "because systemd starts it at boot, or the node's watchdog does not protect it.",
+    "doctor.fence_device": "A fence device has failed a check from a node that would use it. If the node that it "
+    "fences is lost, its services may stay down. See `covey failover fence NODE --test`.",
 }
 
 
@@ -38,18 +40,19 @@ def covey_component() -> covey.Component:
         name="failover",
         summary="Runs each service on one node, and moves it when that node fails.",
         main="covey.components.failover.component.service:main",
-        offers={"failover": needs, "section.failover": needs, "doctor.failover": needs},
+        offers={"failover": needs, "section.failover": needs, "section.fencing": needs, "doctor.failover": needs},
         data=("dcm", "registry", "resources"),
         options="covey.components.failover.component.options:Options",
         stop_timeout=10.0,
         on_demand="/failover/",
         features=tuple(FEATURES.values()),
         findings=FINDINGS,
-        in_use=("/failover/services/", "/failover/state/"),
+        in_use=("/failover/services/", "/failover/state/", "/failover/devices/"),
         public_settings=(
             "failover.*.nodes,requires,stop_timeout,lease,monitor,failures,restarts,failure_window,fence_timeout",
             "failover.*.resources.*.class,key",
             "failover.*.fence.0",
+            "fencing.*.nodes,agent,level,after,timeout,monitor",
         ),
         manual="../failover.md",
     )

@@ -7,7 +7,7 @@ import msgspec
 from msgspec import UNSET
 
 from ...bus.rpc.results import Maybe, Result, Time, one_of
-from .model.messages import Definition, Digests, Hazard
+from .model.messages import Definition, Device, Digests, Hazard
 
 STATES = ("running", "failing", "starting", "stopping", "waiting", "stopped", "paused", "blocked", "unknown")
 
@@ -84,6 +84,31 @@ class Inspection(Result, frozen=True):
     digests: dict[str, dict[str, Digests]] = {}
 
 
+class DeviceProblem(Result, frozen=True):
+    """Why a device cannot work. `path` leads from the section `fencing` to the value at fault."""
+
+    path: tuple[str, ...]
+    message: str
+    hint: str = ""
+
+
+class DeviceStatus(Result, frozen=True):
+    """What a device says about a node. It is *unknown* if the device works but has no status."""
+
+    device: str
+    level: int
+    status: Annotated[str, one_of("on", "off", "unknown", "failed")]
+    error: str = ""
+
+
+class FenceResult(Result, frozen=True):
+    """A node that was `fenced` by the `devices`, or only asked about."""
+
+    node: str
+    fenced: bool
+    devices: list[DeviceStatus]
+
+
 class FailoverMethods(Protocol):
     """The handlers are in `rpc.py`."""
 
@@ -91,6 +116,8 @@ class FailoverMethods(Protocol):
     async def why(self, *, name: str) -> ExplainedService: ...
     async def history(self, *, name: str | None = ...) -> list[ServiceEvent]: ...
     async def inspect(self, *, services: dict[str, Definition]) -> Inspection: ...
+    async def inspect_devices(self, *, devices: dict[str, Device]) -> list[DeviceProblem]: ...
+    async def fence(self, *, name: str | int, test: bool = ...) -> FenceResult: ...
     async def dependents(self, *, settings: list[str], controllers: list[str]) -> list[Dependent]: ...
     async def move(self, *, name: str, to: str | int, wait: bool = ...) -> Service: ...
     async def stop(self, *, name: str, wait: bool = ...) -> Service: ...

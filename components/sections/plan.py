@@ -30,12 +30,14 @@ class PlannedClass(msgspec.Struct, frozen=True):
     """A resource class as it will be once the file's `controllers` section is in effect.
 
     `description` has the form that the method `resources.class` returns. `nodes` names the nodes that are known to get
-    the class, and `keys` has the keys of its resources, or is None if only a discovery can tell.
+    the class, and `keys` has the keys of its resources, or is None if only a discovery can tell. `unreadable` says why
+    a resource that a failover service uses could no longer be read.
     """
 
     description: dict[str, Any]
     nodes: tuple[str, ...] = ()
     keys: tuple[dict[str, Any], ...] | None = None
+    unreadable: str = ""
 
     def has_key(self, text: str) -> bool | None:
         """Whether a resource will have this key, as users write it. None means unknown."""

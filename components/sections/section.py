@@ -70,12 +70,14 @@ class Section:
 
     A subclass sets `name`, the pydantic model of an `entry`, the registry `prefix` under which entries are stored by
     name, and the `role` that may change them (default: admin). The component must offer the function `section.NAME`.
+    With `omit_if_empty`, a dump lacks the section while it has no entries, so that nodes without it can apply the dump.
     """
 
     name: ClassVar[str]
     entry: ClassVar[type[BaseModel]]
     prefix: ClassVar[str]
     role: ClassVar[Role] = Role.ADMIN
+    omit_if_empty: ClassVar[bool] = False
 
     @property
     def guard(self) -> str:
@@ -156,6 +158,8 @@ class _SectionOwner:
 
     async def dump(self) -> dict[str, dict[str, Any]]:
         stored = await read_stored(self._bus, self._section.prefix)
+        if self._section.omit_if_empty and not stored.values:
+            return {}
         return {self._section.name: self._decode_all(stored.values)}
 
     def _decode_all(self, values: dict[str, Any]) -> dict[str, Any]:

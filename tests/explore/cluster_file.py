@@ -49,7 +49,7 @@ def _setting(name: str, **values: Any) -> Document:
 
 
 def initial_file(site: Site, webhook_url: str) -> Document:
-    fence = ["sh", str(site.folder / "fence.sh"), "{node}", "{service}"]
+    fence = ["sh", str(site.folder / "fence.sh"), "{node}"]
     prefix = site.addresses(NODES[0])[0].rpartition(".")[0]
     return {
         "covey": 1,

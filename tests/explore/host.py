@@ -30,7 +30,7 @@ esac
 
 FENCE_SCRIPT = """\
 cd "$(dirname "$0")" || exit
-echo "$1 fence $2" >>journal
+echo "$1 fence $COVEY_SERVICE" >>journal
 while test -e "$1.host/power"; do sleep 0.01; done
 """
 """The explorer turns the host off when it reads the line."""

@@ -91,7 +91,6 @@ REPRODUCTIONS = {
         wait seconds=80
         """,
         {
-            "fenced-twice": "a lost node is fenced once for each service",
             "outage-without-alert/hung": "a service that hangs in its stop does not count as down",
         },
     ),

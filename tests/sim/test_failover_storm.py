@@ -15,6 +15,7 @@ from covey.components.failover.component import machine
 from covey.components.failover.component.machine import Decision, ServiceMachine
 from covey.components.failover.guard import stopping
 from covey.components.failover.guard.runner import Runner
+from covey.components.failover.model.fencing import FenceMachine, Target, settle
 from covey.components.failover.model.messages import Definition, Member, Mode, Order, ResourceRef, State
 from covey.components.failover.model.placement import Situation
 from covey.components.failover.model.steps import Kill, Outcome, Step
@@ -125,11 +126,18 @@ class Host:
             self.token, self.renewed = world.lock[1], world.now
         elif decision.action == "release":
             world.lock, self.token = None if world.lock and world.lock[1] == self.token else world.lock, None
+        elif decision.action == "fence":
+            self.fence(decision.node)
         elif decision.state is not None and world.state is view.state:
-            if decision.action == "fence":
-                world.hosts[decision.node].power_off()
-                world.fenced_after_failed_stop += decision.node in view.state.blocked
             world.state = decision.state
+
+    def fence(self, node: str) -> None:
+        world = self.world
+        target = Target(node, (world.situation(),), {})
+        if (attempt := FenceMachine(self.name).for_service(target, "web")) and attempt.methods:
+            world.hosts[node].power_off()
+            world.fenced_after_failed_stop += node in world.state.blocked
+            world.state = dict(settle(target, target, attempt.methods[0]))["web"]
 
     def power_off(self) -> None:
         self.active.clear()

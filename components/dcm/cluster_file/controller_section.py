@@ -162,7 +162,7 @@ class ControllerSection:
 
 
 async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) -> list[Finding]:
-    """Return an error for each resource that the plan of a whole file takes from a failover service that it keeps.
+    """Return an error for each resource that the plan of a whole file takes from a failover service, or breaks.
 
     The services are read from the registry, since the file may lack their section and this node their component.
     """
@@ -178,14 +178,18 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
     for key, service in values.items():
         if not key.startswith(DEFINITIONS_PREFIX) or key in plan.delete:
             continue
+        name = key.removeprefix(DEFINITIONS_PREFIX)
         for resource in (each for field in ("resources", "checks", "requires") for each in service.get(field, ())):
             cls, planned = resource["class"], plan.classes.get(resource["class"])
             # `has_key` returns None if the keys are unknown, which is no reason to refuse the file.
             if cls in plan.removed_classes or (planned and planned.has_key(resource["key"]) is False):
-                name = key.removeprefix(DEFINITIONS_PREFIX)
                 message = f"the failover service {name} uses {cls} {quoted(resource['key'])}, which would not exist"
                 hint = "keep the resource, or change or remove the service too"
                 problems.append(Problem((SECTION,), "cluster.in_use", message, hint, at_key=True))
+            elif planned and planned.unreadable:
+                message = f"the failover service {name} uses the class {cls}, which would stop working: "
+                hint = "correct the class, or install what it needs on that node first"
+                problems.append(Problem((SECTION,), "cluster.in_use", message + planned.unreadable, hint, at_key=True))
     if not problems:
         return []
     return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
@@ -237,7 +241,10 @@ def _add_classes(trials: Mapping[str, NodeTrial], classes: dict[str, PlannedClas
             if listed is not None and known.keys is not None:
                 keys = (*known.keys, *(key for key in listed if key not in known.keys))
             fullest = max(known.description, description, key=lambda variant: len(variant["attributes"]))
-            classes[description["name"]] = PlannedClass(fullest, (*known.nodes, node), keys)
+            unreadable = known.unreadable
+            if reason := result.unreadable.get(description["name"]):
+                unreadable = unreadable or f"on {node}, {reason}"
+            classes[description["name"]] = PlannedClass(fullest, (*known.nodes, node), keys, unreadable)
 
 
 def _format_names(nodes: list[str]) -> str:

@@ -29,6 +29,7 @@ from ..node.cluster_queries import read_value
 from ..node.plugin_status import PluginList
 from ..rpc.context import RpcContext
 from ..rpc.reload import ReloadHandlers
+from .trial_reads import find_unreadable
 
 log = logging.getLogger(__name__)
 
@@ -42,13 +43,15 @@ RETRY_SECONDS = (1.0, 30.0)
 class NodeTrial(msgspec.Struct, frozen=True):
     """A trial on one node. `running`: the controller runs there now. `disabled`: the node keeps it from running.
 
-    `current_classes` are those that the controller has there now.
+    `current_classes` are those that the controller has there now. `unreadable` says, by class, why a resource of a
+    failover service could no longer be read there.
     """
 
     trial: Trial = Trial()
     running: bool = False
     disabled: bool = False
     current_classes: tuple[str, ...] = ()
+    unreadable: dict[str, str] = {}
 
 
 class _TrialMethods(Protocol):
@@ -180,7 +183,10 @@ class ControllerSettingsHandlers:
             return NodeTrial(disabled=disabled, current_classes=current_classes)
         if not (entry or settings.get("options")):  # The entry may be removed even if the controller needs options.
             trial = Trial(classes=trial.classes, keys=trial.keys)
-        return NodeTrial(trial, running=row is not None and row.state == "running", current_classes=current_classes)
+        running, unreadable = row is not None and row.state == "running", {}
+        if running and name == "exec":
+            unreadable = await find_unreadable(local_node, request, {each["name"] for each in trial.classes})
+        return NodeTrial(trial, running=running, current_classes=current_classes, unreadable=unreadable)
 
     async def _find_dependent_services(self) -> list[str]:
         """Return a warning for each failover service that runs here with settings that are about to change."""

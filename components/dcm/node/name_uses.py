@@ -31,5 +31,5 @@ def _uses_in_settings(settings: Mapping[str, Any], name: str) -> Iterator[str]:
     for section, entries in settings.items():
         for key, entry in entries.items() if isinstance(entries, dict) else ():
             nodes = entry.get("nodes") if isinstance(entry, dict) else None
-            if isinstance(nodes, list) and name in nodes:
+            if isinstance(nodes, (list, dict)) and name in nodes:
                 yield f"{section}.{key}.nodes lists it"

@@ -12,8 +12,9 @@ import covey
 from msgspec.structs import replace
 
 from ...interfaces.registry import call_registry
+from ..model.fencing import RETRY_SECONDS
 from ..model.messages import LOCKS, Order, Plan, State
-from .fence import fence
+from .fencer import Fencer
 from .guard_link import GuardLink
 from .history import History
 from .machine import Decision, ServiceMachine
@@ -23,9 +24,6 @@ log = logging.getLogger(__name__)
 
 KEEP = 5.0
 """Seconds for which resources that were found active may stay so without a lock, after contact with the registry."""
-
-FENCE_PAUSE = 5.0
-"""Seconds for which a node whose fence command failed leaves the service to the others."""
 
 
 @dataclass
@@ -40,6 +38,7 @@ class Shared:
     history: History
     plans: dict[str, Plan]
     refresh_plan: Callable[[str], Awaitable[None]]
+    fencer: Fencer
     contact: float = 0.0
     leaving: bool = False
 
@@ -60,7 +59,6 @@ class Agent:
         self._seen = ("", 0.0)  # the definition's fingerprint, and since when
         self._stand_back_until = 0.0
         self._resumed_at = 0.0
-        self._fenced: tuple[str, int, int, int] | None = None  # see `_fence_key`
 
     @property
     def holds_lock(self) -> bool:
@@ -133,6 +131,8 @@ class Agent:
     async def _act(self, decision: Decision) -> None:
         mirror = self._shared.mirror
         match decision.action:
+            case "acquire" | "adopt" if mirror.fencer_of(self._shared.me):
+                pass  # That fencing may yet end the locks that this node held before.
             case "acquire" if not self.fence_problem:
                 await self._shared.refresh_plan(self.name)
                 await self._acquire(None)
@@ -140,10 +140,9 @@ class Agent:
                 await self._acquire(mirror.holders[self.name].lease)
             case "release":
                 await self._release()
-            case "fence" if self._lock and self._fenced != self._fence_key(decision.node, self._lock):
-                if not self.fence_problem:
-                    await self._fence(decision.node, self._lock, keep_lock=decision.mode == "run")
-            case "write" | "fence" if decision.state is not None:
+            case "fence" if not self.fence_problem:
+                await self._fence(decision.node, keep_lock=decision.mode == "run")
+            case "write" if decision.state is not None:
                 await self._write(decision.state)
 
     async def _write(self, state: State) -> None:
@@ -179,51 +178,16 @@ class Agent:
             await lock.release()
         self.wake.set()
 
-    def _fence_key(self, node: str, lock: covey.Lock) -> tuple[str, int, int, int]:
-        """Identify one need to fence a node, so that a successful command is neither repeated nor trusted later."""
-        state = self._shared.mirror.situation(self.name).state
-        return node, state.token, state.epoch, lock.token
-
-    async def _fence(self, node: str, lock: covey.Lock, *, keep_lock: bool) -> None:
-        shared, key = self._shared, self._fence_key(node, lock)
-        if shared.mirror.situation(self.name).state.blocked:  # The node is alive, so the registry may depend on it.
-            await shared.mirror.load_cluster()
-            if shared.mirror.situation(self.name).fence_target != node:
-                self.wake.set()
-                return
-        log.warning("%s: fencing %s", self.name, node)
+    async def _fence(self, node: str, *, keep_lock: bool) -> None:
+        """A fencing that succeeds, here or on another node, changes the state and so wakes this agent."""
+        shared = self._shared
         try:
-            if await self._run_fence(node):
-                self._fenced = key
-                log.warning("%s: %s is fenced", self.name, node)
-                shared.history.record(self.name, "fenced", node)
-            self.wake.set()
+            await shared.fencer.for_service(node, self.name)
         except covey.Failed as error:
             self.fence_problem = f"fencing {node} failed: {error.message}"
-            self._stand_back_until = covey.lease_clock() + FENCE_PAUSE
+            self._stand_back_until = covey.lease_clock() + RETRY_SECONDS
             log.error("%s: %s", self.name, self.fence_problem)
             shared.history.record(self.name, "failed", self.fence_problem)
             shared.changed()
             if not keep_lock:
                 await self._release()
-
-    async def _run_fence(self, node: str) -> bool:
-        """Run the fence command. End it and return False if the stop is confirmed first, by the node or by an admin."""
-        mirror = self._shared.mirror
-        after_failed_stop = node in mirror.situation(self.name).state.blocked
-
-        def is_needed() -> bool:
-            state = mirror.situation(self.name).state
-            return node in state.blocked if after_failed_stop else state.active
-
-        command = asyncio.create_task(fence(mirror.situation(self.name).definition, self.name, node))
-        try:
-            while is_needed():
-                if (await asyncio.wait([command], timeout=0.2))[0]:
-                    command.result()
-                    return True
-            log.warning("%s: fencing %s is no longer needed", self.name, node)
-            return False
-        finally:
-            command.cancel()
-            await asyncio.gather(command, return_exceptions=True)

@@ -33,7 +33,8 @@ def _owner_phase(situation: Situation) -> str:
 def _lost(situation: Situation) -> bool:
     """Whether the owner is gone, and the lease alone does not allow a takeover."""
     state = situation.state
-    return state.active and state.owner not in situation.members and bool(state.unguarded or situation.definition.fence)
+    is_gone = state.active and state.owner not in situation.members
+    return is_gone and (state.unguarded or situation.can_fence(state.owner))
 
 
 def old_terms(situation: Situation) -> str:
@@ -75,6 +76,8 @@ def summary(situation: Situation) -> tuple[str, str, str]:
     if state.blocked:
         node = min(state.blocked)
         return "blocked", node, f"a stop failed on {node}: {state.blocked[node]}"
+    if state.paused_for and situation.restart_overdue and _lost(situation):
+        return "unknown", owner, f"it was paused for a restart of {state.paused_for}, and {owner} has not returned"
     if state.paused:
         reason = f"it resumes when {state.paused_for} has restarted" if state.paused_for else "an operator paused it"
         return "paused", owner, reason
@@ -103,7 +106,7 @@ def summary(situation: Situation) -> tuple[str, str, str]:
 def _summarize_holder(situation: Situation, status: Status) -> tuple[str, str, str]:
     state, holder = situation.state, situation.holder
     if state.active and state.owner != holder:
-        return "starting", holder, f"{holder} is fencing {state.owner}" if situation.definition.fence else ""
+        return "starting", holder, f"{holder} is fencing {state.owner}" if situation.can_fence(state.owner) else ""
     if status.phase == "running" and status.failing:
         return "failing", holder, status.failing
     if status.phase == "running" and state.active:
@@ -196,7 +199,10 @@ def sentences(
         yield f"{name} is {'in an unknown state' if state == 'unknown' else 'not running'}: {reason}."
         for former in situation.formers:
             yield f"See `covey failover why {former}`."
-        if state != "unknown" and _lost(situation):
+        if situation.state.paused:
+            resume = f"covey failover resume {name} --force"
+            yield f"If you are sure that {node} is down, run `{_force(name)}` and then `{resume}`."
+        elif state != "unknown" and _lost(situation):
             yield f"If you are sure that it is not running on {situation.state.owner}, run `{_force(name)}`."
     if situation.defined:
         for finding in _warnings(situation, node):
@@ -206,7 +212,7 @@ def sentences(
 
 def _explain_block(situation: Situation, node: str) -> Iterator[str]:
     if not situation.fence_target:
-        yield from [f"{node} is not fenced, because {situation.fence_obstacle}."] if situation.definition.fence else []
+        yield from [f"{node} is not fenced, because {situation.fence_obstacle}."] if situation.can_fence(node) else []
     elif situation.holder not in ("", node) or situation.choice:
         yield f"{situation.holder if situation.holder not in ('', node) else situation.choice} is fencing {node}."
         return
@@ -259,6 +265,8 @@ def _prospects(
                 yield f"{other} may be unable to take it over: {'; '.join(hazard.message for hazard in hazards)}."
             elif situation.state.blocked:
                 yield f"{other} can run it once it is no longer blocked."
+            elif situation.state.paused:
+                yield f"{other} can run it once it is no longer paused."
             else:
                 yield f"{other} can take it over." if survivable else f"{other} can run it after a planned move."
             differences = _other_settings(situation, other, node, optional=True)
@@ -277,13 +285,19 @@ def _explain_loss(
 ) -> Iterator[str]:
     """Explain what happens if the service's `node` is lost."""
     definition = situation.definition
-    if essential is None:
+    if situation.state.paused_for and node in situation.fenceable:
+        yield f"If {node} is lost during the pause, another takes over only when a fence device reports it as off."
+    elif situation.state.paused:
+        yield "No node takes over during the pause."
+    elif essential is None:
         yield "The state of the registry servers is unknown, and so is whether the loss of a node can be survived."
     elif node in essential:
         hint = majority_hint(absent_servers)
         yield f"If {node} is lost, no node takes over, because the registry loses its majority; {hint}."
     elif node and not _standbys(situation, node):
         yield f"If {node} is lost, no other node is known to be able to take over."
+    elif node in situation.fenceable:
+        yield "If its node is lost, another takes over when a fence device has turned it off."
     elif node and not old_terms(situation):
         fenced = " and the fence command has succeeded" if definition.fence else ""
         yield f"If its node is lost, another takes over when the lease of {definition.ttl:g} s has expired{fenced}."

@@ -3,10 +3,9 @@
 `decide` is called after every change. The caller sends the order, then performs the action, and calls it again.
 
 Invariants: 1. The guard is told to run a service only under its lock, and after the state names this node and token.
-2. The state is claimed only after the previous owner has confirmed its stop, been fenced, or (without a fence command)
+2. The state is claimed only after the previous owner has confirmed its stop, been fenced, or (if it cannot be fenced)
 outlived its lease while guarded. 3. The lock is released only once the service has stopped, or the state records why it
-has not. 4. The guard is told to leave an owned service alone only after the state records that. 5. A node is
-fenced only by the holder of the lock.
+has not. 4. The guard is told to leave an owned service alone only after the state records that.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ Action = Literal["wait", "acquire", "adopt", "fence", "write", "release", "finis
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The guard's mode (None: as before) and one action. `state` is what to write, also after fencing `node`."""
+    """The guard's mode (None: as before) and one action. `state` is what to write, and `node` whom to fence."""
 
     mode: Mode | None
     action: Action = "wait"
@@ -170,7 +169,7 @@ class ServiceMachine:
         if situation.choice != self._me:
             return Decision("keep", "release")
         if node := situation.fence_target:
-            return Decision("keep", "fence", situation.state.after_fencing(node), node)
+            return Decision("keep", "fence", node=node)
         if situation.obstacle(self._me):
             return Decision("keep", "release")
         return self._write_claim(situation, self._new_claim(situation, token))
@@ -201,14 +200,14 @@ class ServiceMachine:
     def _write_claim(self, situation: Situation, claim: State) -> Decision:
         """Record this node as the owner, after fencing a previous one that has not confirmed its stop."""
         state = situation.state
-        if situation.definition.fence and state.active and state.owner != self._me:
-            return Decision("keep", "fence", claim, state.owner)
+        if state.active and state.owner != self._me and situation.can_fence(state.owner):
+            return Decision("keep", "fence", node=state.owner)
         return Decision("keep", "write", claim)
 
     def _keep_running(self, now: float, situation: Situation) -> Decision:
         state, definition = situation.state, situation.definition
         if node := situation.fence_target:
-            return Decision("run", "fence", state.after_fencing(node), node)
+            return Decision("run", "fence", node=node)
         if state.fingerprint != definition.fingerprint and not situation.obstacle(self._me, ignoring=self._me):
             # Resources were appended, and no other node has them active.
             extended = replace(state, fingerprint=definition.fingerprint, resources=definition.resources)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import os
 from collections.abc import Mapping
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 
 from ..model.messages import MEMBERS, VERSION, VERSIONS, Member, Status
 from .agent import Agent, Shared
+from .fencer import Fencer
 from .guard_link import GuardLink
 from .hazards import HostFacts, collect_hazards
 from .history import History, describe_change
@@ -47,14 +49,14 @@ CONFIRM_TIME = 3.0
 class Manager:
     """One period of activity. Call `changed` whenever the mirror changes."""
 
-    def __init__(self, context: covey.ComponentContext, mirror: Mirror) -> None:
+    def __init__(self, context: covey.ComponentContext, mirror: Mirror, fencer: Fencer) -> None:
         self._context = context
         self._mirror = mirror
         self._link = GuardLink(context.local.state_dir, context.options.watchdog, self.changed)
         node, planner = context.local.node_name, Planner(context, mirror)
         self._planner, self._history = planner, History(context.bus, node)
         self._shared = Shared(
-            node, context.bus, mirror, self._link, self.changed, self._history, planner.plans, planner.refresh
+            node, context.bus, mirror, self._link, self.changed, self._history, planner.plans, planner.refresh, fencer
         )
         self._agents: dict[str, tuple[Agent, asyncio.Task[None]]] = {}
         self._wakes = {name: asyncio.Event() for name in ("agents", "plans", "report", "events")}
@@ -175,6 +177,8 @@ class Manager:
             if (status := link.latest(name)) is None or link.report is None:
                 continue
             host = self._planner.hosts.get(name, HostFacts())
+            if self._shared.me in self._mirror.fenceable:
+                host = dataclasses.replace(host, has_fence=True)
             status = replace(status, hazards=collect_hazards(host, status, link.report.watchdog_problem))
             if agent.fence_problem and not status.failed:
                 status = replace(status, failed=agent.fence_problem, retry=False)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, TypeVar
 
 import covey
@@ -13,7 +13,10 @@ from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, NodeStatus
 from ...interfaces.registry import Comparison, Operation, call_registry
 from .. import FEATURES
+from ..model.fencing import Target
 from ..model.messages import (
+    DEVICES,
+    FENCING,
     LOCKS,
     MEMBERS,
     PREFIX,
@@ -21,6 +24,7 @@ from ..model.messages import (
     STANDBY,
     STATES,
     Definition,
+    Device,
     Member,
     ResourceRef,
     State,
@@ -40,6 +44,9 @@ BUSY_WATCH = 1.0
 RETRY = (0.2, 1.0)
 """Back-off in seconds after a failed call. It is short, because it adds to a takeover that follows an election."""
 
+RESTART_OVERDUE_SECONDS = 120.0
+"""How long a service may be paused for a restart before it counts as down, if its node does not report."""
+
 UNDEFINED = Definition(resources=())
 """Stands in for the definition of a service that is still being stopped."""
 
@@ -54,6 +61,8 @@ class Mirror:
     def __init__(self, bus: covey.Connection) -> None:
         self.definitions: dict[str, Definition] = {}
         self.states: dict[str, State] = {}
+        self.devices: dict[str, Device] = {}
+        self.fenceable: frozenset[str] = frozenset()
         self.members: dict[str, Member] = {}
         self.holders: dict[str, covey.LockHolder] = {}
         self.standby: dict[str, dict[str, Any]] = {}
@@ -74,11 +83,11 @@ class Mirror:
         self.holders = holders
         return self
 
-    async def load_cluster(self) -> ClusterStatus:
-        """Read the nodes and the registry servers, and return the cluster's status."""
+    async def load_cluster(self, lost: Collection[str] = ()) -> ClusterStatus:
+        """Read the nodes and the registry servers, and return the cluster's status. `lost` nodes count as offline."""
         status = await call_dcm(self._bus).cluster_status()
         self.nodes = {node.name: node for node in status.nodes}
-        online = {node.number for node in status.nodes if node.state != "offline"}
+        online = {node.number for node in status.nodes if node.state != "offline" and node.name not in lost}
         voters = [server for server in status.registry.servers if server.voter]
         working = {server.number for server in voters if server.state in ("primary", "follower")} & online
         essential = [name for name, node in self.nodes.items() if 2 * len(working - {node.number}) <= len(voters)]
@@ -116,9 +125,35 @@ class Mirror:
         formers = {other for ref in definition.resources for other in self.users(ref)} - {name}
         unfenceable = self._unfenceable(name) if state.blocked else {}
         standby = frozenset(self.standby)
+        is_overdue = bool(state.paused_at) and covey.now().timestamp() > state.paused_at + RESTART_OVERDUE_SECONDS
         return Situation(
-            name, definition, state, self.members, holder, awaited, tuple(sorted(formers)), standby, unfenceable
+            name,
+            definition,
+            state,
+            self.members,
+            holder,
+            awaited,
+            tuple(sorted(formers)),
+            standby,
+            unfenceable,
+            fenceable=self.fenceable,
+            restart_overdue=is_overdue,
         )
+
+    def target(self, node: str) -> Target:
+        """Return what decides about the fencing of a node. Without a known majority, any online node is essential."""
+        essential = self.online if self.essential is None else self.essential
+        services = tuple(self.situation(name) for name in sorted(self.states))
+        return Target(node, services, self.devices_of(node), node in essential)
+
+    def devices_of(self, node: str) -> dict[str, Device]:
+        """Return the devices that fence a node."""
+        return {name: device for name, device in self.devices.items() if node in device.nodes}
+
+    def fencer_of(self, node: str) -> str:
+        """Return the node that is fencing this one, or ""."""
+        holder = self.holders.get(FENCING + node)
+        return str(holder.value) if holder else ""
 
     def _unfenceable(self, name: str) -> dict[str, str] | None:
         """Return why fencing the nodes that block a service would harm the rest of the cluster."""
@@ -173,6 +208,7 @@ class Mirror:
 
     def _clear(self) -> None:
         self.definitions, self.states, self.members, self.standby, self._revisions = {}, {}, {}, {}, {}
+        self.devices, self.fenceable = {}, frozenset()
         self._users = None
 
     async def _holders_with_retries(self) -> dict[str, covey.LockHolder]:
@@ -194,6 +230,9 @@ class Mirror:
         self._store(STATES, self.states, State, key, value, revision)
         self._store(MEMBERS, self.members, Member, key, value, revision)
         self._store(STANDBY, self.standby, dict, key, value, revision)
+        if key.startswith(DEVICES):
+            self._store(DEVICES, self.devices, Device, key, value, revision)
+            self.fenceable = frozenset(node for device in self.devices.values() for node in device.nodes)
 
     def _store(self, prefix: str, table: dict[str, T], kind: type[T], key: str, value: Any, revision: int) -> None:
         if not key.startswith(prefix):

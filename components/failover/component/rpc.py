@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -15,11 +16,25 @@ from msgspec.structs import asdict, replace
 from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources
-from ..interface import Dependent, ExplainedService, Inspection, Service, ServiceEvent, UndefinedService, call_failover
-from ..model.messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, State, Status
+from ..interface import (
+    Dependent,
+    DeviceProblem,
+    DeviceStatus,
+    ExplainedService,
+    FenceResult,
+    Inspection,
+    Service,
+    ServiceEvent,
+    UndefinedService,
+    call_failover,
+)
+from ..model.messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, Device, State, Status
 from ..model.placement import Situation
 from ..model.settings import depends_on
 from . import explain
+from .device_checks import DeviceChecks, device_findings
+from .device_section import inspect_devices
+from .fencer import Fencer
 from .hazards import collect_hazards, inspect_host, inspect_settings, inspect_units
 from .history import append_event, new_event, read_history
 from .mirror import Mirror
@@ -40,9 +55,13 @@ OWNER_TIMEOUT_SECONDS = 2.0
 class FailoverService:
     """Inspects and controls failover services. Define them with `dcm.cluster_apply`."""
 
-    def __init__(self, context: covey.ComponentContext, restart_pauses: RestartPauses) -> None:
+    def __init__(
+        self, context: covey.ComponentContext, restart_pauses: RestartPauses, fencer: Fencer, checks: DeviceChecks
+    ) -> None:
         self._context = context
         self._restart_pauses = restart_pauses
+        self._fencer = fencer
+        self._checks = checks
         self._bus = context.bus
 
     @covey.verb()
@@ -61,6 +80,9 @@ class FailoverService:
             with suppress(covey.CoveyError):  # The lease may have just expired.
                 lease = await call_registry(self._bus).lease_ttl(lease=mirror.holders[name].lease)
                 explanation.insert(1, explain.lease_left(situation, lease.remaining))
+        if situation.state.active:
+            broken = await device_findings(self._bus, mirror, situation.state.owner)
+            explanation += [f"Warning: {finding.message}; {finding.hint}." for finding in broken]
         if suggestion := await suggest_requirement(self._bus, name, situation.definition):
             explanation.append(f"Warning: {suggestion}.")
         return ExplainedService(**asdict(explain.row(situation)), explanation=explanation)
@@ -80,12 +102,36 @@ class FailoverService:
     async def inspect(self, *, services: dict[str, Definition]) -> Inspection:
         """Return this node's `version`, and its `hazards` and `digests` for each definition. Nothing is changed."""
         hazards = {}
+        has_device = self._context.local.node_name in (await self._load()).fenceable
         digests = await asyncio.gather(*(inspect_settings(self._context, each) for each in services.values()))
         for name, definition in services.items():
             status = Status(hazards=tuple(await inspect_units(self._context, definition)))
             host = inspect_host(definition, self._context.options.watchdog)
+            if has_device:
+                host = dataclasses.replace(host, has_fence=True)
             hazards[name] = collect_hazards(host, status)
         return Inspection(VERSION, hazards, dict(zip(services, digests, strict=True)))
+
+    @covey.verb(covey.Role.COMPONENT)
+    async def inspect_devices(self, *, devices: dict[str, Device]) -> list[DeviceProblem]:
+        """Check fence devices against this node's agents and secret files. No device is contacted."""
+        return await inspect_devices(devices)
+
+    @covey.verb(covey.Role.OPERATOR)
+    async def fence(self, request: covey.Request, *, name: str | int, test: bool = False) -> FenceResult:
+        """Turn a node off with its devices, which needs the role admin. With `test`, only ask them for its status."""
+        if not test and request.role < covey.Role.ADMIN:
+            raise covey.Denied("fencing a node requires the admin role")
+        node = await self._node_name(name)
+        devices = (await self._load()).devices_of(node)
+        if not devices:
+            raise covey.NotFound(f"{node} has no fence device", "add one to the section `fencing` of a cluster file")
+        if test:
+            ranked = sorted(devices, key=lambda each: (devices[each].level, each))
+            return FenceResult(node, False, [await self._checks.check(each, devices[each], node) for each in ranked])
+        used = await self._fencer.by_hand(node)
+        await self._audit(request, "fence", node=node)
+        return FenceResult(node, True, [DeviceStatus(each, devices[each].level, "off") for each in used])
 
     @covey.verb()
     async def dependents(self, *, settings: list[str], controllers: list[str]) -> list[Dependent]:
@@ -120,7 +166,7 @@ class FailoverService:
             message = f"{node} is in standby, so it runs no services"
             hint = f"run `covey failover unstandby {node}`"
             findings.append(covey.Finding("doctor.failover_standby", "warning", None, message, hint))
-        return findings
+        return findings + await device_findings(self._bus, mirror)
 
     @covey.verb(covey.Role.OPERATOR)
     async def move(self, request: covey.Request, *, name: str, to: str | int, wait: bool = True) -> Service:
@@ -229,7 +275,7 @@ class FailoverService:
 
         def change(situation: Situation) -> State:
             _check_defined(situation)
-            return replace(situation.state, paused=True, paused_for="")
+            return replace(situation.state, paused=True, paused_for="", paused_at=0.0)
 
         names = [name] if name is not None else sorted((await self._load()).definitions)
         for each in names:
@@ -250,7 +296,7 @@ class FailoverService:
         def change(situation: Situation) -> State:
             check_restartable(situation, affected=is_affected(situation))
             if explain.summary(situation)[0] == "running" and is_affected(situation):
-                return replace(situation.state, paused=True, paused_for=node)
+                return replace(situation.state, paused=True, paused_for=node, paused_at=covey.now().timestamp())
             return situation.state
 
         async with self._restart_pauses.pausing():
@@ -353,7 +399,8 @@ class FailoverService:
 
     async def _endangered_owners(self, mirror: Mirror, situations: Sequence[Situation]) -> dict[str, str]:
         """Return, by paused service, the owner that could be fenced for its silence if the service were resumed."""
-        exposed = [each for each in situations if each.state.paused and each.state.active and each.definition.fence]
+        left_running = [each for each in situations if each.state.paused and each.state.active]
+        exposed = [each for each in left_running if each.can_fence(each.state.owner)]
         reporting = {each.state.owner for each in exposed if is_owner_ready(each)}
         responding = set()
         if reporting:
@@ -371,7 +418,7 @@ class FailoverService:
         raise covey.NotFound(f"there is no node '{name_or_number}'", "see `covey node ls`")
 
     async def _situations(self, mirror: Mirror, names: Sequence[str]) -> list[Situation]:
-        if names or mirror.standby:
+        if names or mirror.standby or mirror.devices:
             await mirror.load_cluster()
         return [mirror.situation(name, mirror.online) for name in names]
 

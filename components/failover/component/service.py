@@ -6,6 +6,9 @@ import asyncio
 
 import covey
 
+from .device_checks import DeviceChecks
+from .device_section import FencingSection
+from .fencer import Fencer
 from .guard_link import has_guard
 from .manager import Manager
 from .mirror import Mirror
@@ -19,9 +22,12 @@ async def main(context: covey.ComponentContext) -> None:
     """Serve `failover` and manage this node's services until cancelled."""
     mirror, wake = Mirror(context.bus), asyncio.Event()
     restart_pauses, listeners = RestartPauses(context, mirror), [wake.set]
+    fencer = Fencer(context, mirror)
+    checks = DeviceChecks(context, mirror, fencer)
 
     def changed() -> None:
         restart_pauses.changed()
+        fencer.changed()
         for listener in listeners:
             listener()
 
@@ -31,7 +37,7 @@ async def main(context: covey.ComponentContext) -> None:
             await wake.wait()
             wake.clear()
             if mirror.definitions or mirror.leftovers(context.local.node_name) or orphans:
-                manager, orphans = Manager(context, mirror), False
+                manager, orphans = Manager(context, mirror, fencer), False
                 listeners[1:] = [manager.changed]
                 try:
                     await manager.run()
@@ -40,10 +46,15 @@ async def main(context: covey.ComponentContext) -> None:
                 wake.set()
 
     context.bus.relays_errors = True  # The commands report the errors of the registry and of other nodes as they are.
-    service = FailoverService(context, restart_pauses)
-    async with context.bus.serve("failover", service), FailoverSection(context.bus).serve(context):
+    service = FailoverService(context, restart_pauses, fencer, checks)
+    async with (
+        context.bus.serve("failover", service),
+        FailoverSection(context.bus).serve(context),
+        FencingSection(context.bus).serve(context),
+    ):
         await context.ready("failover", "doctor.failover")
-        tasks = [asyncio.create_task(job) for job in (restart_pauses.run(), manage(), mirror.follow(changed))]
+        jobs = (restart_pauses.run(), checks.run(), fencer.run(), manage(), mirror.follow(changed))
+        tasks = [asyncio.create_task(job) for job in jobs]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()

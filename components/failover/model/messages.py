@@ -19,12 +19,20 @@ MEMBERS = PREFIX + "members/"
 """A `Member` for each node, under a lease."""
 STANDBY = PREFIX + "standby/"
 """An empty value for each node in standby."""
+DEVICES = PREFIX + "devices/"
+"""A `Device` for each entry of the section `fencing`."""
 HISTORY = "/failover-history/"
-"""A list of `Event` for each service. This prefix and the next are outside `PREFIX`, which every node watches."""
+"""A list of `Event` for each service. This prefix and the next two are outside `PREFIX`, which every node watches."""
 VERSIONS = "/failover-versions/"
 """The `VERSION` with which each node last took part in failover. Only release 0.3.0 reads it."""
+DEVICE_PROBLEMS = "/failover-device-problems/"
+"""For each node whose checks have failed, the errors by device and by the node to be fenced."""
 LOCKS = "failover."
 """Prefix of the services' lock names."""
+FENCING = "fence:"
+"""After `LOCKS` and before a node's name: the lock under which that node is fenced."""
+CHECKING = "check:"
+"""After `LOCKS` and before a device's name: the lock under which that device is checked."""
 
 VERSION = 3
 """The version of the registry values and of the guard's protocol. Each only adds fields, which older ones drop."""
@@ -117,6 +125,18 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
         return hashlib.sha256(msgspec.json.encode(self.resources)).hexdigest()[:16]
 
 
+class Device(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A fence device as stored, with durations in seconds. See `device_section.DeviceEntry` for the fields."""
+
+    nodes: tuple[str, ...] | dict[str, str]
+    agent: str
+    parameters: dict[str, str | dict[str, str]] = {}
+    level: int = 1
+    after: float | None = None
+    timeout: float = 60.0
+    monitor: float = 60.0
+
+
 class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the cluster must remember about a service.
 
@@ -127,6 +147,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     stay known when the definition is changed or removed. `stopped` is set by an operator. `escalate` means that the
     failed stop may be resolved by fencing. `fenced` is the node that was fenced for one; no other is, until the service
     has shown that it can run or stop. `paused_for` is the node that paused it for a restart, and is to resume it.
+    It did so at `paused_at`, in seconds since the Unix epoch.
     """
 
     owner: str = ""
@@ -144,10 +165,11 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     escalate: bool = False
     fenced: str = ""
     paused_for: str = ""
+    paused_at: float = 0.0
 
     def resumed(self) -> State:
         """Return the state without a pause, after which all nodes probe again."""
-        return msgspec.structs.replace(self, paused=False, paused_for="", epoch=self.epoch + self.paused)
+        return msgspec.structs.replace(self, paused=False, paused_for="", paused_at=0.0, epoch=self.epoch + self.paused)
 
     def ended(self) -> State:
         """Return the state once the service is known to be stopped on its owner."""

@@ -26,7 +26,8 @@ class Situation:
 
     `formers` are other services under which some of its resources may still be active. Its lock does not cover them.
     `standby` are the nodes that an operator has excluded. `unfenceable` says why a node must not be fenced for a failed
-    stop; it is None while that is unknown.
+    stop; it is None while that is unknown. `fenceable` are the nodes that have a fence device. `restart_overdue` means
+    that a pause for a restart has lasted longer than a restart should.
     """
 
     name: str
@@ -38,6 +39,8 @@ class Situation:
     formers: tuple[str, ...] = ()
     standby: frozenset[str] = frozenset()
     unfenceable: dict[str, str] | None = None
+    fenceable: frozenset[str] = frozenset()
+    restart_overdue: bool = False
 
     @property
     def defined(self) -> bool:
@@ -98,6 +101,10 @@ class Situation:
             return ""
         return "" if self.obstacle(best, ignoring=node) else best
 
+    def can_fence(self, node: str) -> bool:
+        """Return whether a node has a fence device, or the service a fence command."""
+        return node in self.fenceable or bool(self.definition.fence)
+
     @property
     def fence_target(self) -> str:
         """The node whose failed stop is to be resolved by fencing it, or ""."""
@@ -107,8 +114,8 @@ class Situation:
     def fence_obstacle(self) -> str:
         """Why the failed stop of a blocked service is left to an operator, or ""."""
         state = self.state
-        if not self.definition.fence:
-            return "the service has no fence command"
+        if not all(map(self.can_fence, state.blocked)):
+            return "the node has no fence device, and the service no fence command"
         if state.paused:
             return "the service is paused"
         if state.stopped or not state.escalate:
@@ -140,7 +147,7 @@ class Situation:
         if silent and state.fingerprint != self.definition.fingerprint:
             return f"it has not been probed on {', '.join(silent)} yet"
         if state.active and state.owner not in (node, ignoring):
-            if state.unguarded and (not self.definition.fence or state.owner in self.members):
+            if state.unguarded and (not self.can_fence(state.owner) or state.owner in self.members):
                 return f"it was left running on {state.owner} during a pause, and {state.owner} has not stopped it"
             if state.owner in self.members:
                 return f"{state.owner} has not confirmed the stop yet"

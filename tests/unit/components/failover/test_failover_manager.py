@@ -36,7 +36,7 @@ def test_a_node_that_cannot_probe_does_not_hold_up_the_others(tmp_path: Path, mo
         mirror = Mirror(context.bus)
         mirror.definitions["web"] = WEB
         mirror.members["n1"] = Member({"web": Status("stopped", WEB.fingerprint)})
-        running = asyncio.create_task(manager.Manager(context, mirror).run())
+        running = asyncio.create_task(manager.Manager(context, mirror, Mock()).run())
         try:
             for obstacle in ("n2 is still probing it", ""):
                 mirror.members["n2"] = msgspec.convert(await asyncio.wait_for(reports.get(), 60), Member)

@@ -91,7 +91,7 @@ async def test_why_names_the_controller_that_a_node_waits_for(
     monkeypatch.setattr(GuardLink, "run", lambda _: asyncio.Event().wait())
     reports: asyncio.Queue[Any] = asyncio.Queue()
     context.bus.lease.return_value = AsyncMock(when_lost=Mock(), put=lambda _, value: reports.put(value))
-    running = asyncio.create_task(Manager(context, mirror).run())
+    running = asyncio.create_task(Manager(context, mirror, Mock()).run())
     try:
         while "db" not in (member := msgspec.convert(await reports.get(), Member)).services:
             pass

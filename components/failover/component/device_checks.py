@@ -1,0 +1,135 @@
+"""Checks the fence devices that this node would use, and reports the broken ones."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from contextlib import suppress
+
+import covey
+
+from ..interface import DeviceStatus
+from ..model.messages import CHECKING, DEVICE_PROBLEMS, LOCKS, Device
+from .fencer import LOCK_TTL_SECONDS, Fencer
+from .manager import MEMBER_TTL
+from .mirror import Mirror
+
+log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 1.0
+"""The delay of a check that had to make way, or could not reach the registry."""
+
+
+def targets(mirror: Mirror, user: str, device: Device) -> list[str]:
+    """Return the nodes that `user` would fence with a device. A node that may run no service fences nobody."""
+    definitions = mirror.definitions.values()
+    if definitions and all(each.nodes and user not in each.nodes for each in definitions):
+        return []
+    return [node for node in device.nodes if node != user]
+
+
+class DeviceChecks:
+    """Asks devices for their status. A device may take one session, so the nodes take turns and yield to a fencing."""
+
+    def __init__(self, context: covey.ComponentContext, mirror: Mirror, fencer: Fencer) -> None:
+        self._context = context
+        self._mirror = mirror
+        self._fencer = fencer
+        self._problems: dict[str, dict[str, str]] = {}
+        self._published: dict[str, dict[str, str]] | None = None
+        self._publishing = asyncio.Lock()
+
+    async def run(self) -> None:
+        """Check each device periodically, and at once when it has changed, until cancelled."""
+        running: dict[str, tuple[Device, asyncio.Task[None]]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                for name, (device, task) in list(running.items()):
+                    if self._mirror.devices.get(name) != device:
+                        task.cancel()
+                        del running[name]
+                        self._problems.pop(name, None)
+                for name, device in self._mirror.devices.items():
+                    if name not in running:
+                        running[name] = device, tasks.create_task(self._monitor(name, device))
+                await self._fencer.wait_for_change()
+
+    async def check(self, name: str, device: Device, node: str) -> DeviceStatus:
+        """Ask a device about a node. Raises Busy while one of its nodes is being fenced."""
+        lock = self._context.bus.lock(LOCKS + CHECKING + name, LOCK_TTL_SECONDS, value=self._context.local.node_name)
+
+        async def is_free() -> bool:
+            return not any(map(self._mirror.fencer_of, device.nodes))
+
+        async with lock:
+            if await is_free() and (status := await self._fencer.run_while(self._ask(name, device, node), is_free)):
+                return status
+        raise covey.Busy(f"the device {name} is in use for a fencing", "try again")
+
+    async def _ask(self, name: str, device: Device, node: str) -> DeviceStatus:
+        try:
+            is_off, metadata = await self._fencer.run_device(name, device, node, "status")
+        except covey.Failed as error:
+            return DeviceStatus(name, device.level, "failed", error.message)
+        if "status" not in metadata.actions:
+            return DeviceStatus(name, device.level, "unknown")
+        return DeviceStatus(name, device.level, "off" if is_off else "on")
+
+    async def _monitor(self, name: str, device: Device) -> None:
+        while True:
+            try:
+                nodes = targets(self._mirror, self._context.local.node_name, device)
+                problems = {node: await self._find_problem(name, device, node) for node in nodes}
+                self._problems[name] = {node: problem for node, problem in problems.items() if problem}
+                await self._publish()
+            except covey.CoveyError as error:
+                log.debug("cannot check the device %s: %s", name, error)
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                await asyncio.sleep(device.monitor)
+
+    async def _find_problem(self, name: str, device: Device, node: str) -> str:
+        status = await self.check(name, device, node)
+        if status.status == "off" and node in self._mirror.members:
+            await asyncio.sleep(2 * MEMBER_TTL)  # The report of a host that has just lost its power expires meanwhile.
+            if node in self._mirror.members and (await self.check(name, device, node)).status == "off":
+                return f"{name} reports it as off, although it is running"
+        return status.error
+
+    async def _publish(self) -> None:
+        async with self._publishing:
+            problems = {name: by_node for name, by_node in self._problems.items() if by_node}
+            if problems == self._published:
+                return
+            key, self._published = DEVICE_PROBLEMS + self._context.local.node_name, None
+            if problems:
+                await self._context.bus.registry.put(key, problems)
+            else:
+                with suppress(covey.NotFound):
+                    await self._context.bus.registry.delete(key)
+            self._published = problems
+
+
+async def device_findings(bus: covey.Connection, mirror: Mirror, only: str = "") -> list[covey.Finding]:
+    """Return what the online nodes have found about the devices of all nodes, or of one. Needs `load_cluster`."""
+    users: dict[tuple[str, str], list[str]] = {}
+    for entry in await bus.registry.ls(DEVICE_PROBLEMS) if mirror.devices else ():
+        user = entry.key.removeprefix(DEVICE_PROBLEMS)
+        for node, problem in _current_problems(mirror, user, entry.value_as(dict[str, dict[str, str]])):
+            users.setdefault((node, problem), []).append(user)
+    findings = []
+    for (node, problem), names in sorted(users.items()):
+        if node in mirror.nodes and only in ("", node):
+            message = f"{', '.join(names)} may be unable to fence {node}: {problem}"
+            hint = f"repair the device, and try it with `covey failover fence {node} --test`"
+            findings.append(covey.Finding("doctor.fence_device", "error", mirror.nodes[node].number, message, hint))
+    return findings
+
+
+def _current_problems(mirror: Mirror, user: str, problems: dict[str, dict[str, str]]) -> Iterator[tuple[str, str]]:
+    if user not in mirror.online:
+        return
+    for name in problems.keys() & mirror.devices.keys():
+        nodes = targets(mirror, user, mirror.devices[name])
+        yield from ((node, problem) for node, problem in problems[name].items() if node in nodes)

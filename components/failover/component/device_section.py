@@ -1,0 +1,205 @@
+"""The `fencing` section of `covey cluster apply`, checked against the agents on the nodes that would run them."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Annotated, Any
+
+import covey
+import msgspec
+from pydantic import BaseModel, ConfigDict, Field
+
+from ...interfaces.dcm import call_dcm
+from ...interfaces.registry import call_registry
+from ..interface import DeviceProblem, call_failover
+from ..model.messages import DEVICES, Device
+from .fence import Metadata, node_parameters, read_metadata, read_secret
+from .inspection import INSPECT_TIMEOUT_SECONDS
+from .mirror import Mirror
+
+MAX_DEVICES = 256
+MAX_PARAMETERS = 64
+
+_DEFAULT = Device((), "")
+_DURATIONS = ("after", "timeout", "monitor")
+_SECRET_NAME = re.compile(r"(.*_)?(password|passwd|secret|secret_?key|api_?key|token|community)")
+_RESERVED = ("action", "nodename", "help", "version")
+"""With `help` or `version`, an agent exits with 0 without doing anything."""
+
+
+class SecretReference(BaseModel):
+    """A secret that each node reads from a file of its own."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
+
+    file: str = Field(pattern="^/", description="Absolute path of a file that only the daemon's user can read.")
+
+
+class DeviceEntry(BaseModel):
+    """A device that turns hosts off."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
+
+    nodes: tuple[covey.Verbatim, ...] | dict[str, covey.Verbatim] = Field(
+        description="The names of the nodes that it fences, or a mapping from those to their plugs."
+    )
+    agent: str = Field(
+        pattern=r"^(fence_[\w.-]+|/.+)$", description="A fence agent, or its absolute path.", examples=["fence_ipmilan"]
+    )
+    parameters: dict[str, covey.Verbatim | SecretReference] = Field(
+        default={}, max_length=MAX_PARAMETERS, description="The agent's parameters. Write a secret as `{file: PATH}`."
+    )
+    level: int = Field(
+        default=_DEFAULT.level, ge=1, le=9, description="Lower levels are tried first. All devices of one must succeed."
+    )
+    after: Annotated[covey.Duration, covey.between("0s", "1h")] | None = Field(
+        default=None, description="Time from a node's removal from the view. Default: until its leases expire."
+    )
+    timeout: Annotated[covey.Duration, covey.between("1s", "1h")] = Field(
+        default=_DEFAULT.timeout, description="Time after which the agent is killed."
+    )
+    monitor: Annotated[covey.Duration, covey.between("1s", "1d")] = Field(
+        default=_DEFAULT.monitor, description="Time between checks from each node that would use the device."
+    )
+
+
+class FencingSection(covey.Section):
+    """Validates and stores devices."""
+
+    name = "fencing"
+    entry = DeviceEntry
+    prefix = DEVICES
+    omit_if_empty = True
+
+    def __init__(self, bus: covey.Connection) -> None:
+        self._bus = bus
+
+    def encode(self, entry: DeviceEntry) -> Any:
+        parameters = {name: each if isinstance(each, str) else dict(each) for name, each in entry.parameters.items()}
+        device = msgspec.convert(dict(entry) | {"parameters": parameters}, Device)
+        return msgspec.json.decode(msgspec.json.encode(device))
+
+    def decode(self, value: Any) -> Any:
+        return {name: f"{each:g}s" if name in _DURATIONS else each for name, each in value.items()}
+
+    async def check(self, draft: covey.SectionDraft) -> None:
+        """Check the changed devices. Unchanged ones pass, so that a dump applies while an agent is missing."""
+        if len(draft.after) > MAX_DEVICES:
+            draft.error((), f"there would be {len(draft.after)} devices; the limit is {MAX_DEVICES}")
+            return
+        changed = {name: msgspec.convert(draft.after[name], Device) for name in draft.changed if name in draft.entries}
+        if not changed:
+            return
+        await call_registry(self._bus).lease_check()
+        mirror = await Mirror(self._bus).load()
+        await mirror.load_cluster()
+        try:
+            await mirror.require_version(3, "the section `fencing`")
+        except covey.Refused as error:
+            draft.error((), error.message, error.hint)
+            return
+        problems = [each for name, device in changed.items() for each in _check_entry(name, device, list(mirror.nodes))]
+        for problem in problems:
+            draft.error(problem.path, problem.message, problem.hint)
+        if draft.role < self.role:  # The check runs the program that the file names.
+            draft.warn("the fence devices were not checked against their agents, which needs the role admin")
+        elif not problems:
+            await self._check_on_nodes(draft, mirror, changed)
+
+    async def _check_on_nodes(self, draft: covey.SectionDraft, mirror: Mirror, devices: dict[str, Device]) -> None:
+        """Refuse what all nodes that could use a device find, and warn about the rest."""
+
+        async def inspect(node: str) -> list[DeviceProblem] | None:
+            number, timeout = mirror.nodes[node].number, INSPECT_TIMEOUT_SECONDS
+            with suppress(covey.CoveyError):
+                dcm = call_dcm(self._bus, node=number, timeout=timeout + 1)
+                await dcm.component_wake(name="failover", wait=timeout)
+                return await call_failover(self._bus, node=number, timeout=timeout).inspect_devices(devices=devices)
+            return None
+
+        responses = zip(mirror.online, await asyncio.gather(*map(inspect, mirror.online)), strict=True)
+        found = {node: problems for node, problems in responses if problems is not None}
+        if silent := sorted(mirror.nodes.keys() - found.keys()):
+            draft.warn(f"the fence devices were not checked on {', '.join(silent)}: no response")
+        for name, device in devices.items():
+            users = [node for node in found if list(device.nodes) != [node]] or list(found)
+            for problem in dict.fromkeys(each for node in users for each in found[node] if each.path[0] == name):
+                nodes = [node for node in users if problem in found[node]]
+                if nodes == users:
+                    draft.error(problem.path, problem.message, problem.hint)
+                else:
+                    draft.warn(f"the fence device {name} on {', '.join(nodes)}: {problem.message}")
+
+
+def _check_entry(name: str, device: Device, nodes: list[str]) -> Iterator[DeviceProblem]:
+    """Yield what is wrong whatever the agent. No message quotes a value, which may be a secret."""
+    plugs = list(device.nodes.values()) if isinstance(device.nodes, dict) else []
+    if not device.nodes:
+        yield DeviceProblem((name, "nodes"), "the device has no nodes")
+    for node in device.nodes:
+        if node not in nodes:
+            yield DeviceProblem((name, "nodes"), f"there is no node named '{node}'", _suggestion(node, nodes))
+    if len(set(plugs)) < len(plugs) or not all(plug and plug.isprintable() for plug in plugs):
+        yield DeviceProblem((name, "nodes"), "each node needs a plug of its own, on one line")
+    for parameter, value in device.parameters.items():
+        path = (name, "parameters", parameter)
+        if parameter in _RESERVED:
+            yield DeviceProblem(path, f"`{parameter}` cannot be set", "covey tells the agent what to do")
+        elif parameter in ("plug", "port") and (plugs or len(device.nodes) > 1):
+            yield DeviceProblem(path, f"`{parameter}` would apply to all nodes", "write `nodes: {NODE: PLUG}`")
+        elif isinstance(value, str) and _SECRET_NAME.fullmatch(parameter):
+            yield DeviceProblem(path, "a secret must be stored in a separate file", "write {file: PATH}")
+        elif isinstance(value, str) and not value.isprintable():
+            yield DeviceProblem(path, "a value must be one line of printable text")
+
+
+async def inspect_devices(devices: dict[str, Device]) -> list[DeviceProblem]:
+    """Check devices against this node's agents and secret files. No device is contacted."""
+    problems: list[DeviceProblem] = []
+    agents: dict[str, Metadata] = {}
+    for name, device in devices.items():
+        try:
+            if device.agent not in agents:
+                agents[device.agent] = await read_metadata(device.agent)
+            problems += _check_against_agent(name, device, agents[device.agent])
+        except covey.Failed as error:
+            problems.append(DeviceProblem((name, "agent"), error.message, error.hint))
+        for parameter, value in device.parameters.items():
+            try:
+                if isinstance(value, dict):
+                    await asyncio.to_thread(read_secret, value["file"])
+            except covey.Failed as error:
+                problems.append(DeviceProblem((name, "parameters", parameter), error.message))
+    return problems
+
+
+def _check_against_agent(name: str, device: Device, metadata: Metadata) -> Iterator[DeviceProblem]:
+    agent = device.agent
+    if "off" not in metadata.actions:
+        yield DeviceProblem((name, "agent"), f"{agent} has no action `off`")
+    if metadata.needs_unfencing:
+        message = f"{agent} must admit each node before it uses the storage, which covey does not do"
+        yield DeviceProblem((name, "agent"), message, "use an agent that turns the host off")
+    for parameter in sorted(device.parameters.keys() - metadata.parameters):
+        hint = _suggestion(parameter, sorted(metadata.parameters))
+        yield DeviceProblem((name, "parameters", parameter), f"{agent} has no parameter '{parameter}'", hint)
+    # An agent for a BMC lists `plug`, but ignores it unless `port_as_ip` makes it the address.
+    ignores_plug = "port_as_ip" in metadata.parameters and "port_as_ip" not in device.parameters
+    has_plugs = bool(metadata.plug_parameter) and not ignores_plug
+    is_told_the_name = isinstance(device.nodes, tuple) and "nodename" in metadata.parameters
+    needs_plugs = isinstance(device.nodes, dict) or len(device.nodes) > 1
+    if needs_plugs and not (has_plugs or is_told_the_name):
+        message = f"{agent} has no plugs, so it cannot tell nodes apart"
+        yield DeviceProblem((name, "nodes"), message, "define a device for each node, with `nodes: [NODE]`")
+    given = {"action", *device.parameters, *node_parameters(device, metadata, next(iter(device.nodes)))}
+    for names in metadata.required:
+        if given.isdisjoint(names):
+            yield DeviceProblem((name, "agent"), f"{agent} needs the parameter '{names[0]}'")
+
+
+def _suggestion(word: str, known: list[str]) -> str:
+    match = covey.closest_match(word, known)
+    return f"did you mean {match}?" if match else f"available: {', '.join(known[:20])}"

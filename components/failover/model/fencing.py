@@ -1,0 +1,199 @@
+"""Whether and how a node is fenced, and what a fencing means for its services. Pure: no I/O.
+
+A fencing leaves no record of its own. It ends the claims that the node had when it began, as the node would by
+confirming its stops. So no other service needs a second one, and a later run of the node makes claims that it does not
+cover.
+
+Invariants: 1. A node is fenced only under its fence lock, and takes no service's lock meanwhile. 2. A node that runs a
+paused service, or that the registry needs, is never fenced. 3. Only a power-off ends a lease early.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from itertools import groupby, takewhile
+from typing import Literal
+
+from .messages import Device, State
+from .placement import Situation
+
+RETRY_SECONDS = 5.0
+"""How long a node waits after a failed attempt. It leaves the services to the other nodes meanwhile."""
+
+
+@dataclass(frozen=True)
+class Level:
+    """Devices, by name, that must all succeed."""
+
+    devices: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class FenceCommand:
+    """A service's fence command, with its arguments expanded. Commands with the same arguments are equal."""
+
+    words: tuple[str, ...]
+    service: str = field(compare=False)
+    timeout: float = field(compare=False)
+
+
+Method = Level | FenceCommand
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """Methods to try in order until one succeeds. With a `refusal`, the node may only be found to be off already."""
+
+    methods: tuple[Method, ...]
+    refusal: str = ""
+
+    @property
+    def action(self) -> Literal["off", "status"]:
+        """What the devices are asked for."""
+        return "status" if self.refusal else "off"
+
+
+@dataclass(frozen=True)
+class Target:
+    """What is known about a node. `devices` are its own, and `services` are those of the cluster.
+
+    The registry would lose its majority without an `essential` node. A `departed` one has left in order.
+    """
+
+    node: str
+    services: tuple[Situation, ...]
+    devices: dict[str, Device]
+    essential: bool = False
+    departed: bool = False
+
+    @property
+    def owned(self) -> list[Situation]:
+        """The services whose stop the node has not confirmed."""
+        return [each for each in self.services if each.state.active and each.state.owner == self.node]
+
+    @property
+    def levels(self) -> tuple[Level, ...]:
+        """The devices, in the order in which they are tried."""
+        ranked = sorted((device.level, name) for name, device in self.devices.items())
+        groups = groupby(ranked, key=lambda pair: pair[0])
+        return tuple(Level(tuple(name for _, name in group)) for _, group in groups)
+
+    @property
+    def refusal(self) -> str:
+        """Why the node must not be fenced, or ""."""
+        for service in self.owned:
+            if service.state.paused:
+                return f"{self.node} runs the paused service {service.name}"
+        if self.essential:
+            return f"the registry would lose its majority without {self.node}"
+        return ""
+
+    def command(self, service: Situation) -> FenceCommand:
+        """Return a service's command for this node. It has no words if the service has none."""
+        definition = service.definition
+        words = (word.replace("{node}", self.node).replace("{service}", service.name) for word in definition.fence)
+        return FenceCommand(tuple(words), service.name, definition.fence_timeout)
+
+    def attempt(self, *last_resort: FenceCommand) -> Attempt:
+        """Return the attempt with all devices. A command cannot report a status, so a refusal rules it out."""
+        if self.refusal:
+            return Attempt(self.levels, self.refusal)
+        return Attempt((*self.levels, *(command for command in last_resort if command.words)))
+
+
+class FenceMachine:
+    """The decisions of the node `me`. Each is repeated under the lock, and an attempt ends when its decision does."""
+
+    def __init__(self, me: str) -> None:
+        self.me = me
+        self._online: frozenset[str] = frozenset()
+        self._removed_at: dict[str, float] = {}
+        self._failures: dict[tuple[str, Attempt], tuple[float, str]] = {}
+
+    def observe(self, now: float, online: Collection[str]) -> bool:
+        """Take note of the view, and return whether it has changed.
+
+        The view is empty while this node is outside it, which says nothing about the others.
+        """
+        previous, self._online = self._online, frozenset(online)
+        removed_at = self._removed_at | dict.fromkeys(previous, now)
+        self._removed_at = {node: at for node, at in removed_at.items() if online and node not in online}
+        return self._online != previous
+
+    def for_service(self, target: Target, name: str) -> Attempt | None:
+        """Decide for a service whose lock this node holds: the target's lease has expired, or its stop has failed."""
+        for service in target.services:
+            if service.name == name and _waits_for_fencing(service, target.node):
+                return target.attempt(target.command(service))
+        return None
+
+    def for_absence(self, now: float, target: Target) -> Attempt | None:
+        """Decide for a node outside the view, whose leases may not have expired yet."""
+        if target.node in self._online or self.me not in self._online or not target.devices:
+            return None
+        wanted = [each for each in target.owned if each.defined and not each.state.stopped]
+        stranded = [each for each in wanted if self.me in each.ranking]
+        if any(each.state.paused_for for each in stranded):
+            return target.attempt()  # The pause makes this a request for the status.
+        is_leaving = any(each.members[target.node].leaving for each in stranded if target.node in each.members)
+        if not stranded or is_leaving or target.departed or target.refusal:
+            return None
+        if target.node not in self._removed_at:  # It may be slower to boot than this node.
+            return None
+        absence = now - self._removed_at[target.node]
+
+        def is_due(level: Level) -> bool:
+            delays = [target.devices[name].after for name in level.devices]
+            return all(delay is not None and delay <= absence for delay in delays)
+
+        due = tuple(takewhile(is_due, target.levels))
+        return Attempt(due) if due else None
+
+    def failed(self, now: float, node: str, attempt: Attempt, problem: str) -> None:
+        """Take note of a failure, so that each of the node's other services does not repeat the attempt."""
+        self._failures = {key: failure for key, failure in self._failures.items() if now < failure[0]}
+        self._failures[node, attempt] = now + RETRY_SECONDS, problem
+
+    def recent_failure(self, now: float, node: str, attempt: Attempt) -> str:
+        """Return why this attempt has just failed, or "" if it may be made."""
+        retry_at, problem = self._failures.get((node, attempt), (now, ""))
+        return problem if now < retry_at else ""
+
+
+def _waits_for_fencing(service: Situation, node: str) -> bool:
+    state = service.state
+    if state.blocked:
+        return service.fence_target == node
+    is_silent = node not in service.members and service.holder != node
+    return state.active and state.owner == node and is_silent and not state.paused
+
+
+def settle(before: Target, after: Target, method: Method) -> Iterator[tuple[str, State]]:
+    """Yield the services that a successful fencing releases, with their new states.
+
+    `before` dates from before the fencing began, and `after` is current.
+    """
+    node = before.node
+    earlier = {service.name: service for service in before.services}
+    for service in after.services:
+        if service.name not in earlier:
+            continue
+        if isinstance(method, FenceCommand) and method != before.command(earlier[service.name]):
+            continue
+        if state := _released(node, earlier[service.name].state, service.state):
+            yield service.name, state
+
+
+def _released(node: str, before: State, state: State) -> State | None:
+    if state.paused and not state.paused_for:
+        return None  # The operator who paused it may start it by hand when the host is back.
+    if state.paused and not before.paused:
+        return None  # Only a node that had come back could pause it for a restart.
+    was_owner = before.active and before.owner == node
+    has_same_claim = was_owner and state.active and state.token == before.token
+    if set(state.blocked) == {node} and (node in before.blocked or has_same_claim):
+        return state.after_fencing(node).resumed()
+    if has_same_claim:
+        return state.ended().resumed()
+    return None

@@ -1,0 +1,120 @@
+"""Fence devices on in-process nodes: the section, the checks, and fencing by hand and after a restart."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from covey.components.failover.component import mirror
+from covey.errors import InvalidFile
+from covey.testing import HostedNode, clock, cluster
+from support.failover.devices import Devices
+from support.failover.flags import CLASS, failover
+from support.failover.pumps import SERVICE, pumps, wait_for_state
+from support.nodes.hosted_commands import CommandNode, with_commands
+
+__all__ = ["clock", "cluster", "pumps"]  # fixtures
+
+PASSWORD = "correct-horse"
+
+
+def apply(node: HostedNode, **devices: Any) -> Any:
+    return node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "fencing": devices}), timeout=60)
+
+
+def go_offline(node: CommandNode) -> None:
+    node.call("dcm", "node_offline")
+    node.wait("the node to leave", lambda status: status["node_state"] == "offline")
+
+
+def test_bad_devices_are_refused_and_a_good_one_is_dumped_as_written(cluster, tmp_path: Path, caplog) -> None:
+    node, devices = cluster(2)[1], Devices(tmp_path)
+    good = devices.entry("pdu", {"n2": "07"}, after="0s", level=2)
+    for entry, message in (
+        (good | {"nodes": ["n7"]}, "there is no node named 'n7'"),
+        (good | {"nodes": {"n1": 1, "n2": 1}}, "a plug of its own"),
+        (good | {"agent": "fence_nothing"}, "fence_nothing is missing"),
+        (good | {"agent": "/bin/true"}, "metadata of /bin/true is invalid"),
+        (good | {"parameters": {}}, "needs the parameter 'ip'"),
+        (good | {"parameters": {"ip": "a", "dellay": 1}}, "did you mean delay?"),
+        (good | {"parameters": {"ip": "a\naction=on"}}, "one line"),
+        (good | {"parameters": {"ip": "a", "action": "on"}}, "`action` cannot be set"),
+        (good | {"parameters": {"ip": "a", "password": PASSWORD}}, "a separate file"),
+        (good | {"parameters": {"ip": "a", "password": {"file": str(tmp_path / "none")}}}, "cannot be read"),
+    ):
+        with pytest.raises(InvalidFile) as refused:
+            apply(node, pdu=entry)
+        assert message in refused.value.message
+    assert not [path for path in node.state.rglob("*") if path.is_file() and PASSWORD.encode() in path.read_bytes()]
+    assert PASSWORD not in caplog.text
+    assert "fencing" not in node.call("dcm", "cluster_dump")
+    apply(node, pdu=good)
+    assert node.call("dcm", "cluster_dump")["fencing"] == {"pdu": good}
+    assert not apply(node, pdu=good)["changed"]
+
+
+@pytest.mark.system
+def test_a_broken_device_alerts_and_the_next_level_fences(pumps, cluster, tmp_path: Path, caplog) -> None:
+    (first, second), devices = with_commands(cluster(2, controllers={"pumps": {}})), Devices(tmp_path)
+    secret = tmp_path / "password"
+    secret.write_text(PASSWORD + "\n")
+    secret.chmod(0o600)
+    (tmp_path / "broken.bmc").touch()
+    bmc = devices.entry("bmc", ["n2"], {"password": {"file": str(secret)}})
+    apply(first, bmc=bmc, pdu=devices.entry("pdu", ["n1", "n2"], level=2))
+
+    tested = first.covey("failover", "fence", "n2", "--test")
+    assert tested.code == 1 and "Unable to log in with <redacted>; Please use -h" in tested.out
+    first.wait("the finding", lambda found: "doctor.fence_device" in str(found), ask=("failover", "findings"))
+    first.clock.advance("35s")
+    assert first.call("resources", "condition_show", name="fence-device-broken")["records"]
+    assert "would lose its majority" in second.covey("failover", "fence", "n1").err
+    assert "cannot fence itself" in second.covey("failover", "fence", "n2").err
+    assert devices.calls == []
+
+    assert "still responds" in first.covey("failover", "fence", "n2").err
+    go_offline(second)
+    assert failover(first, "fence", "2")["devices"] == [{"device": "pdu", "level": 2, "status": "off", "error": ""}]
+    assert devices.calls == ["bmc off n2", "pdu off n2"] * 2
+    assert PASSWORD not in caplog.text + str(first.call("registry", "ls", prefix="/failover"))
+
+
+@pytest.mark.system
+def test_a_host_that_is_lost_in_a_restart_alerts_and_is_replaced_once_it_is_off(
+    pumps, cluster, tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr(mirror, "RESTART_OVERDUE_SECONDS", 1.0)
+    (first, second), devices = with_commands(cluster(2, controllers={"pumps": {}})), Devices(tmp_path)
+    apply(first, bmc=devices.entry("bmc", ["n2"], after="0s"))
+    first.call("dcm", "cluster_apply", text=f"{SERVICE}    nodes: [n2, n1]\n", timeout=60)
+    assert wait_for_state(first, "running") == "n2"
+    second.call("failover", "pause_for_restart")
+    go_offline(second)
+    assert "runs the paused service water" in first.covey("failover", "fence", "n2").err
+
+    first.clock.advance("45s")
+    why = first.call("failover", "why", name="water")
+    assert why["state"] == "unknown" and "only when a fence device reports it as off" in why["explanation"][-1]
+    assert first.call("resources", "condition_show", name="service-down")["records"]
+
+    pumps.running.clear()
+    (tmp_path / "off.n2").touch()
+    assert wait_for_state(first, "running") == "n1"
+    assert devices.calls == []
+
+
+def test_an_exec_class_of_a_service_must_stay_readable(cluster, tmp_path: Path) -> None:
+    node = cluster(1, controllers={"exec": {}})[1]
+    classes = CLASS.partition("controller: exec\n")[2].replace("\n", "\n      ").replace("flag.sh", "-c, 'true'")
+    text = f"covey: 1\ncontrollers:\n  exec:\n    options:\n      {classes}\n"
+    misspelt = text.replace("command: [sh,", "command: [shh,")
+    node.call("dcm", "cluster_apply", text=text, timeout=60)
+    assert node.call("dcm", "cluster_apply", text=misspelt, plan=True)["changed"], "no service uses it yet"
+    service = "failover: {web: {resources: [{class: Flag, key: a}]}}\n"
+    node.call("dcm", "cluster_apply", text=text + service, timeout=60)
+    with pytest.raises(InvalidFile, match=r"web uses the class Flag.*on n1.*shh"):
+        node.call("dcm", "cluster_apply", text=misspelt, timeout=60)
+    assert node.call("dcm", "cluster_apply", text=text.replace("60s", "50s"), plan=True)["changed"]
+    assert node.call("dcm", "cluster_apply", text=misspelt + "failover: {}\n", prune=True, plan=True)["changed"]
