@@ -125,6 +125,7 @@ answers:
   failover.move: failover:Service
   failover.stop: failover:Service
   failover.start: failover:Service
+  failover.restart: failover:Service
   failover.standby: [failover:Service]
   failover.unstandby: [failover:Service]
   failover.history: [failover:ServiceEvent]

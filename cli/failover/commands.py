@@ -87,7 +87,7 @@ def define(file: str) -> int:
     """Define or update the services in a YAML file.
 
     Each service is probed on all nodes and then started on one. Changing the resources of a running service restarts
-    it, unless resources are only appended. Use `covey failover ls` to follow the result.
+    those after the first difference. Use `covey failover ls` to follow the result.
     """
     text, name = read_text(file), "standard input" if file == "-" else file
 
@@ -169,6 +169,17 @@ def stop(name: str, wait: bool) -> int:
 def start(name: str, wait: bool) -> int:
     """Let a service run again after `stop`."""
     return _run(lambda failover: failover.start(name=name, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
+
+
+@command.subcommand("restart", examples=["covey failover restart web"])
+@click.argument("name")
+@_wait_option("the service runs again")
+def restart(name: str, wait: bool) -> int:
+    """Stop a service and start it on the same node, with the current settings.
+
+    This does not count as a failure.
+    """
+    return _run(lambda failover: failover.restart(name=name, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("standby", examples=["covey failover standby n2"])

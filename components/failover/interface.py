@@ -20,7 +20,10 @@ class ServiceResource(Result, frozen=True):
 
 
 class Service(Result, frozen=True, kw_only=True):
-    """A service and where it runs. `reason` explains any state but *running*."""
+    """A service and where it runs. `reason` explains any state but *running*.
+
+    `stalled` means that it counts as down while it is *stopping*, because it has failed or the stop takes too long.
+    """
 
     name: str
     state: Annotated[str, one_of(*STATES)]
@@ -36,6 +39,7 @@ class Service(Result, frozen=True, kw_only=True):
     stop_timeout_s: float
     enabled: Maybe[bool] = UNSET
     pending_restart: Maybe[list[str]] = UNSET
+    stalled: Maybe[bool] = UNSET
 
 
 class ExplainedService(Service, frozen=True, kw_only=True):
@@ -122,6 +126,7 @@ class FailoverMethods(Protocol):
     async def move(self, *, name: str, to: str | int, wait: bool = ...) -> Service: ...
     async def stop(self, *, name: str, wait: bool = ...) -> Service: ...
     async def start(self, *, name: str, wait: bool = ...) -> Service: ...
+    async def restart(self, *, name: str, wait: bool = ...) -> Service: ...
     async def standby(self, *, name: str | int, wait: bool = ...) -> list[Service]: ...
     async def unstandby(self, *, name: str | int) -> list[Service]: ...
     async def pause(self, *, name: str | None = ...) -> list[Service]: ...

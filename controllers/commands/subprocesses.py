@@ -139,7 +139,8 @@ def run_command(
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error)
             hint = "is it installed, and executable for this user?"
-            raise Failed(f"{command[0]} cannot be started: {reason}", hint) from None
+            details = {"unrunnable": True} if isinstance(error, FileNotFoundError | PermissionError) else {}
+            raise Failed(f"{command[0]} cannot be started: {reason}", hint, **details) from None
         with closing(_RunningCommand(process, input.encode(), max_output)) as running:
             while not running.ended:
                 if (cancellable and progress.cancelled()) or (abort is not None and abort.is_set()):

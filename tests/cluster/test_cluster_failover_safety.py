@@ -128,7 +128,7 @@ def test_a_service_stops_with_the_old_controller_and_starts_with_the_reloaded_on
     standby, owner = (node.covey("reload") for node in flags.cluster)
     assert (standby.code, "web" in standby.out + standby.err) == (0, False)
     assert (owner.code, "on restart of the service web" in owner.out) == (0, True)
-    assert "web needs a restart" in owner.err and "`covey failover stop web`" in owner.err
+    assert "web needs a restart" in owner.err and "`covey failover restart web`" in owner.err
     flags.wait_for_row(first, lambda row: row["pending_restart"] == ["Flag a"])
     assert "doctor.failover_pending_restart" in findings(first)
     assert failover(first, "move", "web", "--to", "n1")["pending_restart"] == []

@@ -25,7 +25,7 @@ NOTES = HERE.parents[1] / "examples" / "controller-notes"
 LAB = ("up", "down", "status", "kill", "stop", "start", "pause", "resume", "cut", "heal", "clone", "swap-disk")
 
 FAILOVER = ("define", "undefine", "ls", "why", "move", "pause", "resume", "clear")
-FAILOVER_OPERATIONS = ("stop", "start", "standby", "unstandby", "history")
+FAILOVER_OPERATIONS = ("stop", "start", "restart", "standby", "unstandby", "history")
 
 TESTED_ELSEWHERE = {
     "web": "unit/cli/test_cli_web.py",

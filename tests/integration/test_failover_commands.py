@@ -49,7 +49,7 @@ def test_a_failing_service_restarts_then_moves_and_a_failed_stop_blocks_it(start
     flags.journal()
     (flags.folder / "on" / "n1.b").unlink()
     flags.wait_for_row(first, lambda row: (row["state"], row["failures"]) == ("running", 1))
-    assert flags.journal() == handed("n1", "n1")
+    assert flags.journal() == ["stop n1.b", "start n1.b"]
     (flags.folder / "on" / "n1.a").unlink()
     flags.wait(first, "running", "n2")
     assert flags.journal() == handed("n1", "n2")
@@ -147,3 +147,84 @@ def test_requirements_and_checked_resources(start_flags) -> None:
     explanation = flags.wait(first, "running", "n1")["explanation"]
     assert "n2 cannot run it: a requirement is not met there (Flag link: `Running` is false)." in explanation
     assert flags.journal() == ["stop n2.a", "start n1.a"]
+
+
+def test_edits_and_a_restart_touch_only_what_they_concern(start_flags) -> None:
+    flags = start_flags(2)
+    first, _ = flags.cluster
+
+    def define(*keys: str) -> None:
+        resources = [{"class": "Flag", "key": key} for key in keys]
+        failover(first, "define", flags.file(nodes=["n1", "n2"], resources=resources, lease="10m"))
+
+    def wait_for_resources(*names: str) -> None:
+        first.wait("the resources", lambda _: flags.active == list(names))
+        flags.wait(first, "running", "n2")
+
+    define("a", "b", "link")
+    flags.wait(first, "running", "n1")
+    flags.wait_standby(first, "n2")
+    failover(first, "move", "web", "--to", "n2")
+    flags.journal()
+    define("a", "link")
+    wait_for_resources("n2.a", "n2.link")
+    assert flags.journal() == ["stop n2.link", "stop n2.b", "start n2.link"]
+
+    for node in ("n1", "n2"):
+        (flags.folder / f"refuse-start.{node}.b").touch()
+        (flags.folder / f"refuse-stop.{node}.b").touch()
+    define("a", "link", "b")
+    assert "never worked (start of Flag b" in flags.wait(first, "failing", "n2")["reason"]
+    assert (flags.journal(), "doctor.failover_down" in findings(first)) == ([], True)
+    assert failover(first, "move", "web", "--to", "n1")["state"] == "failing"
+    assert flags.active == ["n1.a", "n1.link"]
+    define("a", "link")
+    flags.wait(first, "running", "n1")
+    flags.wait_standby(first, "n2")
+    failover(first, "move", "web", "--to", "n2")
+    flags.journal()
+
+    row = failover(first, "restart", "web")
+    assert (row["state"], row["node"], row["failures"]) == ("running", "n2", 0)
+    assert flags.journal() == ["stop n2.link", "stop n2.a", "start n2.a", "start n2.link"]
+    failover(first, "stop", "web")
+    assert first.covey("failover", "restart", "web").code == 5
+
+
+def reload_class(flags, old: str, new: str) -> None:
+    described = flags.folder / "flag.yaml"
+    described.write_text(described.read_text().replace(old, new))
+    for node in flags.cluster:
+        assert node.covey("plugin", "restart", "exec").code == 0
+
+
+def test_misspelt_commands_get_no_node_fenced_and_correcting_them_is_enough(start_flags) -> None:
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    run_on_second(flags, fence=["sh", "-c", f"echo fence >>{flags.folder}/journal"])
+    reload_class(flags, "command: [sh,", "command: [shh,")
+    row = flags.wait_for_row(first, lambda row: "n1 cannot run it" in " ".join(row["explanation"]))
+    assert (row["state"], flags.journal()) == ("running", [])
+    reload_class(flags, "command: [shh,", "command: [sh,")
+    flags.wait_standby(first, "n1")
+
+    reload_class(flags, "Stop: [sh,", "Stop: [shh,")
+    assert failover(first, "restart", "web")["pending_restart"] == []
+    flags.journal()
+    assert first.covey("failover", "move", "web", "--to", "n1").code == 1
+    assert "it is enough to correct that" in first.covey("failover", "why", "web").out
+    reload_class(flags, "Stop: [shh,", "Stop: [sh,")
+    flags.wait(first, "running", "n1")
+    assert flags.journal() == handed("n2", "n1")
+
+
+def test_an_undefined_service_whose_stop_is_misspelt_goes_once_that_is_corrected(start_flags) -> None:
+    flags = start_flags(1)
+    (node,) = flags.cluster
+    reload_class(flags, "Stop: [sh,", "Stop: [shh,")
+    failover(node, "define", flags.file())
+    flags.wait(node, "running", "n1")
+    assert node.covey("failover", "undefine", "web", "--yes").code == 1
+    reload_class(flags, "Stop: [shh,", "Stop: [sh,")
+    node.wait("the stop", lambda rows: not rows, 90, ask=("failover", "ls"))
+    assert flags.active == []

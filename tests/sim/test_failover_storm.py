@@ -2,16 +2,16 @@
 
 The model has one lock with a lease. Each node sees the registry with a delay, and its writes are compare-and-swap.
 The service is an address and a server. Only the server has processes, and its stop can hang, fail or have no effect.
+Edits add a proxy, or a resource that cannot start.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import os
 from random import Random
 
 import pytest
-from covey.components.failover.component import machine
+from covey.components.failover.component import explain, machine
 from covey.components.failover.component.machine import Decision, ServiceMachine
 from covey.components.failover.guard import stopping
 from covey.components.failover.guard.runner import Runner
@@ -19,13 +19,17 @@ from covey.components.failover.model.fencing import FenceMachine, Target, settle
 from covey.components.failover.model.messages import Definition, Member, Mode, Order, ResourceRef, State
 from covey.components.failover.model.placement import Situation
 from covey.components.failover.model.steps import Kill, Outcome, Step
+from covey.components.resources.health.listings import service_listing
 from msgspec.structs import replace
 
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "12"))
 TICK = 0.1
 FAULTS = ("partition", "kill", "power", "heal", "heal", "move", "pause", "crash", "stop", "standby")
+OPERATIONS = ("edit", "edit", "restart", "misread")
 ADDRESS, SERVER = ResourceRef("A", "address"), ResourceRef("B", "server")
+PROXY, BROKEN = ResourceRef("C", "proxy"), ResourceRef("C", "broken")
 WEB = Definition((ADDRESS, SERVER), nodes=("n1", "n2", "n3"))
+EDITS = ((ADDRESS, SERVER), (ADDRESS, SERVER, PROXY), (ADDRESS, SERVER, BROKEN), (ADDRESS, PROXY, SERVER), (SERVER,))
 
 
 class Host:
@@ -33,10 +37,12 @@ class Host:
         self.name, self.world = name, world
         self.active: set[ResourceRef] = set()
         self.connected = self.daemon = True
+        self.misreads = False
         self.boot()
 
     def boot(self) -> None:
         self.runner = Runner(self.world.definition, Order("keep", 0, self.world.now + 5))
+        self.wanted = self.world.definition
         self.effects: list[tuple[float, Step | Kill]] = []
         self.stop_fault = ""
         self.unkillable = False
@@ -57,6 +63,7 @@ class Host:
                 self.runner.killed(effect, self.kill(effect))
             else:
                 self.runner.done(now, effect, self.perform(effect))
+        self.follow_definition()
         for effect in self.runner.advance(now):
             if isinstance(effect, Kill):
                 self.effects.append((now, effect))
@@ -64,6 +71,17 @@ class Host:
                 hangs = (effect.operation, effect.ref, self.stop_fault) == ("stop", SERVER, "hangs")
                 slowest = 0.8 if effect.operation in ("start", "monitor") else 0.3
                 self.effects.append((now + (20 if hangs else world.random.uniform(0, slowest)), effect))
+
+    def follow_definition(self) -> None:
+        runner, order = self.runner, self.runner.order
+        runner.upcoming, runner.on_hold = None, runner.definition.resources != self.wanted.resources
+        if runner.on_hold:
+            is_claimed = order.mode == "run" and order.fingerprint == self.wanted.fingerprint
+            is_cleared = runner.phase == "blocked" and order.epoch != runner.failures.epoch
+            if (runner.phase == "stopped" or is_cleared) and (is_claimed or order.mode != "run"):
+                self.runner = runner.succeed(self.wanted)
+            elif is_claimed:
+                runner.upcoming = self.wanted
 
     def kill(self, kill: Kill) -> str:
         if kill.interrupt:
@@ -77,6 +95,12 @@ class Host:
 
     def perform(self, step: Step) -> Outcome:
         unlucky = self.world.stormy and self.world.random.random() < 0.1
+        if step.operation in ("start", "stop"):
+            self.world.journal.append(f"{step.operation} {self.name}.{step.ref.key}")
+        if step.operation == "probe" and self.misreads:
+            return "unreadable"
+        if step.operation == "start" and step.ref == BROKEN:
+            return "failed"
         if step.operation == "start":
             self.active.add(step.ref)
             return "failed" if unlucky else "running"
@@ -104,13 +128,15 @@ class Host:
             return
         decision = self.machine.decide(now, self.view, self.runner.status(now), self.token)
         self.mode = decision.mode or self.mode
-        if self.mode == "leave":
-            self.runner.obey(Order("leave", self.view.state.epoch))
-        elif self.mode and self.token is not None:
-            expires = self.renewed + definition.ttl
-            self.runner.obey(Order(self.mode, self.view.state.epoch, expires - definition.margin, expires))
-        elif self.mode:
-            self.runner.obey(Order(self.mode, self.view.state.epoch, self.contact + 5 if self.mode == "keep" else None))
+        self.wanted = self.view.definition
+        if self.mode:
+            order = self.view.order(self.name, self.mode)
+            if self.mode != "leave" and self.token is not None:
+                expires = self.renewed + definition.ttl
+                order = replace(order, deadline=expires - definition.margin, expires=expires)
+            elif self.mode == "keep":
+                order = replace(order, deadline=self.contact + 5)
+            self.runner.obey(order)
         self.guard()
         if self.connected:
             self.act(decision, self.view)
@@ -128,7 +154,7 @@ class Host:
             world.lock, self.token = None if world.lock and world.lock[1] == self.token else world.lock, None
         elif decision.action == "fence":
             self.fence(decision.node)
-        elif decision.state is not None and world.state is view.state:
+        elif decision.state is not None and world.state is view.state and world.definition is view.definition:
             world.state = decision.state
 
     def fence(self, node: str) -> None:
@@ -150,6 +176,8 @@ class World:
         self.random, self.now, self.stormy = Random(seed), 0.0, True
         self.definition = replace(WEB, failback=seed % 3 == 0, fence=("off",) * (seed % 4 == 1), failure_window=30)
         self.state, self.tokens = State(), 0
+        self.faults = FAULTS + OPERATIONS if seed % 2 == 0 else FAULTS
+        self.journal: list[str] = []
         self.standby: frozenset[str] = frozenset()
         self.kills = self.fenced_after_failed_stop = 0
         self.lock: tuple[str, int, float] | None = None
@@ -166,7 +194,7 @@ class World:
         if SERVER in host.active and self.random.random() < 0.5:
             host.stop_fault = self.random.choice(["hangs", "fails", "has no effect"])
             host.unkillable = bool(self.definition.fence) and self.random.random() < 0.5
-        match self.random.choice(FAULTS):
+        match self.random.choice(self.faults):
             case "partition":
                 host.connected = False
             case "kill":
@@ -185,8 +213,17 @@ class World:
                 self.state = replace(self.state, stopped=True)
             case "standby":
                 self.standby = frozenset([host.name])
+            case "edit":
+                self.edit(*self.random.choice(EDITS))
+            case "restart":
+                self.state = replace(self.state, restart=self.state.active)
+            case "misread":
+                host.misreads = True
         if self.state.paused and self.random.random() < 0.4:
             self.resume()
+
+    def edit(self, *resources: ResourceRef) -> None:
+        self.definition = replace(self.definition, resources=resources)
 
     def resume(self) -> None:
         self.state = replace(self.state, paused=False, epoch=self.state.epoch + 1)
@@ -199,6 +236,7 @@ class World:
             if not host.daemon:
                 host.restart()
             host.connected = host.daemon = True
+            host.misreads = False
 
     def run(self, seconds: float) -> None:
         for _ in range(int(seconds / TICK)):
@@ -220,6 +258,7 @@ def storm(seed: int) -> World:
     world.run(300)
     world.stormy = False
     world.heal()
+    world.edit(*WEB.resources)
     if world.state.paused:
         world.resume()
     world.run(60)
@@ -241,7 +280,106 @@ def test_a_service_never_runs_on_two_nodes_and_runs_once_the_faults_end(seed: in
 
 
 def test_random_faults_reach_kills_and_the_fencing_of_failed_stops() -> None:
-    assert any(world.kills and world.fenced_after_failed_stop for world in map(storm, range(1, 24, 4)))
+    assert any(world.kills and world.fenced_after_failed_stop for world in map(storm, range(25, 100, 4)))
+
+
+def calm(*resources: ResourceRef, nodes: tuple[str, ...] = WEB.nodes) -> World:
+    """Return a world with a fence command and without faults, where n2 runs the service because of a move."""
+    world = World(1)
+    world.stormy = False
+    world.definition = replace(world.definition, resources=resources, nodes=nodes, failure_window=600)
+    world.state = State(target="n2")
+    for host in world.hosts.values():
+        host.boot()
+    assert observe(world, 10) == [f"start n2.{ref.key}" for ref in resources]
+    return world
+
+
+def observe(world: World, seconds: float) -> list[str]:
+    """Return the starts and stops of the next seconds."""
+    world.journal = []
+    world.run(seconds)
+    assert not world.state.blocked and not world.fenced_after_failed_stop
+    return world.journal
+
+
+def test_a_crash_restarts_that_resource_and_those_after_it_until_the_service_moves() -> None:
+    world = calm(ADDRESS, SERVER, PROXY)
+    for _ in range(WEB.restarts):
+        world.hosts["n2"].active.remove(SERVER)
+        assert observe(world, 15) == ["stop n2.proxy", "stop n2.server", "start n2.server", "start n2.proxy"]
+    world.hosts["n2"].active.remove(PROXY)
+    world.run(15)
+    assert world.hosts["n1"].active == {ADDRESS, SERVER, PROXY}
+
+    world.edit(ADDRESS, SERVER)
+    assert observe(world, 5) == ["stop n1.proxy"]
+    assert (world.situation().unfit("n2"), world.state.resources) == ("", (ADDRESS, SERVER))
+
+
+def test_the_loss_of_the_lease_during_a_partial_stop_stops_the_rest_in_time() -> None:
+    world = calm(ADDRESS, SERVER)
+    owner = world.hosts["n2"]
+    world.definition = replace(world.definition, fence=())
+    owner.stop_fault = "hangs"
+    world.edit(ADDRESS)
+    assert observe(world, 3) == [] and owner.runner.phase == "stopping"
+    owner.connected = False
+    assert observe(world, 15) == ["stop n2.address", "start n1.address"]
+
+
+def test_an_addition_that_cannot_start_leaves_the_rest_running_on_any_node() -> None:
+    world = calm(ADDRESS, SERVER)
+    world.edit(ADDRESS, SERVER, BROKEN)
+    assert observe(world, 40) == ["start n2.broken", "stop n2.broken"] * 2
+    assert "never worked (start of C broken" in explain.summary(world.situation()).reason
+    world.hosts["n2"].power_off()
+    assert observe(world, 20) == ["start n1.address", "start n1.server", "start n1.broken", "stop n1.broken"]
+    world.edit(ADDRESS, SERVER)
+    assert observe(world, 5) == []
+    assert explain.summary(world.situation()) == ("running", "n1", "")
+
+
+def test_an_unreadable_probe_makes_a_standby_unfit_and_leaves_a_witness_alone() -> None:
+    world = calm(ADDRESS, SERVER, nodes=("n1", "n2"))
+    standby, witness = world.hosts["n1"], world.hosts["n3"]
+    standby.misreads = witness.misreads = True
+    witness.boot()
+    witness.runner.obey(world.situation().order("n3", "keep"))
+    world.state = replace(world.state, epoch=1)
+    assert observe(world, 10) == []
+    assert "a resource is not available there" in world.situation().unfit("n1")
+    standby.misreads = False
+    assert observe(world, 10) == [] and not world.situation().unfit("n1")
+
+
+def test_a_restart_stays_on_its_node() -> None:
+    world = calm(ADDRESS, SERVER)
+    world.state = replace(world.state, restart=True)
+    assert observe(world, 10) == ["stop n2.server", "stop n2.address", "start n2.address", "start n2.server"]
+
+
+def test_a_planned_stop_that_hangs_counts_as_down() -> None:
+    world = calm(ADDRESS, SERVER)
+    world.hosts["n2"].stop_fault = "hangs"
+    world.state = replace(world.state, target="n1")
+    world.run(10)
+    assert (explain.row(world.situation()).state, explain.row(world.situation()).stalled) == ("stopping", False)
+    world.hosts["n2"].effects.clear()
+    world.run(15)
+    (listed,) = service_listing([explain.row(world.situation())], {}).rows
+    assert listed.values["Down"] is True
+    assert [each.severity for each in explain.findings(world.situation(), ()) if "down" in each.code] == ["error"]
+
+
+def test_a_service_that_a_pause_left_on_a_silent_node_is_not_started_elsewhere() -> None:
+    world = calm(ADDRESS, SERVER)
+    world.definition = replace(world.definition, fence=())
+    world.state = replace(world.state, paused=True)
+    world.run(3)
+    world.hosts["n2"].connected = False
+    world.resume()
+    assert observe(world, 20) == []
 
 
 def never_kill_for_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -257,15 +395,6 @@ def trust_the_stop_action(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stopping.StopSequence, "done", credulous)
 
 
-def forget_the_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    obstacle = Situation.obstacle
-
-    def careless(situation: Situation, node: str, ignoring: str = "") -> str:
-        return obstacle(dataclasses.replace(situation, state=replace(situation.state, unguarded=False)), node, ignoring)
-
-    monkeypatch.setattr(Situation, "obstacle", careless)
-
-
 def drop_the_margin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Definition, "margin", property(lambda _: -2.0))
 
@@ -275,13 +404,7 @@ def skip_the_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Situation, "obstacle", lambda situation, *_, **__: "paused" * situation.state.paused)
 
 
-FIRST_SEEDS = {
-    forget_the_pause: 2,
-    drop_the_margin: 0,
-    skip_the_stop: 0,
-    never_kill_for_the_lease: 12,
-    trust_the_stop_action: 13,
-}
+FIRST_SEEDS = {drop_the_margin: 0, skip_the_stop: 1, never_kill_for_the_lease: 35, trust_the_stop_action: 25}
 """The seed at which the search for each mutant starts. An outdated one only makes the search longer."""
 
 

@@ -116,13 +116,14 @@ class Agent:
             return False  # the guard has never heard of it
         token = self._lock.token if self._lock else None
         self._machine.guard_version = shared.link.version
+        self._machine.leaving = shared.leaving
         decision = self._machine.decide(now, situation, shared.link.status(name), token, retiring=retiring)
         if mode := decision.mode or (self._order and self._order.mode):
             state = situation.state
             if self._order and self._order.paused and state.unguarded and state.owner == shared.me:
                 # After an outage, the resumption can arrive before the next renewal. The others wait for this node.
                 self._resumed_at = now
-            self._order = Order(mode, state.epoch, fingerprint=state.fingerprint, paused=state.paused)
+            self._order = situation.order(shared.me, mode)
             self.renew_order()
         if decision.action != "finish":
             await self._act(decision)
@@ -148,6 +149,8 @@ class Agent:
     async def _write(self, state: State) -> None:
         shared, before = self._shared, self._shared.mirror.situation(self.name).state
         compare = [*shared.mirror.unchanged(self.name), *([self._lock.guard] if self._lock else [])]
+        if before.restart and not state.restart:
+            await shared.refresh_plan(self.name)
         if await shared.mirror.write(self.name, state, compare) and before.active and before.owner != state.owner:
             shared.history.record(self.name, "took over", f"from {before.owner}, which did not confirm a stop")
 

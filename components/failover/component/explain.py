@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator, Sequence
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 import covey
 
@@ -24,10 +25,12 @@ RETRY_NOTE = "a class or resource that was only just defined takes a few seconds
 OLD_RELEASE = Hazard("unprotected", "its older release neither verifies a stop nor kills", "upgrade that node")
 
 
-def _owner_phase(situation: Situation) -> str:
-    """Return what the holder of the lock is doing, or "" without one."""
-    status = situation.status(situation.holder)
-    return "" if not situation.holder else status.phase if status else "unknown"
+class Summary(NamedTuple):
+    """A service's state, its node or "", and the reason for any state but *running*."""
+
+    state: str
+    node: str = ""
+    reason: str = ""
 
 
 def _lost(situation: Situation) -> bool:
@@ -66,57 +69,86 @@ def new_terms_hint(name: str) -> str:
 
 def restart_hint(name: str) -> str:
     """Return how to apply changed settings of a service's resources."""
-    return f"to apply the new ones, move it, or run `covey failover stop {name}` and then `covey failover start {name}`"
+    return f"to apply the new ones, run `covey failover restart {name}`, or move it"
 
 
-def summary(situation: Situation) -> tuple[str, str, str]:
-    """Return a service's state, its node, and the reason for any state but *running*."""
-    state, holder, phase = situation.state, situation.holder, _owner_phase(situation)
-    owner = state.owner if state.active else ""
+def summary(situation: Situation) -> Summary:
+    """Return what a service is doing."""
+    state = situation.state
     if state.blocked:
         node = min(state.blocked)
-        return "blocked", node, f"a stop failed on {node}: {state.blocked[node]}"
+        return Summary("blocked", node, f"a stop failed on {node}: {state.blocked[node]}")
     if state.paused_for and situation.restart_overdue and _lost(situation):
-        return "unknown", owner, f"it was paused for a restart of {state.paused_for}, and {owner} has not returned"
+        reason = f"it was paused for a restart of {state.paused_for}, and {state.owner} has not returned"
+        return Summary("unknown", state.owner, reason)
     if state.paused:
         reason = f"it resumes when {state.paused_for} has restarted" if state.paused_for else "an operator paused it"
-        return "paused", owner, reason
-    if not situation.defined and owner:
-        reason = f"it was undefined, and {owner} has not confirmed the stop"
-        return "stopping" if owner in situation.members else "unknown", owner, reason
-    if phase == "unknown":
-        return "unknown", holder, f"{holder} holds its lock but does not report; it moves when the lease expires"
-    if holder and (status := situation.status(holder)):
-        return _summarize_holder(situation, status)
+        return Summary("paused", state.owner if state.active else "", reason)
+    if not situation.defined and state.active:
+        return _summarize_unconfirmed_stop(situation, "it was undefined")
+    if situation.holder:
+        return _summarize_holder(situation)
     if state.stopped:
         return _summarize_stopped(situation)
     if not situation.defined:
-        return "stopped", "", "it was undefined"
-    if not situation.choice:
-        reasons = [f"{node}: {situation.unfit(node)}" for node in situation.definition.nodes or situation.members]
-        candidates = set(situation.definition.nodes or situation.awaited).intersection(situation.awaited)
-        silent = sorted(candidates - situation.members.keys() - situation.standby)
-        # The component starts with the first service, so these nodes may only be slow to report a new one.
-        if silent and state.fingerprint != situation.definition.fingerprint:
-            return "waiting", "", "; ".join([f"it has not been probed on {', '.join(silent)} yet", *reasons[:5]])
-        return "stopped", "", "; ".join(["no node can run it", *reasons[:5]])
-    return "waiting", "", situation.obstacle(situation.choice) or f"{situation.choice} is about to start it"
+        return Summary("stopped", reason="it was undefined")
+    if choice := situation.choice:
+        return Summary("waiting", reason=situation.obstacle(choice) or f"{choice} is about to start it")
+    return _summarize_without_candidate(situation)
 
 
-def _summarize_holder(situation: Situation, status: Status) -> tuple[str, str, str]:
+def _summarize_unconfirmed_stop(situation: Situation, cause: str) -> Summary:
+    owner = situation.state.owner
+    state = "stopping" if owner in situation.members else "unknown"
+    return Summary(state, owner, f"{cause}, and {owner} has not confirmed the stop")
+
+
+def _summarize_without_candidate(situation: Situation) -> Summary:
+    definition = situation.definition
+    reasons = [f"{node}: {situation.unfit(node)}" for node in definition.nodes or situation.members][:5]
+    candidates = set(definition.nodes or situation.awaited).intersection(situation.awaited)
+    silent = sorted(candidates - situation.members.keys() - situation.standby)
+    # The component starts with the first service, so these nodes may only be slow to report a new one.
+    if silent and situation.state.fingerprint != definition.fingerprint:
+        return Summary("waiting", reason="; ".join([f"it has not been probed on {', '.join(silent)} yet", *reasons]))
+    return Summary("stopped", reason="; ".join(["no node can run it", *reasons]))
+
+
+def _summarize_holder(situation: Situation) -> Summary:
     state, holder = situation.state, situation.holder
+    status = situation.status(holder)
+    if status is None:
+        reason = f"{holder} holds its lock but does not report; it moves when the lease expires"
+        return Summary("unknown", holder, reason)
     if state.active and state.owner != holder:
-        return "starting", holder, f"{holder} is fencing {state.owner}" if situation.can_fence(state.owner) else ""
+        reason = f"{holder} is fencing {state.owner}" if situation.can_fence(state.owner) else ""
+        return Summary("starting", holder, reason)
     if status.phase == "running" and status.failing:
-        return "failing", holder, status.failing
+        return Summary("failing", holder, status.failing)
+    if status.phase == "running" and status.unstarted:
+        return Summary("failing", holder, f"it runs without an addition that has never worked ({status.unstarted})")
     if status.phase == "running" and state.active:
-        return "running", holder, ""
+        return Summary("running", holder)
     if status.phase == "stopping" or state.stopped:
-        return "stopping", holder, f"it is being killed, because {status.killed}" if status.killed else ""
-    reasons = [f"it is being restarted after {status.problem}"] if status.failures else []
-    reasons += [_describe_start(status.slow_start)] if status.slow_start else []
-    reasons += [f"{holder} {_describe_wait(status.waiting)}"] if status.waiting else []
-    return "starting", holder, "; ".join(reasons)
+        reason = f"it is being killed, because {status.killed}" if status.killed else status.stalled
+        return Summary("stopping", holder, reason)
+    return Summary("starting", holder, "; ".join(_start_details(holder, status)))
+
+
+def _start_details(node: str, status: Status) -> Iterator[str]:
+    if status.failures:
+        yield f"it is being restarted after {status.problem}"
+    if status.slow_start:
+        yield _describe_start(status.slow_start)
+    if status.waiting:
+        yield f"{node} {_describe_wait(status.waiting)}"
+
+
+def _is_stalled(situation: Situation) -> bool:
+    """Whether a service counts as down although it is only stopping."""
+    state, node, _ = summary(situation)
+    status = situation.status(node)
+    return state == "stopping" and status is not None and bool(status.stalled)
 
 
 def _describe_start(start: SlowStart) -> str:
@@ -134,16 +166,14 @@ def _format_time(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
-def _summarize_stopped(situation: Situation) -> tuple[str, str, str]:
-    """An operator has stopped it, but it is *stopped* only when the nodes have confirmed that."""
-    state = situation.state
-    if state.active:
-        reason = f"an operator stopped it, and {state.owner} has not confirmed the stop"
-        return "stopping" if state.owner in situation.members else "unknown", state.owner, reason
+def _summarize_stopped(situation: Situation) -> Summary:
+    """An operator has stopped the service, but it is *stopped* only when the nodes have confirmed that."""
+    if situation.state.active:
+        return _summarize_unconfirmed_stop(situation, "an operator stopped it")
     for node in sorted(situation.members):
         if (status := situation.status(node)) and status.phase not in ("stopped", "probing"):
-            return "stopping", node, f"an operator stopped it, and {node} {ACTIVITY[status.phase]}"
-    return "stopped", "", "an operator stopped it"
+            return Summary("stopping", node, f"an operator stopped it, and {node} {ACTIVITY[status.phase]}")
+    return Summary("stopped", reason="an operator stopped it")
 
 
 def row(situation: Situation) -> Service:
@@ -165,6 +195,7 @@ def row(situation: Situation) -> Service:
         stop_timeout_s=definition.stop_timeout,
         enabled=not situation.state.stopped,
         pending_restart=list(status.outdated) if status else [],
+        stalled=_is_stalled(situation),
     )
 
 
@@ -180,43 +211,62 @@ def sentences(
         yield f"{name} is blocked, because {reason}."
         yield from _explain_block(situation, node)
     elif state == "paused":
-        yield f"{name} is paused" + (f" and was left running on {node}." if node else " and was not running.")
-        restart = f"{situation.state.paused_for} has restarted or " if situation.state.paused_for else ""
-        yield f"It is not monitored, stopped or moved until {restart}you run `covey failover resume {name}`."
+        yield from _explain_pause(situation, node)
     elif not situation.defined:
         yield f"{name} may still be active: {reason}. No other service can use its resources meanwhile."
         yield f"If {node} will not return and you are sure that it is not running there, run `{_force(name)}`."
     elif state == "failing":
         yield f"{name} was started on {node}, but is not known to work: {reason}."
     elif state in ("running", "starting", "stopping"):
-        yield f"{name} is {state} on {node}{_because(situation, node) if state != 'stopping' else ''}."
-        yield from (
-            [f"{reason[0].upper() if reason.startswith(('it ', 'an ')) else reason[0]}{reason[1:]}."] if reason else []
-        )
+        yield from _explain_activity(situation, state, node, reason)
     elif state == "stopped" and situation.state.stopped:
         yield f"{name} was stopped by an operator. No node starts it until you run `covey failover start {name}`."
     else:
-        yield f"{name} is {'in an unknown state' if state == 'unknown' else 'not running'}: {reason}."
-        for former in situation.formers:
-            yield f"See `covey failover why {former}`."
-        if situation.state.paused:
-            resume = f"covey failover resume {name} --force"
-            yield f"If you are sure that {node} is down, run `{_force(name)}` and then `{resume}`."
-        elif state != "unknown" and _lost(situation):
-            yield f"If you are sure that it is not running on {situation.state.owner}, run `{_force(name)}`."
+        yield from _explain_outage(situation, state, reason)
     if situation.defined:
         for finding in _warnings(situation, node):
             yield f"Warning: {finding.message}; {finding.hint}."
         yield from _prospects(situation, node, nodes, essential, absent_servers)
 
 
+def _explain_pause(situation: Situation, node: str) -> Iterator[str]:
+    name, paused_for = situation.name, situation.state.paused_for
+    yield f"{name} is paused and was left running on {node}." if node else f"{name} is paused and was not running."
+    restart = f"{paused_for} has restarted or " if paused_for else ""
+    yield f"It is not monitored, stopped or moved until {restart}you run `covey failover resume {name}`."
+
+
+def _explain_activity(situation: Situation, state: str, node: str, reason: str) -> Iterator[str]:
+    placement = "" if state == "stopping" else _because(situation, node)
+    yield f"{situation.name} is {state} on {node}{placement}."
+    if reason.startswith(("it ", "its ", "an ")):  # Any other reason begins with the name of a node.
+        yield f"{reason[0].upper()}{reason[1:]}."
+    elif reason:
+        yield f"{reason}."
+
+
+def _explain_outage(situation: Situation, state: str, reason: str) -> Iterator[str]:
+    name, is_unknown = situation.name, state == "unknown"
+    yield f"{name} is {'in an unknown state' if is_unknown else 'not running'}: {reason}."
+    for former in situation.formers:
+        yield f"See `covey failover why {former}`."
+    if situation.state.paused:
+        resume = f"covey failover resume {name} --force"
+        yield f"If you are sure that {situation.state.owner} is down, run `{_force(name)}` and then `{resume}`."
+    elif not is_unknown and _lost(situation):
+        yield f"If you are sure that it is not running on {situation.state.owner}, run `{_force(name)}`."
+
+
 def _explain_block(situation: Situation, node: str) -> Iterator[str]:
-    if not situation.fence_target:
-        yield from [f"{node} is not fenced, because {situation.fence_obstacle}."] if situation.can_fence(node) else []
-    elif situation.holder not in ("", node) or situation.choice:
-        yield f"{situation.holder if situation.holder not in ('', node) else situation.choice} is fencing {node}."
+    fencer = situation.choice if situation.holder in ("", node) else situation.holder
+    if situation.fence_target and fencer:
+        yield f"{fencer} is fencing {node}."
         return
+    if situation.can_fence(node) and not situation.fence_target:
+        yield f"{node} is not fenced, because {situation.fence_obstacle}."
     yield f"No node starts it. Stop its resources on {node}, then run `covey failover clear {situation.name}`."
+    if (status := situation.status(node)) and status.misconfigured:
+        yield "If a command in its settings is wrong, it is enough to correct that."
 
 
 def _takeover_hazards(situation: Situation, node: str, owner: str) -> list[Hazard]:
@@ -257,18 +307,7 @@ def _prospects(
             retry = "" if situation.unfit(other, retrying=True) else " It tries again if no other node can."
             yield f"{other} cannot run it: {reason}.{retry}"
         elif other != node and status is not None:
-            if status.waiting:
-                yield f"{other} {_describe_wait(status.waiting)}."
-            elif status.phase != "stopped":
-                yield f"{other} {ACTIVITY[status.phase]}."
-            elif hazards := _takeover_hazards(situation, other, node):
-                yield f"{other} may be unable to take it over: {'; '.join(hazard.message for hazard in hazards)}."
-            elif situation.state.blocked:
-                yield f"{other} can run it once it is no longer blocked."
-            elif situation.state.paused:
-                yield f"{other} can run it once it is no longer paused."
-            else:
-                yield f"{other} can take it over." if survivable else f"{other} can run it after a planned move."
+            yield f"{other} {_describe_standby(situation, other, status, node, survivable)}."
             differences = _other_settings(situation, other, node, optional=True)
             yield from (f"On {other}, {difference.message}; {difference.hint}." for difference in differences)
         if status is not None and 0 < status.failures <= definition.restarts and not status.failed:
@@ -278,6 +317,21 @@ def _prospects(
         yield f"{note}; {new_terms_hint(name)}."
     if not situation.state.blocked:
         yield from _explain_loss(situation, node, essential, absent_servers)
+
+
+def _describe_standby(situation: Situation, node: str, status: Status, owner: str, survivable: bool) -> str:
+    """Say what a fit node could do. `survivable` means that the registry would outlast the loss of `owner`."""
+    if status.waiting:
+        return _describe_wait(status.waiting)
+    if status.phase != "stopped":
+        return ACTIVITY[status.phase]
+    if hazards := _takeover_hazards(situation, node, owner):
+        return f"may be unable to take it over: {'; '.join(hazard.message for hazard in hazards)}"
+    if situation.state.blocked:
+        return "can run it once it is no longer blocked"
+    if situation.state.paused:
+        return "can run it once it is no longer paused"
+    return "can take it over" if survivable else "can run it after a planned move"
 
 
 def _explain_loss(
@@ -322,19 +376,25 @@ def _force(name: str) -> str:
     return f"covey failover clear {name} --force"
 
 
+def _safety_hazards(situation: Situation, node: str) -> list[Hazard]:
+    """Return what is unsafe on a node. A lack of protection matters only where the service can run."""
+    definition, status = situation.definition, situation.status(node)
+    hazards = list(status.hazards) if status else []
+    if situation.members[node].version == 1 and not definition.fence:
+        hazards.append(OLD_RELEASE)
+    is_listed = not definition.nodes or node in definition.nodes
+    can_run = is_listed and status is not None and not status.missing
+    ignored = {"takeover"} if can_run else {"takeover", "unprotected"}
+    return [hazard for hazard in hazards if hazard.kind not in ignored]
+
+
 def _warnings(situation: Situation, owner: str) -> Iterator[covey.Finding]:
     """Yield what is unsafe about a service that may be working well, once for all nodes that agree."""
-    name, definition = situation.name, situation.definition
+    name = situation.name
     nodes_by_hazard: dict[Hazard, list[str]] = {}
-    for node, member in sorted(situation.members.items()):
-        status, candidate = situation.status(node), not definition.nodes or node in definition.nodes
-        hazards = [*(status.hazards if status else ())]
-        hazards += [OLD_RELEASE] if member.version == 1 and not definition.fence else []
-        for hazard in hazards:
-            if hazard.kind != "takeover" and (
-                hazard.kind != "unprotected" or (candidate and status and not status.missing)
-            ):
-                nodes_by_hazard.setdefault(hazard, []).append(node)
+    for node in sorted(situation.members):
+        for hazard in _safety_hazards(situation, node):
+            nodes_by_hazard.setdefault(hazard, []).append(node)
     for hazard, nodes in nodes_by_hazard.items():
         code = "doctor.failover_unprotected" if hazard.kind == "unprotected" else "doctor.failover_unsafe"
         severity: Severity = "error" if hazard.kind == "invalid" else "warning"
@@ -350,7 +410,7 @@ def findings(
     situation: Situation, essential: Collection[str] | None, absent_servers: Sequence[str] = ()
 ) -> Iterator[covey.Finding]:
     """Yield the problems of a service."""
-    name, definition, (state, node, reason) = situation.name, situation.definition, summary(situation)
+    name, (state, node, reason) = situation.name, summary(situation)
     see_why = f"see `covey failover why {name}`"
     if state == "blocked":
         hint = f"stop its resources on {node}, then run `covey failover clear {name}`"
@@ -365,13 +425,8 @@ def findings(
     elif situation.state.stopped:
         message = f"the service {name} was stopped by an operator"
         yield covey.Finding("doctor.failover_stopped", "warning", None, message, f"run `covey failover start {name}`")
-    elif state in ("stopped", "waiting", "unknown", "failing"):
-        severity: Severity = "error" if state == "stopped" or _lost(situation) else "warning"
-        is_missing = any(status.missing for status in map(situation.status, situation.members) if status)
-        hint = f"{see_why}; {RETRY_NOTE}" if is_missing else see_why
-        yield covey.Finding(
-            "doctor.failover_down", severity, None, f"the service {name} may not be running: {reason}", hint
-        )
+    elif state in ("stopped", "waiting", "unknown", "failing") or _is_stalled(situation):
+        yield _down_finding(situation, state, reason)
     else:
         yield from _takeover_findings(situation, node, essential or (), absent_servers)
     if note := old_terms(situation):
@@ -379,19 +434,34 @@ def findings(
     if situation.defined:
         yield from _warnings(situation, node)
     for other in sorted(situation.members):
-        status = situation.status(other)
-        if status is not None and (status.failed or status.failures) and state != "stopped":
-            message = f"the service {name} failed on {other}: {status.failed or status.problem}"
-            yield covey.Finding(
-                "doctor.failover_degraded", "warning", None, message, f"fix it, then run `covey failover clear {name}`"
-            )
-        if status is not None and status.stop_seconds > definition.stop_timeout:
-            took = f"took {status.stop_seconds:g} s to stop on {other}"
-            message = f"the service {name} {took}, but its stop_timeout is {definition.stop_timeout:g} s"
-            outcome = "is killed in a partition" if definition.kill else "may outlive its lease"
-            yield covey.Finding(
-                "doctor.failover_slow_stop", "warning", None, message, f"raise stop_timeout, or it {outcome}"
-            )
+        if status := situation.status(other):
+            yield from _node_findings(situation, other, status, report_failures=state != "stopped")
+
+
+def _down_finding(situation: Situation, state: str, reason: str) -> covey.Finding:
+    is_down = state in ("stopped", "stopping") or _lost(situation)
+    severity: Severity = "error" if is_down else "warning"
+    hint = f"see `covey failover why {situation.name}`"
+    if any(status.missing for status in map(situation.status, situation.members) if status):
+        hint += f"; {RETRY_NOTE}"
+    message = f"the service {situation.name} may not be running: {reason}"
+    return covey.Finding("doctor.failover_down", severity, None, message, hint)
+
+
+def _node_findings(
+    situation: Situation, node: str, status: Status, *, report_failures: bool
+) -> Iterator[covey.Finding]:
+    name, definition = situation.name, situation.definition
+    if report_failures and (status.failed or status.failures):
+        message = f"the service {name} failed on {node}: {status.failed or status.problem}"
+        hint = f"fix it, then run `covey failover clear {name}`"
+        yield covey.Finding("doctor.failover_degraded", "warning", None, message, hint)
+    if status.stop_seconds > definition.stop_timeout:
+        took = f"took {status.stop_seconds:g} s to stop on {node}"
+        message = f"the service {name} {took}, but its stop_timeout is {definition.stop_timeout:g} s"
+        outcome = "is killed in a partition" if definition.kill else "may outlive its lease"
+        hint = f"raise stop_timeout, or it {outcome}"
+        yield covey.Finding("doctor.failover_slow_stop", "warning", None, message, hint)
 
 
 def _takeover_findings(

@@ -50,6 +50,11 @@ def _peer(writer: asyncio.StreamWriter) -> int:
     return 0 if pid == os.getpid() else pid
 
 
+def _subject(order: Order) -> tuple[str, int, str]:
+    """Return the parts of an order that a status must reflect."""
+    return order.mode, order.epoch, order.fingerprint
+
+
 class GuardLink:
     """Keeps the guard supplied with the latest orders. `changed` is called when its report changes."""
 
@@ -74,7 +79,7 @@ class GuardLink:
         last = self._commands.get(service)
         if last is not None and (last.order, last.plan) == (order, plan):
             return
-        same = last is not None and last.order and (last.order.mode, last.order.epoch) == (order.mode, order.epoch)
+        same = last is not None and last.order and _subject(last.order) == _subject(order)
         self._number += 1
         number = last.number if last and same else self._number
         self._commands[service] = Command(service, number, order, plan, self._watchdog)
@@ -90,7 +95,7 @@ class GuardLink:
         return self.report.services[service][1] if self.report and service in self.report.services else None
 
     def status(self, service: str) -> Status | None:
-        """Return the status only if it reflects the current mode and epoch."""
+        """Return the status only if it reflects the current mode, epoch and resources."""
         if self.report is None or service not in self.report.services:
             return None
         number, status = self.report.services[service]

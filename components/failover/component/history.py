@@ -31,6 +31,8 @@ def describe_change(before: Status, after: Status) -> Iterator[tuple[str, str]]:
     """Yield the event and the detail of each notable difference between two statuses of a node."""
     if after.problem and (after.failures > before.failures or (after.failures and before.problem != after.problem)):
         yield from [("failed", after.problem)] if after.phase != "blocked" else []
+    if after.unstarted and after.unstarted != before.unstarted:
+        yield "failed", after.unstarted
     if after.unmet and not before.unmet:
         yield "requirement lost", after.unmet
     if after.killed and not before.killed:

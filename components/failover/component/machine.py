@@ -33,14 +33,17 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 class ServiceMachine:
-    """The decisions of the node `me`, with one method for each situation."""
+    """The decisions of the node `me`, with one method for each situation. `leaving` is set while the node leaves."""
 
     def __init__(self, me: str) -> None:
         self.guard_version = VERSION
+        self.leaving = False
         self._me = me
         self._handover_token: int | None = None  # A hand-over is never called off under the token that began it.
         self._mode: Mode | None = None
         self._healthy_since: float | None = None
+        self._was_blocked = False
+        self._has_reported_stop = False
 
     def decide(
         self, now: float, situation: Situation, status: Status | None, token: int | None, *, retiring: bool = False
@@ -50,6 +53,8 @@ class ServiceMachine:
         `status` is the guard's, or None until it has acknowledged the last order. `token` is that of the lock, if this
         node holds it. `retiring` means that the service was undefined or that the node is leaving.
         """
+        reported = situation.status(self._me)
+        self._has_reported_stop = reported is not None and reported.phase in ("stopped", "probing")
         if status is not None:  # The registry's copy of this node's report lags behind.
             own = Member({situation.name: status}, leaving=retiring)
             situation = dataclasses.replace(situation, members=situation.members | {self._me: own})
@@ -70,7 +75,12 @@ class ServiceMachine:
         self, now: float, situation: Situation, status: Status | None, token: int | None, retiring: bool
     ) -> Decision:
         state = situation.state
-        if self._is_unmanaged(state):
+        if self._me in state.blocked:
+            return self._while_blocked(situation, status, token)
+        if self._was_blocked and not situation.defined and not state.active:
+            return self._leave_alone(status, token, retiring)  # The block was all that was left of the service.
+        self._was_blocked = False
+        if state.paused and (state.unguarded or not self._is_owner(state)):
             return self._leave_alone(status, token, retiring)
         if status is not None and status.phase == "blocked" and status.epoch == state.epoch:
             return self._record_failed_stop(situation, status)
@@ -82,11 +92,12 @@ class ServiceMachine:
 
     # --- paused or blocked ------------------------------------------------------------------------------------
 
-    def _is_unmanaged(self, state: State) -> bool:
-        """Whether the guard must leave the service alone. The owner first records that a pause has reached it."""
-        if self._me in state.blocked:
-            return True
-        return state.paused and (state.unguarded or not self._is_owner(state))
+    def _while_blocked(self, situation: Situation, status: Status | None, token: int | None) -> Decision:
+        """The guard tries the stop again when the settings change, even if the service has been undefined."""
+        self._was_blocked = True
+        if status is not None and status.recovered and token is None:
+            return Decision("leave", "write", situation.state.after_recovery(self._me))
+        return self._leave_alone(status, token, self.leaving)
 
     def _leave_alone(self, status: Status | None, token: int | None, retiring: bool) -> Decision:
         if status is None:
@@ -97,7 +108,7 @@ class ServiceMachine:
 
     def _record_failed_stop(self, situation: Situation, status: Status) -> Decision:
         state = situation.state
-        escalate = situation.defined and not state.stopped
+        escalate = situation.defined and not state.stopped and not status.misconfigured
         blocked = state.blocking(self._me, status.problem, situation.definition.resources, escalate)
         return Decision(None, "write", blocked)
 
@@ -156,8 +167,10 @@ class ServiceMachine:
         if retiring or is_handing_over or (has_claimed and self._must_hand_over(situation, status)):
             self._handover_token = token
             return self._hand_over(state, status)
+        if has_claimed and state.restart and not state.unguarded:
+            return self._restart(state, status)
         if has_claimed and not state.unguarded:
-            return self._keep_running(now, situation)
+            return self._keep_running(now, situation, status)
         if status is None:
             return Decision("keep")
         if state.token == token and not state.paused:
@@ -178,6 +191,7 @@ class ServiceMachine:
         """A pause has ended before this node released the lock, so the lock's terms still apply."""
         state = situation.state
         claim = replace(self._new_claim(situation, token), blocked=state.blocked, terms=state.terms)
+        claim = replace(claim, fingerprint=state.fingerprint, resources=state.resources)  # They may still be active.
         return self._write_claim(situation, claim)
 
     def _new_claim(self, situation: Situation, token: int) -> State:
@@ -195,6 +209,7 @@ class ServiceMachine:
             resources=definition.resources,
             stopped=state.stopped,
             fenced=state.fenced,
+            proven=state.proven,
         )
 
     def _write_claim(self, situation: Situation, claim: State) -> Decision:
@@ -204,26 +219,40 @@ class ServiceMachine:
             return Decision("keep", "fence", node=state.owner)
         return Decision("keep", "write", claim)
 
-    def _keep_running(self, now: float, situation: Situation) -> Decision:
+    def _keep_running(self, now: float, situation: Situation, status: Status | None) -> Decision:
         state, definition = situation.state, situation.definition
         if node := situation.fence_target:
             return Decision("run", "fence", node=node)
         if state.fingerprint != definition.fingerprint and not situation.obstacle(self._me, ignoring=self._me):
-            # Resources were appended, and no other node has them active.
-            extended = replace(state, fingerprint=definition.fingerprint, resources=definition.resources)
-            return Decision("run", "write", extended)
+            # No other node has the new resources active. The old ones are listed until the guard has stopped them.
+            resources = tuple(dict.fromkeys(state.resources + definition.resources))
+            return Decision("run", "write", replace(state, fingerprint=definition.fingerprint, resources=resources))
+        if status is not None and (confirmed := _confirm_resources(situation, status)) != state:
+            return Decision("run", "write", confirmed)
         has_recovered = self._healthy_since is not None and now >= self._healthy_since + definition.failure_window
         if state.fenced and has_recovered:
             return Decision("run", "write", replace(state, fenced=""))
         return Decision("run")
+
+    def _restart(self, state: State, status: Status | None) -> Decision:
+        """The request ends only after the stop has been published, so that a report of the old run cannot follow it."""
+        if self._stopped(status) and self._has_reported_stop:
+            return Decision("stop", "write", replace(state, restart=False))
+        return Decision("stop")
+
+    def _can_change_in_place(self, situation: Situation) -> bool:
+        """Two services that exchange resources would wait for each other, unless they stop first."""
+        state = situation.state
+        if situation.definition.extends(state.resources):
+            return self.guard_version >= 2
+        return self.guard_version >= 3 and bool(state.resources) and not situation.formers
 
     def _must_hand_over(self, situation: Situation, status: Status | None) -> bool:
         state, definition = situation.state, situation.definition
         is_listed = not definition.nodes or self._me in definition.nodes
         if state.stopped or self._me in situation.standby or not is_listed:
             return True
-        can_extend = self.guard_version > 1 and definition.extends(state.resources)
-        if state.fingerprint != definition.fingerprint and not can_extend:
+        if state.fingerprint != definition.fingerprint and not self._can_change_in_place(situation):
             return True
         if status is None:
             return False
@@ -244,3 +273,12 @@ class ServiceMachine:
     def _stopped(self, status: Status | None) -> bool:
         """Whether the service is stopped and the guard knows that it must stay so."""
         return self._mode == "stop" and status is not None and status.phase == "stopped"
+
+
+def _confirm_resources(situation: Situation, status: Status) -> State:
+    """Return the state with the resources that the owner's guard runs, and those of them that have worked."""
+    state, definition = situation.state, situation.definition
+    is_current = status.fingerprint == state.fingerprint == definition.fingerprint
+    if status.phase != "running" or not is_current:
+        return state
+    return replace(state, resources=definition.resources, proven=status.proven)

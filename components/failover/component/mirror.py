@@ -185,7 +185,7 @@ class Mirror:
         return {
             name: state
             for name, state in self.states.items()
-            if name not in self.definitions and state.active and state.owner == node and not state.blocked
+            if name not in self.definitions and (node in state.blocked or state.awaits_stop_on(node))
         }
 
     def unchanged(self, name: str) -> list[dict[str, Any]]:

@@ -179,8 +179,8 @@ class FailoverService:
             return replace(situation.state, target="" if stays else node)
 
         def arrived(situation: Situation) -> bool:
-            state, where, _ = explain.summary(situation)
-            if (state, where) == ("running", node):
+            _, where, _ = explain.summary(situation)
+            if _has_started(situation) and where == node:
                 return True
             if _is_being_fenced(situation):
                 return False
@@ -188,7 +188,7 @@ class FailoverService:
                 _check_movable(situation, node)
             except covey.Refused as error:
                 raise covey.Failed(error.message, f"see `covey failover why {name}`") from None
-            if state == "running" and situation.state.target != node:
+            if _has_started(situation) and situation.state.target != node:
                 raise covey.Failed(f"{name} is running on {where} instead", f"see `covey failover why {name}`")
             return False
 
@@ -223,14 +223,25 @@ class FailoverService:
             _check_managed(situation)
             return replace(situation.state, stopped=False)
 
-        def started(situation: Situation) -> bool:
-            state, _, reason = explain.summary(situation)
-            if state in ("blocked", "paused", "stopped") and not _is_being_fenced(situation):
-                raise covey.Failed(f"{name} is not running: {reason}", f"see `covey failover why {name}`")
-            return state == "running"
-
         await self._change(request, "start", name, change)
-        return await self._until(name, started if wait else lambda _: True)
+        return await self._until(name, _check_started if wait else lambda _: True)
+
+    @covey.verb(covey.Role.OPERATOR)
+    async def restart(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
+        """Stop a service and start it on the same node with the current settings, and wait until it runs."""
+        await (await self._load(name)).require_version(3, "`failover restart`")
+
+        def change(situation: Situation) -> State:
+            _check_enabled(situation)
+            if not (situation.state.active and situation.state.owner == situation.holder):
+                raise covey.Refused(f"{name} is not running", f"see `covey failover why {name}`")
+            return replace(situation.state, restart=True)
+
+        def restarted(situation: Situation) -> bool:
+            return _check_started(situation) and not situation.state.restart
+
+        await self._change(request, "restart", name, change)
+        return await self._until(name, restarted if wait else lambda _: True)
 
     @covey.verb(covey.Role.OPERATOR)
     async def standby(self, request: covey.Request, *, name: str | int, wait: bool = True) -> list[Service]:
@@ -380,7 +391,7 @@ class FailoverService:
             if await section.commit(self._bus, request, "failover undefine", compare=mirror.unchanged(name), then=then):
                 break
         await self._audit(request, "undefine", service=name)
-        while any(name in member.services for member in (await mirror.load()).members.values()):  # noqa: ASYNC110
+        while _is_being_removed((await mirror.load()).situation(name)):  # noqa: ASYNC110
             await asyncio.sleep(POLL)
         state = mirror.situation(name).state
         if state.blocked:
@@ -482,16 +493,42 @@ def _has_pause_settled(situation: Situation) -> bool:
     return not situation.state.paused or not situation.holder or bool(situation.state.blocked)
 
 
+def _is_being_removed(situation: Situation) -> bool:
+    """Whether a node still reports an undefined service. One whose stop has failed goes on doing so."""
+    reporting = {node for node, member in situation.members.items() if situation.name in member.services}
+    return bool(reporting - situation.state.blocked.keys())
+
+
+def _has_started(situation: Situation) -> bool:
+    """Whether the service runs, possibly without an addition that has never started."""
+    state, node, _ = explain.summary(situation)
+    status = situation.status(node)
+    return state == "running" or (state == "failing" and status is not None and not status.failing)
+
+
 def _is_being_fenced(situation: Situation) -> bool:
     return bool(situation.fence_target and situation.choice)
 
 
-def _check_movable(situation: Situation, node: str) -> None:
+def _check_started(situation: Situation) -> bool:
+    """Return whether a service has started. Raises Failed if it will not."""
+    name, (state, _, reason) = situation.name, explain.summary(situation)
+    if state in ("blocked", "paused", "stopped") and not _is_being_fenced(situation):
+        raise covey.Failed(f"{name} is not running: {reason}", f"see `covey failover why {name}`")
+    return _has_started(situation)
+
+
+def _check_enabled(situation: Situation) -> None:
     name = situation.name
     _check_managed(situation)
     if situation.state.stopped:
         raise covey.Refused(f"{name} is stopped", f"run `covey failover start {name}` first")
     if situation.state.blocked:
         raise covey.Refused(f"{name} is blocked: {explain.summary(situation)[2]}", f"see `covey failover why {name}`")
+
+
+def _check_movable(situation: Situation, node: str) -> None:
+    name = situation.name
+    _check_enabled(situation)
     if reason := situation.unfit(node):
         raise covey.Refused(f"{node} cannot run {name}: {reason}", f"see `covey failover why {name}`")

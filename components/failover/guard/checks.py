@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import covey
 
 from ..model.messages import Definition, ResourceRef
@@ -75,17 +77,29 @@ class Failures:
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
-        self.times: list[float] = []
         self.problem = ""
+        self._recent: list[tuple[float, ResourceRef, str]] = []
 
-    def record(self, now: float, problem: str) -> None:
-        """Count a failed start or check."""
-        self.times.append(now)
+    @property
+    def times(self) -> list[float]:
+        """When they happened, oldest first."""
+        return [at for at, _, _ in self._recent]
+
+    def record(self, now: float, ref: ResourceRef, problem: str) -> None:
+        """Count a failed start or check of a resource."""
+        self._recent.append((now, ref, problem))
         self.problem = problem
 
     def expire(self, now: float, definition: Definition) -> None:
         """Forget the failures that have left the window."""
-        self.times = [at for at in self.times if now < at + definition.failure_window]
+        self._recent = [(at, ref, problem) for at, ref, problem in self._recent if now < at + definition.failure_window]
+
+    def retain(self, resources: Collection[ResourceRef]) -> None:
+        """Forget the failures of all other resources."""
+        retained = [(at, ref, problem) for at, ref, problem in self._recent if ref in resources]
+        if retained != self._recent:
+            self._recent = retained
+            self.problem = retained[-1][2] if retained else ""
 
     def exhausted(self, definition: Definition) -> bool:
         """Return whether the restarts are used up."""
@@ -97,3 +111,20 @@ class Failures:
         if self.exhausted(definition):
             return self.times[-1] + covey.backoff(*RETRY_DELAY_SECONDS, count - definition.restarts - 1)
         return self.times[-1] + covey.backoff(*RESTART_DELAY_SECONDS, count - 2) if count > 1 else 0.0
+
+
+class Setback:
+    """The last failure of an addition, which does not count against the service. `problem` is empty without one."""
+
+    def __init__(self) -> None:
+        self.ref: ResourceRef | None = None
+        self.problem = ""
+        self.retry_at = 0.0
+        self._count = 0
+
+    def record(self, now: float, ref: ResourceRef, problem: str) -> None:
+        """Take a failure, and postpone the next attempt."""
+        self.ref = ref
+        self.problem = problem
+        self.retry_at = now + covey.backoff(*RETRY_DELAY_SECONDS, self._count)
+        self._count += 1

@@ -1,7 +1,8 @@
 """One service in the guard: performs its runner's effects through a worker, and follows changes of its plan.
 
 A service is stopped with the settings and the code that it was started with, and started with those that are configured
-now. So the plan in use and the worker are replaced only while it is stopped.
+now. So the plan in use and the worker are replaced only while it is stopped. A resource that is restarted on its own
+keeps its settings.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ import covey
 from msgspec.structs import replace
 
 from ..host.processes import Targets, cgroup_root, find_processes
-from ..model.messages import Hazard, Order, Phase, Plan, ResourceRef, SlowStart, Status
+from ..model.messages import Hazard, Order, Phase, Plan, ResourceRef, SlowStart, Source, Status
 from ..model.resources import is_unit, observed_hazards
-from ..model.steps import Cancel, Effect, Kill, Step
+from ..model.steps import Cancel, Effect, Kill, Outcome, Step
 from ..model.worker_messages import Observation, Result
 from .files import GuardFiles
 from .launcher import Launcher
@@ -67,6 +68,9 @@ class GuardedService:
         self._observations: dict[ResourceRef, Observation] = {}
         self._unit_cgroups: set[Path] = set()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._corrections: dict[ResourceRef, Source | None] = {}  # The settings of the last retry of a stop.
+        self._unrunnable_stops: set[ResourceRef] = set()
+        self._recovered = False
         self._logged: Status | None = None
         self._last_start: tuple[float, SlowStart] | None = None  # With the time from which it is reported.
 
@@ -79,7 +83,12 @@ class GuardedService:
         """Begin the effects that are due."""
         self._follow_plan()
         previous_phase = self.runner.phase
-        for effect in self.runner.advance(now):
+        effects = self.runner.advance(now)
+        if self._retry_stop(now):  # The retry begins before the failure is reported, which could get this node fenced.
+            effects += self.runner.advance(now)
+        if self.runner.definition.resources != self._used.definition.resources:
+            self._take_changed_resources()
+        for effect in effects:
             self._perform(effect)
         if self._can_replace_plan():
             self._wake()
@@ -104,7 +113,7 @@ class GuardedService:
         hazards = list(observed_hazards(self._used.definition, observed))
         if (worker := self._workers.own) and worker.cgroup_problem:
             hazards.append(Hazard("unprotected", worker.cgroup_problem))
-        adopted = [ref for ref in resources if ref not in self._started and not is_unit(ref)]
+        adopted = [ref for ref in self.runner.active if ref not in self._started and not is_unit(ref)]
         report_at, start = self._last_start or (now, None)
         return replace(
             status,
@@ -113,7 +122,14 @@ class GuardedService:
             digests={str(ref): observation.digests for ref, observation in observed.items() if observation.digests},
             hazards=tuple(hazards),
             slow_start=start if status.phase == "starting" and now >= report_at else None,
+            misconfigured=status.phase == "blocked" and self._is_misconfigured(),
+            recovered=status.phase == "stopped" and self._recovered,
         )
+
+    def _is_misconfigured(self) -> bool:
+        """Whether all that is left of a failed stop is unreadable, or has a stop command that cannot be run."""
+        active = set(self.runner.active)
+        return bool(active) and active <= self.runner.doubted | self._unrunnable_stops
 
     async def close(self) -> None:
         """End the worker, and remove the cgroup unless the service is left running."""
@@ -133,7 +149,12 @@ class GuardedService:
             if previous_phase != "starting" and self._had_processes and not has_processes:
                 self._started.clear()  # Somebody has restarted it by hand, for example during a pause.
             self._had_processes = has_processes
+        if phase in ("found", "starting", "blocked"):
+            self._recovered = False
         if phase == "stopped":
+            self._recovered |= bool(self._corrections)
+            self._corrections = {}
+            self._unrunnable_stops.clear()
             self._started.clear()
             self._files.delete_record(self._name)
         elif phase in ("starting", "running"):
@@ -163,21 +184,60 @@ class GuardedService:
         runner, used, wanted = self.runner, self._used, self._wanted
         if self._can_replace_plan():
             self._workers.renew(share_again=self._needs_new_plan())
+            runner.reconfigure(self._outdated())
             self._used, self._observations = wanted, {}
             self._first_watched_sources = wanted.watched_sources
             self._unit_cgroups.clear()  # A unit may have been passed to another service.
-            self.runner = Runner(wanted.definition, runner.order, failures=runner.failures)
+            self.runner = runner.succeed(wanted.definition)
+            self._corrections = {}
         elif wanted.definition.resources == used.definition.resources:
             runner.definition = wanted.definition
             self._used = replace(wanted, sources=used.sources)
-        elif (
-            runner.phase == "running"
-            and (runner.order.mode, runner.order.fingerprint) == ("run", wanted.definition.fingerprint)
-            and wanted.definition.extends(used.definition.resources)
-        ):
-            self._used = replace(wanted, sources=used.sources + wanted.sources[len(used.sources) :])
-            runner.extend(wanted.definition)
+        is_claimed = (runner.order.mode, runner.order.fingerprint) == ("run", wanted.definition.fingerprint)
+        has_changed = wanted.definition.resources != self._used.definition.resources
+        self.runner.upcoming = wanted.definition if is_claimed and has_changed else None
+        if self.runner.phase == "running":
+            self._take_corrected_additions()
         self.runner.on_hold = self._needs_new_plan()
+
+    def _take_changed_resources(self) -> None:
+        """The runner has changed over to the wanted definition. The resources that stayed active keep their sources."""
+        kept = {ref: self._used.source(ref) for ref in self.runner.active}
+        self._used = replace(self._wanted, sources=tuple((self._wanted.resource_sources | kept).values()))
+        self._forget_removed_resources()
+
+    def _take_corrected_additions(self) -> None:
+        """Only additions that have failed are inactive in a running service."""
+        if corrected := {ref: self._wanted.source(ref) for ref in self._outdated() if ref not in self.runner.active}:
+            self._used = replace(self._used, sources=tuple((self._used.resource_sources | corrected).values()))
+            self.runner.reconfigure(corrected)
+
+    def _forget_removed_resources(self) -> None:
+        """A unit may be passed to another service, whose processes a kill must not hit."""
+        resources = self._used.definition.resources
+        self._started.intersection_update(resources)
+        self._observations = {ref: each for ref, each in self._observations.items() if ref in resources}
+        self._unit_cgroups.clear()
+        for ref, observation in self._observations.items():
+            self._observe(ref, Result(0, "running", observation=observation))
+
+    def _retry_stop(self, now: float) -> bool:
+        """Repeat a failed stop once for each change of the settings of what it has left. Return whether it began."""
+        if not self.runner.may_retry_stop:
+            return False
+        wanted = self._wanted.resource_sources
+        corrections = {ref: wanted[ref] for ref in self._outdated() if ref in self.runner.active}
+        if all(self._corrections.get(ref) == source for ref, source in corrections.items()):
+            return False
+        self._corrections = corrections
+        self.runner.retry_stop(now)
+        return True
+
+    def _source_for(self, step: Step) -> Source | None:
+        """Corrected settings may name another address or path, so those of the start still verify the stop."""
+        if step.ref in self._corrections and (step.operation == "stop" or step.ref in self.runner.doubted):
+            return self._corrections[step.ref]
+        return self._used.source(step.ref)
 
     # --- effects ----------------------------------------------------------------------------------------------
 
@@ -204,7 +264,7 @@ class GuardedService:
                 asyncio.get_running_loop().call_later(UNIT_READ_DELAY_SECONDS, self._read_unit, effect.ref)
 
     def _send(self, step: Step) -> asyncio.Future[Result]:
-        return self._workers.perform(step, self._used.source(step.ref), self._used, self.runner.phase)
+        return self._workers.perform(step, self._source_for(step), self._used, self.runner.phase)
 
     def _read_unit(self, ref: ResourceRef) -> None:
         if self.runner.phase in ("starting", "running", "stopping"):
@@ -215,7 +275,11 @@ class GuardedService:
             self._observe(step.ref, result)
             if step.operation == "start":
                 self._last_start = None
-            runner.done(covey.lease_clock(), step, result.outcome, result.reason)
+            if step.operation == "stop" and result.unrunnable:
+                self._unrunnable_stops.add(step.ref)
+            elif step.operation == "stop":
+                self._unrunnable_stops.discard(step.ref)
+            runner.done(covey.lease_clock(), step, _outcome(step, result), result.reason)
             self._wake()
 
     def _observe(self, ref: ResourceRef, result: Result) -> None:
@@ -272,3 +336,11 @@ class GuardedService:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+def _outcome(step: Step, result: Result) -> Outcome:
+    """Only systemd tells a resource that has failed from a probe that has. An agent exits with 1 in both cases."""
+    shows_activity = is_unit(step.ref) and result.observation is not None
+    if step.operation == "probe" and result.outcome == "failed" and not shows_activity:
+        return "unreadable"
+    return result.outcome

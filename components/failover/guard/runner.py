@@ -4,16 +4,21 @@ Callers report what happened, then call `advance` for the effects.
 
 Invariants: 1. A start begins only before the deadline of a *run* order. 2. Unless the order is *leave*, whatever may be
 active begins to stop by the deadline, and a start in progress is cancelled. 3. The phase is *stopped* only if a probe
-or a `StopSequence` has shown that for every resource.
+or a `StopSequence` has shown that for every resource. 4. A failure or a change of the definition stops only the
+resource that it concerns and those after it, unless that needs a kill or the restarts are used up. 5. A probe that
+cannot be read never leads to a stop of a resource that was last seen stopped.
 """
 
 from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from itertools import takewhile
 
 import msgspec
 
 from ..model.messages import Definition, Order, Phase, ResourceRef, Status
 from ..model.steps import Effect, Kill, Operation, Outcome, Step
-from .checks import Check, Failures
+from .checks import Check, Failures, Setback
 from .stopping import RECOVERY_STOP_SECONDS, StopSequence
 
 STANDBY_PROBE_SECONDS = 30.0
@@ -22,18 +27,31 @@ STANDBY_PROBE_SECONDS = 30.0
 MISSING_PROBE_SECONDS = 5.0
 """The same while a resource is missing."""
 
+STALLED_STOP_SECONDS = 20.0
+"""How long a planned stop may take before the service counts as down, unless its `stop_timeout` is longer."""
+
+ABSENT = ("stopped", "missing")
+"""What is known about a resource that needs no stop."""
+
 NO_RENEWAL = "its lease was not renewed in time"
 
 
 class Runner:
     """One service on one node.
 
-    `definition` may be replaced by one with the same resources. While `on_hold` is set, a stopped service does not
-    start.
+    `definition` may be replaced by one with the same resources. A running service changes over to `upcoming`, which
+    has others. While `on_hold` is set, a stopped service does not start. `doubted` resources have never been seen
+    active here, nor stopped, because their probes cannot be read.
     """
 
     def __init__(
-        self, definition: Definition, order: Order, *, inherited: bool = False, failures: Failures | None = None
+        self,
+        definition: Definition,
+        order: Order,
+        *,
+        inherited: bool = False,
+        failures: Failures | None = None,
+        stopped: Collection[ResourceRef] = (),
     ) -> None:
         """`inherited` means that a previous guard may have left it active, so a missing resource is not stopped."""
         self.definition = definition
@@ -41,10 +59,12 @@ class Runner:
         self.phase: Phase = "probing"
         self.failures = failures or Failures(order.epoch)
         self.on_hold = False
+        self.upcoming: Definition | None = None
+        self.doubted: set[ResourceRef] = set()
         self._inherited = inherited
-        self._known: dict[ResourceRef, Outcome] = {}
+        self._known: dict[ResourceRef, Outcome] = dict.fromkeys(stopped, "stopped")
         self._missing: dict[ResourceRef, str] = {}
-        self._queue = list(definition.resources)  # The resources that have yet to be probed or started.
+        self._queue = list(definition.resources)  # The resources that have yet to be probed.
         self._pending: Step | None = None
         self._next_probe_at = 0.0
         self._monitors: dict[ResourceRef, Check] = {}
@@ -53,6 +73,17 @@ class Runner:
         self._stop_seconds = 0.0
         self._stop_cause = ""
         self._kill_reason = ""
+        self._stopped_for = ""  # The failure that has led to the stop in progress.
+        self._has_survivors = False  # Whether the last stop has left processes that cannot be killed.
+        self._has_run = False  # Whether the service has been running since it was last stopped as a whole.
+        self._checked: set[ResourceRef] = set()  # The resources that have passed a check.
+        self._setback = Setback()
+
+    def succeed(self, definition: Definition) -> Runner:
+        """Return a runner that probes a changed service again, and remembers its failures and what was stopped."""
+        absent = {ref.identity for ref, outcome in self._known.items() if outcome in ABSENT}
+        stopped = [ref for ref in definition.resources if ref.identity in absent]
+        return Runner(definition, self.order, failures=self.failures, stopped=stopped)
 
     # --- inputs -----------------------------------------------------------------------------------------------
 
@@ -62,30 +93,35 @@ class Runner:
             order = msgspec.structs.replace(order, deadline=self.order.deadline, expires=self.order.expires)
         self.order = order
 
-    def extend(self, definition: Definition) -> None:
-        """Start the resources that `definition` appends to a running service."""
-        appended = list(definition.resources[len(self.definition.resources) :])
-        self.definition = definition
-        self._begin("starting", appended)
+    def reconfigure(self, resources: Collection[ResourceRef]) -> None:
+        """Note that inactive resources have new settings. Their failures no longer count, and they need a probe."""
+        self.failures.retain({*self.definition.resources, *self.definition.checks}.difference(resources))
+        self._known |= {ref: "missing" for ref in resources if self._known.get(ref) in ABSENT}
+        if self._setback.ref in resources:
+            self._setback.retry_at = 0.0
+
+    def retry_stop(self, now: float) -> None:
+        """Stop a service again if `may_retry_stop`."""
+        self._begin_stop(now, "its settings have changed since a stop failed")
 
     def done(self, now: float, step: Step, outcome: Outcome, reason: str = "") -> None:
         """Take the result of a step."""
-        if self._stop is not None:
-            self._stop.done(now, step, outcome, reason, self.definition, self.order)
-            return
         problem = step.describe(outcome, reason)
         for check in self._checks:
             if check.pending is step:
                 check.record(now, outcome, problem, self.definition)
-        if step is not self._pending:
-            return
-        self._pending = None
-        if step.operation == "probe":
-            self._record_probe(step.ref, outcome, problem)
-        elif outcome == "running":
-            self._known[step.ref] = outcome
-        elif self.order.mode != "leave":
-            self._fail(now, problem)
+                if step.operation == "monitor" and not check.problem:
+                    self._checked.add(step.ref)
+        if self._stop is not None:
+            self._stop.done(now, step, outcome, reason, self.definition, self.order)
+        elif step is self._pending:
+            self._pending = None
+            if step.operation == "probe":
+                self._record_probe(now, step.ref, outcome, problem)
+            elif outcome == "running":
+                self._known[step.ref] = outcome
+            elif self.order.mode != "leave":
+                self._fail(now, step.ref, problem)
 
     def killed(self, kill: Kill, problem: str = "") -> None:
         """Take the result of a kill."""
@@ -99,12 +135,14 @@ class Runner:
         failures, definition = self.failures, self.definition
         may_retry = failures.exhausted(definition) and now >= failures.next_start_at(definition)
         recovered = may_retry and self.phase in ("starting", "running")
-        suspicions = (check.suspicion(now) for check in self._checks) if self.phase == "running" else ()
+        # Further attempts to start an addition are no change of the service's phase.
+        phase = "running" if self._setback.problem and self._serves else self.phase
+        suspicions = (check.suspicion(now) for check in self._checks) if phase == "running" else ()
         return Status(
-            self.phase,
+            phase,
             definition.fingerprint,
             failures.epoch,
-            missing=next(iter(self._missing.values()), ""),
+            missing=self._unavailable,
             failed=failures.problem if failures.exhausted(definition) and not recovered else "",
             problem=failures.problem,
             failures=len(failures.times),
@@ -114,7 +152,23 @@ class Runner:
             retry=may_retry,
             failing=next(filter(None, suspicions), ""),
             killed=self._stop.kill_reason if self._stop else self._kill_reason,
+            proven=self._proven if phase == "running" else (),
+            unstarted=self._setback.problem if phase == "running" else "",
+            stalled=self._stall(now) if phase == "stopping" else "",
         )
+
+    @property
+    def active(self) -> list[ResourceRef]:
+        """The resources that may be active. One that joins a running service is probed before it is started."""
+        unprobed: Outcome = "unknown" if self.phase == "probing" else "stopped"
+        return [ref for ref in self.definition.resources if self._known.get(ref, unprobed) not in ABSENT]
+
+    @property
+    def may_retry_stop(self) -> bool:
+        """Whether a stop has failed that other settings might put right. A new guard knows that only by its order."""
+        if self.order.paused or self._has_survivors:
+            return False
+        return self.phase == "blocked" or (self.phase == "found" and self.order.mode == "leave")
 
     @property
     def busy(self) -> bool:
@@ -133,6 +187,7 @@ class Runner:
         times = [self.order.deadline, self._next_probe_at, self.failures.next_start_at(self.definition)]
         times += [at + self.definition.failure_window for at in self.failures.times[:1]]
         times += [check.wake_at for check in self._checks]
+        times += [self._setback.retry_at, self._stalls_at]
         times += self._stop.wake_times(self.definition, self.order) if self._stop else []
         return min((at for at in times if at is not None and at > now), default=None)
 
@@ -141,9 +196,52 @@ class Runner:
         return [*self._monitors.values(), *self._requirements.values()]
 
     @property
+    def _additions(self) -> list[ResourceRef]:
+        """What has never worked, here or elsewhere. The rest of the service runs without it."""
+        return [ref for ref in self.definition.additions(self.order.proven) if ref not in self._checked]
+
+    @property
+    def _proven(self) -> tuple[str, ...]:
+        additions = self._additions
+        return tuple(str(ref) for ref in self.definition.resources + self.definition.checks if ref not in additions)
+
+    @property
+    def _is_partly_stopping(self) -> bool:
+        return self._stop is not None and self._stop.partial
+
+    @property
+    def _is_supervised(self) -> bool:
+        """Whether resources are running that are meant to go on, even if others are being stopped or started."""
+        return self._has_run and (self.phase in ("starting", "running") or self._is_partly_stopping)
+
+    @property
+    def _serves(self) -> bool:
+        """Whether all resources are running, except for additions."""
+        essential = set(self.definition.resources).difference(self._additions)
+        return self._is_supervised and all(self._known.get(ref) == "running" for ref in essential)
+
+    @property
+    def _unavailable(self) -> str:
+        """Why a resource rules this node out, or ""."""
+        return next((problem for ref, problem in self._missing.items() if ref not in self._additions), "")
+
+    @property
+    def _stalls_at(self) -> float | None:
+        if self._stop is None:
+            return None
+        return self._stop.began_at + max(STALLED_STOP_SECONDS, self.definition.stop_timeout)
+
+    def _stall(self, now: float) -> str:
+        if self._stopped_for:
+            return f"it is being stopped after {self._stopped_for}"
+        if self._stop is not None and self._stalls_at is not None and now >= self._stalls_at:
+            return f"its stop has been running for more than {self._stalls_at - self._stop.began_at:.0f} s"
+        return ""
+
+    @property
     def _unmet(self) -> str:
         """Why a requirement rules this node out, or "". A running service is given the tolerance of any other check."""
-        tolerant = self.phase in ("starting", "running")
+        tolerant = self.phase in ("starting", "running") or self._is_partly_stopping
         unmet = (check.problem for check in self._requirements.values() if check.tripped or not tolerant)
         return next(filter(None, unmet), "")
 
@@ -162,25 +260,44 @@ class Runner:
         self.failures.expire(now, self.definition)
         effects: list[Effect] = []
         while True:
-            phase = self.phase
+            before = self.phase, self._is_partly_stopping
             self._follow_epoch()
+            self._follow_definition(now)
             self._update_checks(now)
             if self._stop is not None:
                 effects += self._stop.advance(now, self.definition, self.order)
             self._transition(now)
-            if self.phase == phase:
-                return effects if self._stop else [*effects, *self._next_step(now), *self._due_checks(now)]
+            if (self.phase, self._is_partly_stopping) == before:
+                return [*effects, *self._next_step(now), *self._due_checks(now)]
 
     def _follow_epoch(self) -> None:
         if self.failures.epoch != self.order.epoch and self.phase != "stopping":
             self.failures = Failures(self.order.epoch)
+            self._setback.retry_at = 0.0
             if self.phase not in ("starting", "running"):
-                self._begin("probing", list(self.definition.resources))
+                self._begin("probing", self.definition.resources)
+
+    def _follow_definition(self, now: float) -> None:
+        """Stop the resources from the first difference on, and then continue with the upcoming definition."""
+        upcoming = self.upcoming
+        if upcoming is not None and self.phase in ("starting", "running") and self._may_run(now):
+            unchanged = _common_prefix(self.definition.resources, upcoming.resources)
+            if any(ref not in unchanged for ref in self.active):
+                self._begin_stop(now, "its resources have changed", keep=unchanged)
+            elif self._pending is None:
+                self.definition, self.upcoming = upcoming, None
+                self._known = {ref: outcome for ref, outcome in self._known.items() if ref in unchanged}
+                self._missing = {ref: problem for ref, problem in self._missing.items() if ref in unchanged}
+                self._checked.intersection_update(unchanged + upcoming.checks)
+        self.failures.retain(self.definition.resources + self.definition.checks)
+        if self._setback.ref is not None and self._setback.ref not in self._additions:
+            self._setback = Setback()
 
     def _update_checks(self, now: float) -> None:
         """Follow changes of the definition. The resources that are only checked must exist on a standby node too."""
         definition = self.definition
-        monitored = definition.resources + definition.checks if self.phase == "running" else ()
+        monitored = [ref for ref in definition.resources if self._is_supervised and self._known.get(ref) == "running"]
+        monitored += definition.checks if definition.checks and self._serves else ()
         self._monitors = {
             ref: self._monitors.get(ref) or Check("monitor", ref, now + definition.monitor) for ref in monitored
         }
@@ -188,104 +305,235 @@ class Runner:
         required += [("locate", ref) for ref in definition.checks]
         self._requirements = {key: self._requirements.get(key) or Check(*key, now) for key in required}
 
-    def _transition(self, now: float) -> None:
-        mode, deadline = self.order.mode, self.order.deadline
-        in_time = deadline is not None and now < deadline
-        fit = not self._missing and not self._unmet and self._requirements_known
-        run = mode == "run" and in_time and fit and now >= self.failures.next_start_at(self.definition)
-        active = any(outcome in ("running", "failed", "unknown") for outcome in self._known.values())
-        tripped = next((check for check in self._monitors.values() if check.tripped), None)
-        match self.phase:
-            case "probing" if self._pass_complete and self._requirements_known:
-                self._rest(now, "found" if active else "stopped")
-            case "probing" if mode != "leave" and not in_time and self.order.expires is not None:
-                self._begin_stop(now, NO_RENEWAL)  # A previous guard may have left it running.
-            case "stopped" if active:
-                self.order = self.order if in_time else Order(mode, self.order.epoch)  # That lease is long over.
-                self._rest(now, "found")
-            case "found" if mode != "leave" and "failed" in self._known.values():
-                self._begin_stop(now, "a probe found it failed")
-            case "stopped" | "found" if run and not (self.on_hold and self.phase == "stopped"):
-                self._kill_reason = ""
-                self._begin("starting", [ref for ref in self.definition.resources if self._known.get(ref) != "running"])
-            case "found" if mode != "leave" and not (mode == "keep" and in_time):
-                self._begin_stop(now, "it was found active, but may not run here")
-            case "starting" | "running" if mode == "leave":
-                if self._pending is None:
-                    self._rest(now, "found")
-            case "starting" | "running" if mode == "stop" or not in_time:
-                self._begin_stop(now, "it was ordered to" if in_time else NO_RENEWAL)
-            case "starting" if self._pass_complete:
-                self._rest(now, "running")
-            case "running" if tripped is not None:
-                self._fail(now, tripped.problem)
-            case "stopping" if self._stop is not None and self._stop.finished:
-                self._end_stop(now, self._stop)
+    def _in_time(self, now: float) -> bool:
+        return self.order.deadline is not None and now < self.order.deadline
 
-    def _record_probe(self, ref: ResourceRef, outcome: Outcome, problem: str) -> None:
-        if outcome == "failed" and self._known.get(ref) == self.phase == "stopped":
-            return  # One unreadable moment on a standby node is no reason to risk a failed stop.
-        if outcome == "missing" and self._inherited:
+    def _may_run(self, now: float) -> bool:
+        return self.order.mode == "run" and self._in_time(now)
+
+    def _may_start(self, now: float) -> bool:
+        is_fit = not self._unavailable and not self._unmet and self._requirements_known
+        return self._may_run(now) and is_fit and now >= self.failures.next_start_at(self.definition)
+
+    def _reason_to_stop(self, now: float) -> str:
+        """Return why the order does not let a supervised service go on, or ""."""
+        if self.order.mode == "leave":
+            return ""
+        if not self._in_time(now):
+            return NO_RENEWAL
+        return "it was ordered to" if self.order.mode == "stop" else ""
+
+    def _transition(self, now: float) -> None:
+        match self.phase:
+            case "probing":
+                self._when_probing(now)
+            case "stopped":
+                self._when_stopped(now)
+            case "found":
+                self._when_found(now)
+            case "starting" | "running":
+                self._when_active(now)
+            case "stopping" if self._stop is not None:
+                self._when_stopping(now, self._stop)
+
+    def _when_probing(self, now: float) -> None:
+        if self._pass_complete and self._requirements_known:
+            self._rest(now, "found" if self.active else "stopped")
+        elif self.order.expires is not None and self._reason_to_stop(now) == NO_RENEWAL:
+            self._begin_stop(now, NO_RENEWAL)  # A previous guard may have left the service running.
+
+    def _when_stopped(self, now: float) -> None:
+        if self.active:
+            if not self._in_time(now):  # The lease of the last order is long over.
+                self.order = msgspec.structs.replace(self.order, deadline=None, expires=None)
+            self._rest(now, "found")
+        elif self._may_start(now) and not self.on_hold:
+            self._begin_start()
+
+    def _when_found(self, now: float) -> None:
+        if self.order.mode == "leave":
+            return
+        if "failed" in self._known.values():
+            self._begin_stop(now, "a probe found it failed")
+        elif self._may_start(now):
+            self._begin_start()
+        elif not (self.order.mode == "keep" and self._in_time(now)):
+            self._begin_stop(now, "it was found active, but may not run here")
+
+    def _when_active(self, now: float) -> None:
+        if self.order.mode == "leave":
+            if self._pending is None:
+                self._rest(now, "found")
+        elif cause := self._reason_to_stop(now):
+            self._begin_stop(now, cause)
+        elif self._unavailable:
+            self._begin_stop(now, "a resource is not available")
+        elif (failed := self._tripped) is not None:
+            self._fail(now, failed, self._monitors[failed].problem)
+        elif self._pending is not None or self._next_to_start(now) is not None:
+            self.phase = "starting"
+        elif self.phase == "starting":
+            self._has_run = True
+            self._rest(now, "running")
+
+    def _when_stopping(self, now: float, stop: StopSequence) -> None:
+        has_escalated = bool(stop.kill_reason or stop.errors) and self.order.mode != "leave"
+        cause = self._reason_to_stop(now)
+        if stop.partial and (cause or has_escalated):
+            self._stop_cause = cause or self._stop_cause
+            kept = [ref for ref in self.active if self._known[ref] == "running"]
+            stop.widen(kept[::-1])
+            self._known |= dict.fromkeys(kept, "failed")
+            self._abandon_requirements()
+        elif stop.finished:
+            self._end_stop(now, stop)
+
+    @property
+    def _tripped(self) -> ResourceRef | None:
+        """The first resource whose checks call for a restart. An added check that has never passed is only shown."""
+        shown_only = set(self.definition.checks).intersection(self._additions)
+        return next((ref for ref, check in self._monitors.items() if check.tripped and ref not in shown_only), None)
+
+    def _record_probe(self, now: float, ref: ResourceRef, outcome: Outcome, problem: str) -> None:
+        if outcome == "unreadable":
+            outcome = self._interpret_unreadable(ref)
+        elif outcome == "missing" and self._inherited:
             outcome = "failed"
-        if outcome == "unknown" and not self._inherited:
+        elif outcome == "unknown" and not self._inherited:
             outcome = "stopped"
+        if outcome != "failed":
+            self.doubted.discard(ref)
         self._known[ref] = outcome
         self._missing.pop(ref, None)
         if outcome == "missing":
             self._missing[ref] = problem
-        elif outcome == "failed":
-            self.failures.problem = problem
+        if self.phase != "starting":
+            if outcome == "failed":
+                self.failures.problem = problem
+        elif outcome == "failed" and self.order.mode != "leave":
+            self._fail(now, ref, problem)
+        elif outcome == "missing" and ref in self._additions:
+            self._setback.record(now, ref, problem)
 
-    def _begin(self, phase: Phase, queue: list[ResourceRef]) -> None:
+    def _interpret_unreadable(self, ref: ResourceRef) -> Outcome:
+        """Without a reason to suspect that the resource is active, the node is merely unable to run it."""
+        if ref in self._known:
+            return "missing" if self._known[ref] in ABSENT else "failed"
+        if self._inherited:
+            return "failed"
+        if self.order.witness or self.phase == "starting" or ref in self._additions:
+            return "missing"
+        self.doubted.add(ref)
+        return "failed"
+
+    def _begin(self, phase: Phase, queue: Sequence[ResourceRef] = ()) -> None:
         """Enter a phase. The result of a probe in progress no longer matters."""
-        self.phase, self._queue, self._pending = phase, queue, None
+        self.phase, self._queue, self._pending = phase, list(queue), None
+
+    def _begin_start(self) -> None:
+        self._kill_reason = ""
+        self._has_run = False
+        self._setback = Setback()
+        self._begin("starting")
 
     def _rest(self, now: float, phase: Phase) -> None:
         self._inherited = False
-        self._begin(phase, [])
+        self._begin(phase)
         self._schedule_probe(now)
 
     def _schedule_probe(self, now: float) -> None:
         self._next_probe_at = now + (MISSING_PROBE_SECONDS if self._missing else STANDBY_PROBE_SECONDS)
 
-    def _fail(self, now: float, problem: str) -> None:
-        self.failures.record(now, problem)
-        self._begin_stop(now, "it failed", give_up_at=now + max(RECOVERY_STOP_SECONDS, self.definition.stop_timeout))
+    def _fail(self, now: float, ref: ResourceRef, problem: str) -> None:
+        """Stop a resource and those after it. One that is only checked may stand for any, so all are stopped."""
+        resources = self.definition.resources
+        earlier = resources[: resources.index(ref)] if ref in resources else ()
+        if ref in self._additions:
+            self._setback.record(now, ref, problem)
+        else:
+            self.failures.record(now, ref, problem)
+            if self.failures.exhausted(self.definition):
+                earlier = ()
+        give_up_at = now + max(RECOVERY_STOP_SECONDS, self.definition.stop_timeout)
+        self._begin_stop(now, "it failed", keep=earlier, failed=ref, give_up_at=give_up_at)
+        self._stopped_for = problem
 
-    def _begin_stop(self, now: float, cause: str, give_up_at: float | None = None) -> None:
-        self._stop_cause = cause
-        active = [ref for ref in self.definition.resources if self._known.get(ref) not in ("stopped", "missing")]
-        if self.phase == "starting":  # Appended resources have not been probed, but have not been started either.
-            active = [ref for ref in active if ref in self._known]
+    def _begin_stop(
+        self,
+        now: float,
+        cause: str,
+        *,
+        keep: Sequence[ResourceRef] = (),
+        failed: ResourceRef | None = None,
+        give_up_at: float | None = None,
+    ) -> None:
+        """Stop all resources, except for as many of `keep` as are running without a gap."""
+        kept = _common_prefix(keep, [ref for ref in keep if self._known.get(ref) == "running"])
+        stopping = [ref for ref in self.active if ref not in kept]
         start = self._pending if self._pending is not None and self._pending.operation == "start" else None
-        self._stop = StopSequence(now, active[::-1], start, give_up_at)
-        self._known |= dict.fromkeys(active, "failed")
+        self._stop = StopSequence(now, stopping[::-1], start, give_up_at, failed=failed, partial=bool(kept))
+        self._stop_cause = cause
+        self._stopped_for = ""
+        self._known |= dict.fromkeys(stopping, "failed")
+        if not kept:
+            self._abandon_requirements()
+        self._begin("stopping")
+
+    def _abandon_requirements(self) -> None:
         for check in self._requirements.values():
-            check.pending = None  # A kill may hit the command that evaluates it.
-        self._begin("stopping", [])
+            check.pending = None  # A kill may hit the command that evaluates the requirement.
 
     def _end_stop(self, now: float, stop: StopSequence) -> None:
-        self._stop, self._stop_seconds, self._kill_reason = None, round(now - stop.began_at, 1), stop.kill_reason
+        self._stop = None
+        self._kill_reason = stop.kill_reason
+        self._has_survivors = None in stop.errors
         for ref, outcome in self._known.items():
             if outcome == "failed" and ref not in stop.errors:
                 self._known[ref] = "stopped"
+                self.doubted.discard(ref)
+        if not stop.partial:
+            self._stop_seconds = round(now - stop.began_at, 1)
         if stop.errors:
             self.failures.problem = "; ".join(dict.fromkeys(filter(None, [stop.kill_reason, *stop.errors.values()])))
-        self._rest(now, "blocked" if stop.errors else "stopped")
+            self._rest(now, "blocked")
+        else:
+            self._rest(now, "starting" if stop.partial else "stopped")
+
+    def _next_to_start(self, now: float) -> ResourceRef | None:
+        """Return the first resource that is not running, unless it is an addition that waits for its next attempt."""
+        ref = next((ref for ref in self.definition.resources if self._known.get(ref) != "running"), None)
+        if ref in self._additions and now < self._setback.retry_at:
+            return None
+        return ref
 
     def _next_step(self, now: float) -> list[Step]:
-        if self.phase == "stopped" and self._pass_complete and now >= self._next_probe_at:
+        if self._pending is not None:
+            return []
+        if self.phase == "stopped" and not self._queue and now >= self._next_probe_at:
             self._queue = list(self.definition.resources)
             self._schedule_probe(now)
-        if self._pending is not None or not self._queue or (self.phase == "starting" and self.order.mode != "run"):
-            return []
-        ref = self._queue.pop(0)
-        if self.phase == "starting":
-            self._known[ref] = "failed"  # Until it has started, it needs a stop all the same.
-        self._pending = Step("start" if self.phase == "starting" else "probe", ref)
-        return [self._pending]
+        if self._queue:
+            self._pending = Step("probe", self._queue.pop(0))
+        elif self.phase == "starting" and self._may_run(now) and now >= self.failures.next_start_at(self.definition):
+            self._pending = self._next_start_step(now)
+        return [self._pending] if self._pending else []
+
+    def _next_start_step(self, now: float) -> Step | None:
+        ref = self._next_to_start(now)
+        if ref is None:
+            return None
+        if self._known.get(ref, "missing") == "missing":
+            return Step("probe", ref)  # A resource that cannot be read could not be verified as stopped either.
+        self._known[ref] = "failed"  # Until it has started, it needs a stop all the same.
+        return Step("start", ref)
 
     def _due_checks(self, now: float) -> list[Step]:
-        if self.order.mode == "leave" or self.phase == "blocked":
+        is_stopping = self._stop is not None and not self._stop.partial
+        if self.order.mode == "leave" or self.phase == "blocked" or is_stopping:
             return []
         return [step for check in self._checks for step in check.begin_if_due(now)]
+
+
+def _common_prefix(left: Sequence[ResourceRef], right: Sequence[ResourceRef]) -> tuple[ResourceRef, ...]:
+    pairs = takewhile(lambda pair: pair[0] == pair[1], zip(left, right, strict=False))
+    return tuple(ref for ref, _ in pairs)

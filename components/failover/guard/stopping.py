@@ -129,11 +129,12 @@ class StopSequence:
             self.errors[None] = problem
 
     def _record_stop(self, now: float, progress: _Progress, outcome: Outcome) -> bool:
-        """Return whether the stop action has succeeded."""
-        if outcome != "stopped":
+        """Return whether a probe comes next. A partial stop tries one before a kill hits the other resources."""
+        if outcome == "stopped":
+            progress.stop_succeeded_at = now
+        elif not self.partial:
             return False
         progress.operation = "verify"
-        progress.stop_succeeded_at = now
         return True
 
     def _record_probe(self, now: float, progress: _Progress, outcome: Outcome, definition: Definition) -> bool:

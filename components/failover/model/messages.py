@@ -104,6 +104,16 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return whether the service consists of these resources, followed by others."""
         return 0 < len(resources) < len(self.resources) and self.resources[: len(resources)] == resources
 
+    def additions(self, proven: tuple[str, ...]) -> tuple[ResourceRef, ...]:
+        """Return what was added to a service and has never worked: its last resources, and any that are only checked.
+
+        A new resource that is followed by a proven one is no addition, since that one may now depend on it.
+        """
+        positions = [index for index, ref in enumerate(self.resources) if str(ref) in proven]
+        if not positions:
+            return ()
+        return self.resources[positions[-1] + 1 :] + tuple(ref for ref in self.checks if str(ref) not in proven)
+
     @property
     def ttl(self) -> float:
         """The lease, which by default leaves enough time to ride out an election before the stop must begin."""
@@ -148,6 +158,8 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     failed stop may be resolved by fencing. `fenced` is the node that was fenced for one; no other is, until the service
     has shown that it can run or stop. `paused_for` is the node that paused it for a restart, and is to resume it.
     It did so at `paused_at`, in seconds since the Unix epoch.
+    `proven` names the resources that have worked on some node. `restart` is set by an operator, until the owner has
+    stopped the service.
     """
 
     owner: str = ""
@@ -166,6 +178,12 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     fenced: str = ""
     paused_for: str = ""
     paused_at: float = 0.0
+    proven: tuple[str, ...] = ()
+    restart: bool = False
+
+    def awaits_stop_on(self, node: str) -> bool:
+        """Return whether a node owns the service, and no stop has failed."""
+        return self.active and self.owner == node and not self.blocked
 
     def resumed(self) -> State:
         """Return the state without a pause, after which all nodes probe again."""
@@ -174,7 +192,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     def ended(self) -> State:
         """Return the state once the service is known to be stopped on its owner."""
         resources = self.resources if self.blocked else ()
-        return msgspec.structs.replace(self, active=False, unguarded=False, resources=resources)
+        return msgspec.structs.replace(self, active=False, unguarded=False, restart=False, resources=resources)
 
     def unblocked(self) -> State:
         """Return the state without its failed stops."""
@@ -187,6 +205,12 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
         resources = tuple(dict.fromkeys(self.resources + resources))
         blocked = self.blocked | {node: problem}
         return msgspec.structs.replace(self, blocked=blocked, resources=resources, escalate=escalate)
+
+    def after_recovery(self, node: str) -> State:
+        """Return the state once a node whose stop had failed has verified it after all."""
+        state = self.ended() if self.owner == node else self
+        others = {other: problem for other, problem in self.blocked.items() if other != node}
+        return msgspec.structs.replace(state, blocked=others) if others else state.unblocked()
 
     def after_fencing(self, node: str) -> State:
         """Return the state once the node whose stop failed has been fenced. If it is still alive, it probes again."""
@@ -247,6 +271,10 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     kill. `adopted` resources were started by somebody else, and `outdated` ones with settings that have changed since.
     `digests` has an entry for each resource, to compare between nodes. `stop_cause` says why the last stop began.
     `waiting` says what keeps the node from probing.
+
+    `proven` names the resources of a running service that have worked, and `unstarted` says why an addition has not.
+    `stalled` says why the stop in progress counts as an outage. `misconfigured` means that a stop has failed for a
+    reason that is no fault of the host, and `recovered` that it has succeeded with corrected settings.
     """
 
     phase: Phase = "probing"
@@ -268,6 +296,11 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     hazards: tuple[Hazard, ...] = ()
     slow_start: SlowStart | None = None
     waiting: Wait | None = None
+    proven: tuple[str, ...] = ()
+    unstarted: str = ""
+    stalled: str = ""
+    misconfigured: bool = False
+    recovered: bool = False
 
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -297,7 +330,7 @@ class Order(msgspec.Struct, frozen=True):
 
     It must begin to stop at `deadline`. Another node may start it at `expires`, which is set only under a lock.
     `fingerprint` identifies the resources that the state allows it to start. While `paused`, a failed stop is not
-    followed by a kill.
+    followed by a kill. `proven` is that of the state. A `witness` neither owns the service nor is one of its `nodes`.
     """
 
     mode: Mode
@@ -306,6 +339,8 @@ class Order(msgspec.Struct, frozen=True):
     expires: float | None = None
     fingerprint: str = ""
     paused: bool = False
+    proven: tuple[str, ...] = ()
+    witness: bool = False
 
 
 Source = dict[str, Any]

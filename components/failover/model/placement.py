@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from .messages import Definition, Member, State, Status
+from .messages import Definition, Member, Mode, Order, State, Status
 
 ACTIVITY = {
     "probing": "is still probing it",
@@ -54,6 +54,16 @@ class Situation:
         status = self.members[node].services.get(self.name, Status())
         current = (status.fingerprint, status.epoch) == (self.definition.fingerprint, self.state.epoch)
         return status if current or status.phase in ("starting", "running", "stopping") else Status()
+
+    def order(self, node: str, mode: Mode) -> Order:
+        """Return an order for a node's guard, without its times."""
+        state, nodes = self.state, self.definition.nodes
+        is_candidate = not nodes or node in nodes
+        is_owner = state.active and state.owner == node
+        witness = not (is_candidate or is_owner)
+        return Order(
+            mode, state.epoch, fingerprint=state.fingerprint, paused=state.paused, proven=state.proven, witness=witness
+        )
 
     def unfit(self, node: str, *, retrying: bool = False) -> str:
         """Return why a node cannot run the service, or "". With `retrying`, failures of some time ago do not count."""
@@ -119,7 +129,7 @@ class Situation:
         if state.paused:
             return "the service is paused"
         if state.stopped or not state.escalate:
-            return "an operator asked only for a stop, or the node runs an older release"
+            return "an operator asked only for a stop, a command is misconfigured, or the node runs an older release"
         if len(state.blocked) > 1:
             return "the stop has failed on several nodes"
         if state.fenced:

@@ -82,7 +82,17 @@ def narrow_source(ref: ResourceRef, source: Source, *, supervised: bool) -> Sour
         return source | {"key": unit, "revision": "", "options": options | {"units": [unit], "supervised": supervised}}
     if source["controller"] == "ocf" and ref.key in options.get("agents", ()):
         return source | {"revision": "", "options": options | {"agents": {ref.key: options["agents"][ref.key]}}}
+    if source["controller"] == "exec":
+        return _narrow_exec_source(ref, source)
     return source
+
+
+def _narrow_exec_source(ref: ResourceRef, source: Source) -> Source:
+    options = source["options"]
+    general = {name: value for name, value in options.items() if name not in ("classes", "files")}
+    if ref.cls in options.get("classes", ()):
+        return source | {"revision": "", "options": general | {"classes": {ref.cls: options["classes"][ref.cls]}}}
+    return source | {"options": general | {"files": options.get("files", [])}}
 
 
 def state_attribute(description: Values) -> str:

@@ -52,4 +52,6 @@ def depends_on(ref: ResourceRef, controller: str, setting: str) -> bool:
     option = setting.removeprefix(prefix)
     if controller == "ocf" and option.startswith("agents."):
         return option.startswith(f"agents.{ref.key}.")
+    if controller == "exec" and option.startswith("classes."):
+        return option.split(".")[1] == ref.cls
     return (controller, option) != ("service", "units")

@@ -13,8 +13,9 @@ from .messages import ResourceRef
 Operation = Literal["probe", "start", "monitor", "stop", "verify", "require", "locate"]
 """*verify* is a probe after a stop. *require* evaluates a requirement, and *locate* only looks a resource up."""
 
-Outcome = Literal["running", "stopped", "failed", "missing", "unknown"]
-"""*unknown* means that the resource has no attribute that tells whether it runs."""
+Outcome = Literal["running", "stopped", "failed", "missing", "unknown", "unreadable"]
+"""*unknown* means that the resource has no attribute that tells whether it runs. A probe is *unreadable* if it has
+failed without any sign that the resource is active."""
 
 
 @dataclass(frozen=True, eq=False)

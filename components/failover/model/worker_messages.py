@@ -54,6 +54,7 @@ class Result(msgspec.Struct, frozen=True, tag=True):
     """The result of a step.
 
     `timed_out` means that the controller's code may still be running, and `unloadable` that the step was not attempted.
+    `unrunnable` means that the resource's settings name a program that cannot be run.
     """
 
     number: int
@@ -62,6 +63,7 @@ class Result(msgspec.Struct, frozen=True, tag=True):
     observation: Observation | None = None
     timed_out: bool = False
     unloadable: bool = False
+    unrunnable: bool = False
 
 
 class Heartbeat(msgspec.Struct, frozen=True, tag=True):

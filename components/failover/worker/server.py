@@ -113,7 +113,8 @@ class Worker:
                 return Result(request.number, "stopped" if request.operation == "verify" else "missing", error.message)
             except covey.CoveyError as error:
                 if not isinstance(error, covey.Retry) or covey.lease_clock() > give_up_at:
-                    return Result(request.number, "failed", error.message, timed_out=isinstance(error, covey.Timeout))
+                    timed_out, unrunnable = isinstance(error, covey.Timeout), "unrunnable" in error.details
+                    return Result(request.number, "failed", error.message, timed_out=timed_out, unrunnable=unrunnable)
             await asyncio.sleep(RETRY_INTERVAL_SECONDS)
         return Result(request.number, "failed", "it was cancelled")
 

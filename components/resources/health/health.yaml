@@ -30,7 +30,7 @@ classes:
     attributes:
       Name:     {type: string, kind: persistent, summary: The service's name.}
       State:    {type: string, kind: dynamic, enum: [running, starting, stopping, stopped, waiting, failing, blocked, paused, unknown], summary: The service's state.}
-      Down:     {type: bool, kind: dynamic, summary: 'Whether it should run and does not; null while it starts, stops or is paused.'}
+      Down:     {type: bool, kind: dynamic, summary: 'Whether it should run and does not; null while it starts, stops as planned or is paused.'}
       Enabled:  {type: bool, kind: dynamic, summary: False if an operator stopped or undefined it.}
       Node:     {type: string, kind: dynamic, summary: 'The node that it is on, or an empty string.'}
       Failures: {type: uint32, kind: dynamic, summary: Recent failures on that node.}

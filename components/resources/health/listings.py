@@ -71,9 +71,10 @@ def service_listing(services: Collection[Service], numbers: Mapping[str, int]) -
     for service in services:
         enabled = service.enabled is not False and bool(service.resources)  # An undefined service has none.
         node = service.node or ""
+        is_down = service.stalled is True or _DOWN_BY_SERVICE_STATE.get(service.state, True)
         values = {
             "State": service.state,
-            "Down": enabled and _DOWN_BY_SERVICE_STATE.get(service.state, True),
+            "Down": enabled and is_down,
             "Enabled": enabled,
             "Node": node,
             "Failures": service.failures,

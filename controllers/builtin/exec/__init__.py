@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 REPLY_MARGIN_SECONDS = 0.2
 """How long before an action's deadline its command is killed, which leaves time to report the error."""
 
+UNRUNNABLE_EXIT_CODES = (126, 127)
+"""A shell exits with these if a program is not executable or does not exist."""
+
 DEADLINE_MARGIN_SECONDS = 2.0
 """The time by which the deadline of a read or a discovery exceeds the timeout of its commands."""
 
@@ -186,6 +189,8 @@ class Exec(Controller):
         result = self._run_command(
             name, command, timeout, self._normalize_key(resource), _normalize_values(arguments, declared.argument)
         )
+        if result.code in UNRUNNABLE_EXIT_CODES:
+            raise Failed(f"{command[0]}: {result.reason}", unrunnable=True)
         if result.code != 0:
             raise Failed(f"{command[0]}: {result.reason}")
         return output.parse_result(declared, result, command[0])

@@ -44,6 +44,7 @@ COMMANDS = {
         Command("failover move", "--no-wait --to {node} {service}", stops="service"),
         Command("failover stop", "{service}", stops="service", undo="failover start --no-wait {}"),
         Command("failover start", "{service}"),
+        Command("failover restart", "{service}", stops="service"),
         Command("failover standby", "{node}", stops="node", undo="failover unstandby {}"),
         Command("failover unstandby", "{node}"),
         Command("failover pause", "{service}", undo="failover resume {}"),

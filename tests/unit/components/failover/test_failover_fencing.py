@@ -61,7 +61,7 @@ async def test_a_node_is_not_fenced_when_that_would_do_more_harm(state, other, o
 
 
 async def test_fencing_is_allowed_again_once_the_service_has_run_for_a_failure_window():
-    state = State("n2", 8, DB.fingerprint, active=True, fenced="n1")
+    state = State("n2", 8, DB.fingerprint, active=True, resources=DB.resources, fenced="n1")
     situation, machine = (await mirror_with(state)).situation("db"), ServiceMachine("n2")
     decisions = [machine.decide(now, situation, replace(STOPPED, phase="running"), 8) for now in (1, 600, 601)]
     assert [decision.state for decision in decisions] == [None, None, replace(state, fenced="")]

@@ -80,12 +80,13 @@ def test_a_planned_stop_is_not_killed_while_the_lease_is_renewed():
         assert runner.advance(now) == []
 
 
-def test_a_service_that_has_failed_its_check_is_killed_after_two_minutes_of_stopping():
+def test_a_service_that_has_failed_its_check_is_killed_after_half_a_minute_of_stopping():
     runner = running(Definition((SERVER,)), FOREVER)
     assert complete(runner, 2, "stopped") == ["monitor server"]
     runner.advance(2)
-    assert (runner.advance(121), runner.wake_at(121)) == ([], 122)
-    assert complete(runner, 122, "", "stopped") == ["kill", "verify server"]
+    assert "it is being stopped after monitor of B server" in runner.status(2).stalled
+    assert (runner.advance(31), runner.wake_at(31)) == ([], 32)
+    assert complete(runner, 32, "", "stopped") == ["kill", "verify server"]
 
 
 def test_a_long_stop_timeout_is_mostly_left_to_the_stop():
@@ -208,7 +209,7 @@ def test_a_service_starts_only_where_its_requirements_hold_and_reports_their_los
 
 def test_an_appended_resource_starts_alone_and_stops_first():
     runner = running(order=FOREVER)
-    runner.extend(Definition((ADDRESS, SERVER, QUERY)))
-    assert complete(runner, 1, "running") == ["start query"]
+    runner.upcoming = Definition((ADDRESS, SERVER, QUERY))
+    assert complete(runner, 1, "stopped", "running") == ["probe query", "start query"]
     runner.obey(STOP)
     assert complete(runner, 1, "stopped", "stopped", "stopped") == ["stop query", "verify query", "stop server"]
