@@ -56,6 +56,11 @@ def discovery_deadline(method: Callable[[Any], Seconds]) -> Callable[[Any], Seco
     return _mark_hook(method, "discovery_deadline")
 
 
+def class_revision(method: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
+    """Mark a quick method that returns a digest of all that one class was loaded from, given the class's name."""
+    return _mark_hook(method, "class_revision")
+
+
 def single_threaded(controller: ControllerClass) -> ControllerClass:
     """Run all methods of this controller class, including `__init__`, on one thread.
 
@@ -119,6 +124,10 @@ class Lifecycle:
         self.tasks = Tasks(name, executor, self._queue)
         may_report = any(takes_reporter(hook) or inspect.iscoroutinefunction(hook) for hook in self._pending)
         self.reports = self._queue if may_report or self._unstarted_tasks else None
+
+    def class_revision(self, name: str) -> str:
+        """Return the revision of one class, or "" if the controller has only one for all of them."""
+        return next((method(name) for method in _find_hooks(self._controller, "class_revision")), "")
 
     async def discovery_deadline(self, deadline: float) -> float | None:
         """Return the controller's own discovery timeout, if it has one."""

@@ -136,8 +136,11 @@ class ControllerService:
         return [to_wire(description) for description in self._require_loaded()[0].classes]
 
     @verb(role=Role.COMPONENT)
-    async def revision(self) -> str:
-        """Return a digest of the code, secrets and description files with which the controller was loaded."""
+    async def revision(self, *, cls: str = "") -> str:
+        """Return a digest of the code, secrets and description files with which the controller or `cls` was loaded."""
+        if cls:
+            self._require_loaded()
+            return self._lifecycle.class_revision(cls) or self._revision
         return self._revision
 
     @verb(role=Role.COMPONENT)

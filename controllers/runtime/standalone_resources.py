@@ -51,7 +51,8 @@ async def resource_source(context: ComponentContext, cls: str, key: str) -> dict
             stored = {field: row.attributes[field] for field in writable if field in row.attributes}
     revision = ""
     with suppress(CoveyError):  # The controller may be restarting.
-        revision = await call_controller(bus, service=f"controller.{name}", timeout=CALL_TIMEOUT_SECONDS).revision()
+        controller = call_controller(bus, service=f"controller.{name}", timeout=CALL_TIMEOUT_SECONDS)
+        revision = await controller.revision(cls=cls)
     return {
         "class": cls,
         "key": key,

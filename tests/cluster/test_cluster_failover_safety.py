@@ -171,3 +171,11 @@ def test_a_new_guard_stops_an_agent_with_the_parameters_that_it_was_started_with
     assert flags.active == ["n2.old"]
     failover(first, "move", "web", "--to", "n1")
     assert flags.active == ["n1.new"]
+
+
+def test_a_resource_that_is_restarted_alone_loses_its_leftover_processes(start_flags):
+    flags, process = start_daemon_service(start_flags, "exit 0", monitor="200ms")
+    (flags.folder / "n2.pid").unlink()  # The daemon counts as stopped, like a database that has left a backend.
+    flags.wait_for_row(flags.cluster[1], lambda row: (row["state"], row["failures"]) == ("running", 1))
+    assert (process.is_running(), flags.journal(), flags.active) == (False, [], ["n2.a"])
+    assert failover(flags.cluster[1], "undefine", "web", "--yes")["stopped"]

@@ -62,12 +62,7 @@ REPRODUCTIONS = {
         wait seconds=60
         """,
         {
-            "needless-restart-pending": "a new exec class marks the services of all others",
-            "interrupted/later-resource-failed": "a crash restarts the resources before it",
             "interrupted/definition": "an apply restarts or moves a service without saying so",
-            "interrupted/resource-removed": "removing the last resource restarts the others",
-            "interrupted/unstartable-resource": "an addition that cannot start takes the service down",
-            "healthy-host-fenced/misspelt-program": "a misspelt read command gets standbys fenced",
         },
     ),
     "misspelt-stop": Reproduction(
@@ -79,9 +74,7 @@ REPRODUCTIONS = {
         edit_services edit=rename-mail
         wait seconds=10
         """,
-        {
-            "service-stays-down/misspelt-program": "a misspelt stop command blocks a service even after its correction",
-        },
+        {},
     ),
     "service-faults": Reproduction(
         """
@@ -90,9 +83,7 @@ REPRODUCTIONS = {
         hang_unit unit=db seconds=null
         wait seconds=80
         """,
-        {
-            "outage-without-alert/hung": "a service that hangs in its stop does not count as down",
-        },
+        {},
     ),
     "declarations": Reproduction(
         """

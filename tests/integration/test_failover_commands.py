@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from covey.errors import InvalidFile
 from covey.testing import clock, cluster
-from support.failover.flags import events, failover, findings, handed, run_on_second
+from support.failover.flags import CLASS, events, failover, findings, handed, run_on_second
 from support.failover.hosted_flags import start_flags
 
 __all__ = ["clock", "cluster", "start_flags"]  # fixtures
@@ -228,3 +228,16 @@ def test_an_undefined_service_whose_stop_is_misspelt_goes_once_that_is_corrected
     reload_class(flags, "Stop: [shh,", "Stop: [sh,")
     node.wait("the stop", lambda rows: not rows, 90, ask=("failover", "ls"))
     assert flags.active == []
+
+
+def test_only_its_own_exec_class_gives_a_service_a_pending_restart(start_flags, clock) -> None:
+    flags = start_flags(1)
+    (node,) = flags.cluster
+    failover(node, "define", flags.file(monitor="1m"))
+    flags.wait(node, "running", "n1")
+    other = CLASS.partition("classes:\n")[2].replace("Flag:", "Other:")
+    reload_class(flags, "classes:\n", f"classes:\n{other}")
+    clock.advance("11s")
+    assert failover(node, "why", "web")["pending_restart"] == []
+    reload_class(flags, "timeout: 60s", "timeout: 50s")
+    flags.wait_for_row(node, lambda row: row["pending_restart"] == ["Flag a", "Flag b"])

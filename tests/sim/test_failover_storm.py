@@ -84,6 +84,8 @@ class Host:
                 runner.upcoming = self.wanted
 
     def kill(self, kill: Kill) -> str:
+        if kill.first is not None:
+            return ""
         if kill.interrupt:
             self.effects.clear()
             self.world.kills += 1

@@ -12,7 +12,7 @@ from ....controllers.schema.queries import ControllerSummary
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import call_resources
 from ..model.messages import Definition, Plan, ResourceRef, Source, Wait
-from ..model.resources import narrow_source
+from ..model.resources import narrow_source, only_adds_files
 from .hazards import HostFacts, inspect_host
 from .mirror import Mirror
 
@@ -27,9 +27,11 @@ def _awaited(definition: Definition, controllers: list[ControllerSummary]) -> st
     """Return what a service waits for, or "". A controller that is starting may yet provide a class that it lacks."""
     starting = [each.name for each in controllers if each.state == "starting"]
     provided = {cls for each in controllers if each.state != "starting" for cls in each.classes}
-    if not starting or provided.issuperset(ref.cls for ref in definition.resources + definition.watched):
+    needed = {ref.cls for ref in definition.resources + definition.watched}
+    if not starting or needed <= provided:
         return ""
-    return f"the controller{'s' * (len(starting) > 1)} {', '.join(starting)} to start"
+    noun = "controller" if len(starting) == 1 else "controllers"
+    return f"the {noun} {', '.join(starting)} to start"
 
 
 class NodeRenamed(Exception):
@@ -47,16 +49,16 @@ class Planner:
         self._mirror = mirror
         self._node = context.local.node_name
         self._lock = asyncio.Lock()  # A slow update must not overwrite the result of a later one.
-        self._wait_for_controllers_until = covey.lease_clock() + CONTROLLERS_TIMEOUT_SECONDS
-        self._wait_ends_at = time.time() + CONTROLLERS_TIMEOUT_SECONDS  # The same moment, for display.
         self._known_resources: set[ResourceRef] = set()
+        self._begin_wait_for_controllers()
 
     def duties(self) -> dict[str, Definition]:
         """Return the defined services, and those that were undefined while they may have been active here."""
-        return self._mirror.definitions | {
-            name: self.plans[name].definition if name in self.plans else Definition(state.resources)
-            for name, state in self._mirror.leftovers(self._node).items()
-        }
+        duties = dict(self._mirror.definitions)
+        for name, state in self._mirror.leftovers(self._node).items():
+            last_plan = self.plans.get(name)
+            duties[name] = last_plan.definition if last_plan else Definition(state.resources)
+        return duties
 
     def forget(self, name: str) -> None:
         """Drop a service."""
@@ -65,33 +67,24 @@ class Planner:
 
     async def update(self, *, everything: bool) -> bool:
         """Plan all services, or those whose definitions have changed. Return whether anything may have changed."""
-        due = {
-            name: definition
-            for name, definition in self.duties().items()
-            if everything or name not in self.plans or self.plans[name].definition != definition
-        }
+        due = {name: each for name, each in self.duties().items() if everything or not self._is_planned(name, each)}
         if not due and not everything:
             self.waits = {}
             return False
         await self._await_new_settings()
-        if (await self._context.refresh()).node_name != self._node:
+        local = await self._context.refresh()
+        if local.node_name != self._node:
             raise NodeRenamed(self._node)
-        online = (await self._mirror.load_cluster()).node_state == "online"
-        controllers = await call_resources(self._context.bus).controllers()
-        waits = {}
-        for name, definition in due.items():
-            subject = _awaited(definition, controllers) if online else "the node to come online"
-            if subject and covey.lease_clock() < self._wait_for_controllers_until:
-                waits[name] = Wait(subject, self._wait_ends_at)
-                continue
+        waits = await self._find_waits(due)
+        ready = [name for name in due if name not in waits]
+        for name in ready:
             await self._plan(name)
             if plan := self.plans.get(name):
                 self.hosts[name] = inspect_host(plan.definition, self._context.options.watchdog)
         waits_changed = waits != self.waits
         self.waits = waits
-        has_planned = len(waits) < len(due)
         # Without services, the new list of online nodes is still a change.
-        return waits_changed or has_planned or not due
+        return waits_changed or bool(ready) or not due
 
     async def refresh(self, name: str) -> None:
         """Bring one plan up to date before a start, which may directly follow a reload."""
@@ -100,13 +93,31 @@ class Planner:
                 await self._context.refresh()
                 await self._plan(name)
 
+    def _is_planned(self, name: str, definition: Definition) -> bool:
+        return name in self.plans and self.plans[name].definition == definition
+
+    def _begin_wait_for_controllers(self) -> None:
+        self._wait_for_controllers_until = covey.lease_clock() + CONTROLLERS_TIMEOUT_SECONDS
+        self._wait_ends_at = time.time() + CONTROLLERS_TIMEOUT_SECONDS  # The same moment, for display.
+
+    async def _find_waits(self, definitions: dict[str, Definition]) -> dict[str, Wait]:
+        """Return what keeps each of these services from being planned, if anything does."""
+        status = await self._mirror.load_cluster()
+        controllers = await call_resources(self._context.bus).controllers()
+        if covey.lease_clock() >= self._wait_for_controllers_until:
+            return {}
+        if status.node_state != "online":
+            return dict.fromkeys(definitions, Wait("the node to come online", self._wait_ends_at))
+        subjects = {name: _awaited(definition, controllers) for name, definition in definitions.items()}
+        return {name: Wait(subject, self._wait_ends_at) for name, subject in subjects.items() if subject}
+
     async def _await_new_settings(self) -> None:
         """A cluster file can bring a resource together with its controller's settings, which take longer to apply."""
         resources = {ref for each in self._mirror.definitions.values() for ref in (*each.resources, *each.watched)}
-        has_new, self._known_resources = not resources <= self._known_resources, resources
-        if has_new:
-            self._wait_for_controllers_until = covey.lease_clock() + CONTROLLERS_TIMEOUT_SECONDS
-            self._wait_ends_at = time.time() + CONTROLLERS_TIMEOUT_SECONDS
+        new_resources = resources - self._known_resources
+        self._known_resources = resources
+        if new_resources:
+            self._begin_wait_for_controllers()
             with suppress(covey.CoveyError):  # The periodic update corrects a plan that was made too early.
                 await call_dcm(self._context.bus, timeout=CONTROLLERS_TIMEOUT_SECONDS).controllers_catch_up()
 
@@ -126,4 +137,5 @@ class Planner:
             return last
         if last is not None and not source["revision"]:
             source["revision"] = last["revision"]
-        return narrow_source(ref, source, supervised=supervised)
+        source = narrow_source(ref, source, supervised=supervised)
+        return last if last is not None and only_adds_files(last, source) else source

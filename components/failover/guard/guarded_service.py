@@ -71,6 +71,7 @@ class GuardedService:
         self._corrections: dict[ResourceRef, Source | None] = {}  # The settings of the last retry of a stop.
         self._unrunnable_stops: set[ResourceRef] = set()
         self._recovered = False
+        self._daemons_before: dict[ResourceRef, set[int]] = {}  # What was running when each resource was started.
         self._logged: Status | None = None
         self._last_start: tuple[float, SlowStart] | None = None  # With the time from which it is reported.
 
@@ -155,6 +156,7 @@ class GuardedService:
             self._recovered |= bool(self._corrections)
             self._corrections = {}
             self._unrunnable_stops.clear()
+            self._daemons_before.clear()
             self._started.clear()
             self._files.delete_record(self._name)
         elif phase in ("starting", "running"):
@@ -255,6 +257,7 @@ class GuardedService:
                 return
             if effect.operation == "start":
                 self._started.add(effect.ref)
+                self._daemons_before[effect.ref] = self._find_daemons()
                 timeout = self._observations.get(effect.ref, Observation()).start_timeout
                 start = SlowStart(str(effect.ref), time.time(), timeout)
                 self._last_start = covey.lease_clock() + SLOW_START_SECONDS, start
@@ -322,6 +325,10 @@ class GuardedService:
 
     def _targets(self, kill: Kill) -> Targets:
         keeper, worker = self._workers.pids
+        if kill.first is not None:  # The daemons can be told apart only if the earlier resources have none.
+            earlier = self._daemons_before.get(kill.first)
+            is_safe = earlier is not None and earlier.isdisjoint(self._find_daemons())
+            return Targets((), keeper, worker) if is_safe else Targets()
         cgroups = [*self._unit_cgroups, *([self._cgroup] if self._cgroup else [])]
         daemons = [unit for observation in self._observations.values() for unit in observation.daemons]
         mount_points = [each.mount_point for each in self._observations.values() if each.mount_point]
@@ -331,6 +338,10 @@ class GuardedService:
             cgroups = [path for path in self._unit_cgroups if path.name.removeprefix("_") in daemons]
             return Targets(cgroups, 0, worker, daemons, mount_points)
         return Targets(cgroups, keeper, worker)
+
+    def _find_daemons(self) -> set[int]:
+        """Return the processes that the service's start actions have left behind."""
+        return find_processes((), *self._workers.pids)
 
     def _run_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)

@@ -59,8 +59,8 @@ class StopSequence:
     """Stops `resources` in the given order. `start` is a start in progress, which is cancelled first.
 
     A stop that has not finished at `give_up_at` counts as failed. `failed` is the resource whose failure is the reason
-    for the stop. A `partial` stop leaves other resources running, so it does not end with a kill of what is left. A
-    kill that becomes necessary still hits the whole service, so the caller must then `widen` the stop.
+    for the stop. A `partial` stop leaves other resources running, so it ends with a kill of only what it has left. A
+    kill that becomes necessary before that hits the whole service, so the caller must then `widen` the stop.
 
     When it is `finished`, `errors` has the resources that may still be active, and `kill_reason` says why a kill was
     needed.
@@ -84,6 +84,7 @@ class StopSequence:
         self._give_up_at = give_up_at
         self._failed = failed
         self._queue = list(resources)
+        self._first = resources[-1] if resources else None
         self._count = len(resources)
         self._active: list[_Progress] = []
         self._start = start
@@ -101,6 +102,7 @@ class StopSequence:
         self._queue += resources
         self._count += len(resources)
         self.partial = False
+        self._swept = False
         self.finished = False
 
     def done(self, now: float, step: Step, outcome: Outcome, reason: str, definition: Definition, order: Order) -> None:
@@ -257,9 +259,9 @@ class StopSequence:
         """Processes can outlive a stop that the probes confirm, such as the backends of a database."""
         if self._kill is not None:
             return []
-        if _may_kill_early(definition, order) and not self.partial and not self._swept:
+        if _may_kill_early(definition, order) and not self._swept:
             self._swept = True
-            self._kill = Kill(interrupt=False)
+            self._kill = Kill(interrupt=False, first=self._first if self.partial else None)
             return [self._kill]
         self.finished = True
         return []

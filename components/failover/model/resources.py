@@ -95,6 +95,15 @@ def _narrow_exec_source(ref: ResourceRef, source: Source) -> Source:
     return source | {"options": general | {"files": options.get("files", [])}}
 
 
+def only_adds_files(old: Source, new: Source) -> bool:
+    """Return whether the source of an exec resource has changed only by description files for other classes."""
+    if new["controller"] != "exec":
+        return False
+    old_files, new_files = old["options"].get("files", []), new["options"].get("files", [])
+    keeps_files = all(file in new_files for file in old_files)
+    return keeps_files and new | {"options": new["options"] | {"files": old_files}} == old
+
+
 def state_attribute(description: Values) -> str:
     """Return the attribute that tells whether a resource of a class runs, or ""."""
     types = {field["name"]: field["type"] for field in description["attributes"] if field["kind"] == "dynamic"}

@@ -46,11 +46,13 @@ class Kill:
     """Kill the service's processes, and report `killed` when they are gone or cannot be killed.
 
     With `interrupt`, the steps in progress are ended first, by force if necessary. A `repeated` kill runs beside the
-    steps, and hits only what may have come back: the daemons of systemd units, and the users of mounts.
+    steps, and hits only what may have come back: the daemons of systemd units, and the users of mounts. After a
+    partial stop, it hits only the daemons that were started with the resource `first` or later.
     """
 
     interrupt: bool
     repeated: bool = False
+    first: ResourceRef | None = None
 
 
 Effect = Step | Cancel | Kill

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -14,7 +15,7 @@ from ....errors import PluginError
 from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource
 from ...api.partial_discovery import Undiscovered
 from ...commands.command_options import CommandOptions
-from ...runtime.lifecycle import discovery_deadline
+from ...runtime.lifecycle import class_revision, discovery_deadline
 from ...schema.values import normalize
 
 if TYPE_CHECKING:
@@ -139,6 +140,14 @@ class Exec(Controller):
             for name, file in self._files.items()
             if (resources := file.sections[name].resources)
         }
+
+    @class_revision
+    def _class_revision(self, name: str) -> str:
+        """A class does not depend on the others, even in the same file."""
+        if (file := self._files.get(name)) is None:
+            return ""
+        parts = str(file.directory), file.format, file.classes[name], file.sections[name].model_dump()
+        return hashlib.blake2b(repr(parts).encode(), digest_size=16).hexdigest()
 
     @discovery_deadline
     def _discovery_deadline(self) -> float:

@@ -150,8 +150,7 @@ class Services(Area):
         world, faults = self.world, self.world.area(Faults)
         was_lost = name in world.disturbed.within() | world.slowed.within()
         was_lost |= not world.has_quorum_since(world.now() - GRACE_SECONDS)
-        cannot_stop_job = self._has_misspelt_program() and any(map(world.hosts[name].runs, JOBS))
-        if not (was_lost or cannot_stop_job or name in self._failed_stops.within()):
+        if not (was_lost or name in self._failed_stops.within()):
             world.report(f"healthy-host-fenced{self._edit_suffix(JOBS, world.now())}", f"{name} was fenced")
         self._fencings[name] += 1
         if self._fencings[name] > 1:
@@ -211,9 +210,6 @@ class Services(Area):
             if self.edited[kind].since(at - GRACE_SECONDS).intersection(units):
                 return f"/{kind}"
         return ""
-
-    def _has_misspelt_program(self) -> bool:
-        return bool(self.edited["misspelt-program"].within())
 
     # --- outages ---
 

@@ -7,6 +7,7 @@ from covey.components.failover.component import explain
 from covey.components.failover.component.hazards import collect_hazards, inspect_host
 from covey.components.failover.model.messages import VERSION, Definition, Member, ResourceRef, SlowStart, State, Status
 from covey.components.failover.model.placement import Situation
+from covey.components.failover.model.resources import narrow_source, only_adds_files
 from covey.components.failover.model.settings import depends_on, digest_settings
 from covey.controllers.builtin.ocf.metadata import class_name
 from msgspec.structs import replace
@@ -71,6 +72,8 @@ def test_a_slow_start_is_shown_with_its_resource_and_times(timeout, end):
         ("ocf", "ocf.poll", False),
         ("ocf", "exec.options.files", False),
         ("exec", "exec.options.files (flag.yaml)", True),
+        ("exec", "exec.options.classes.Report", False),
+        ("exec", "exec.options.classes.OcfHeartbeatIPaddr2.exec.timeout", True),
         ("service", "service.options.units", False),
     ],
 )
@@ -114,3 +117,14 @@ def test_a_new_service_is_no_error_until_its_online_nodes_have_reported(nodes, s
     (finding,) = explain.findings(Situation("web", definition, state, members, awaited=("n1", "n2")), ())
     assert finding.severity == severity and "no class" in finding.message
     assert ("no node can run it" if severity == "error" else "it has not been probed on n2 yet") in finding.message
+
+
+def test_other_exec_classes_and_files_do_not_outdate_a_resource():
+    def source(**options):
+        whole = {"controller": "exec", "revision": "r", "options": options}
+        return narrow_source(ResourceRef("Job", "a"), whole, supervised=True)
+
+    assert source(classes={"Job": 1}) == source(classes={"Job": 1, "Report": 2}, files=["x"])
+    assert source(classes={"Job": 1}) != source(classes={"Job": 2})
+    assert only_adds_files(source(files=["job"]), source(files=["job", "x"], classes={"Report": 2}))
+    assert not only_adds_files(source(files=["job"]), source(files=["x"]))

@@ -213,3 +213,46 @@ def test_an_appended_resource_starts_alone_and_stops_first():
     assert complete(runner, 1, "stopped", "running") == ["probe query", "start query"]
     runner.obey(STOP)
     assert complete(runner, 1, "stopped", "stopped", "stopped") == ["stop query", "verify query", "stop server"]
+
+
+def test_a_partial_stop_kills_only_its_own_leftovers_unless_it_is_widened():
+    runner = running(order=FOREVER)
+    for check in runner.advance(2):
+        runner.done(2, check, "stopped" if check.ref == SERVER else "running")
+    assert complete(runner, 2, "failed", "stopped") == ["stop server", "verify server"]
+    (sweep,) = runner.advance(2)
+    assert (sweep.interrupt, sweep.first) == (False, SERVER)
+    runner.obey(STOP)
+    assert runner.advance(2) == []
+    runner.killed(sweep)
+    assert complete(runner, 2, "stopped", "stopped") == ["stop address", "verify address"]
+    assert runner.advance(2)[0].first is None
+
+
+def test_a_kill_during_a_partial_stop_stops_the_whole_service():
+    runner = running(order=FOREVER)
+    for check in runner.advance(2):
+        runner.done(2, check, "stopped" if check.ref == SERVER else "running")
+    effects = complete(runner, 2, "failed", "running", "", "stopped", "stopped")
+    assert effects == ["stop server", "verify server", "kill", "verify server", "stop address"]
+
+
+def test_an_added_check_restarts_nothing_until_it_has_passed_once():
+    runner = running(replace(WEB, failures=1), replace(FOREVER, proven=(str(ADDRESS), str(SERVER))))
+    runner.definition = replace(runner.definition, checks=(QUERY,))
+    settle(runner, 1)
+    for check in runner.advance(3):
+        runner.done(3, check, "stopped" if (check.operation, check.ref) == ("monitor", QUERY) else "running")
+    status = settle(runner, 3)
+    assert (status.failures, "query" in status.failing, str(QUERY) in status.proven) == (0, True, False)
+    assert str(QUERY) in settle(runner, 5).proven
+
+
+def test_an_unreadable_probe_leads_to_a_stop_only_if_the_resource_was_never_seen_stopped():
+    runner = Runner(Definition((SERVER,)), Order("keep", deadline=100.0))
+    assert complete(runner, 0, "unreadable", "stopped") == ["probe server", "stop server"]
+    assert runner.doubted == {SERVER}
+    settle(runner, 0)
+    runner = runner.succeed(runner.definition)
+    complete(runner, 1, "unreadable")
+    assert (runner.advance(1), runner.phase, bool(runner.status(1).missing)) == ([], "stopped", True)
