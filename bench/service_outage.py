@@ -2,6 +2,7 @@
 
 Needs root. Three hosts and the client are network namespaces on one bridge. covey and Pacemaker move IPaddr2 and nginx;
 keepalived moves only the address, with nginx running everywhere. A lost host is detached and all its processes killed.
+`covey-fenced` has a fence device with `after: 0s`, whose power-off takes half a second.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from support.failover.site import ADDRESS, NAMES, Site, unavailable
-from support.failover.web_cluster import WebCluster
+from support.failover.web_cluster import FencedWebCluster, WebCluster
 from support.waiting import block_until
 
 KEEPALIVED = """\
@@ -152,6 +153,7 @@ class Pacemaker:
 SYSTEMS: dict[str, tuple[str, Callable[[Site], Any]]] = {
     "covey": ("nginx", WebCluster),
     "covey-short": ("nginx", partial(WebCluster, stop_timeout="1s", lease="4.5s")),
+    "covey-fenced": ("nginx", FencedWebCluster),
     "pacemaker": ("pacemakerd", Pacemaker),
     "keepalived": ("keepalived", Keepalived),
 }

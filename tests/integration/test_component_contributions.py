@@ -136,5 +136,15 @@ def test_each_finding_of_a_shipped_plugin_is_declared() -> None:
     for component in shipped_components():
         if component.findings:
             package = Path(sys.modules[f"covey.components.{component.name}"].__file__).parent
-            text = "".join(path.read_text() for path in package.glob("*.py") if path.name != "__init__.py")
+            text = "".join(path.read_text() for path in package.rglob("*.py") if path.name != "__init__.py")
             assert set(re.findall(r'"(doctor\.\w+_\w+)"', text)) == component.findings.keys()
+
+
+def test_a_plugin_keeps_its_section_named_fencing_and_failover_runs(cluster: Start, tmp_path: Path) -> None:
+    (tmp_path / "covey_greeter" / "__init__.py").write_text(PLUGIN.replace("greetings", "fencing"))
+    node = cluster()[1]
+    text = FILE.replace("greetings", "fencing") + "\nfailover: {}"
+    assert node.call("dcm", "cluster_apply", text=text)["changed"]
+    assert node.call("failover", "ls") == []
+    assert "hi" in node.call("dcm", "cluster_dump")["fencing"]
+    assert "greeter offers section.fencing" in str(node.call("dcm", "doctor"))

@@ -12,6 +12,9 @@ from ...interfaces.cluster_file import Contributions
 
 COMPONENTS_GROUP = "covey.components"
 
+YIELDING_SECTIONS = {"section.fencing": "failover"}
+"""The sections that shipped components gained when plugins could already have one of that name, which they keep."""
+
 
 class Declaration(msgspec.Struct, frozen=True):
     """A validated `Component` as plain data. `options` names the model, or is empty."""
@@ -53,6 +56,18 @@ class Inspection(msgspec.Struct, frozen=True):
 def contributions_of(component: Component | Declaration) -> Contributions:
     """Return the part of a declaration that other processes need."""
     return msgspec.convert(component, Contributions, from_attributes=True)
+
+
+def without_yielded_sections(declared: Mapping[str, Declaration]) -> dict[str, Declaration]:
+    """Return the declarations without the `YIELDING_SECTIONS` that another component offers."""
+    result = dict(declared)
+    for function, name in YIELDING_SECTIONS.items():
+        offering = [plugin for plugin, declaration in declared.items() if function in declaration.offers]
+        for plugin in offering:
+            if declared[plugin].name == name and len(offering) > 1:
+                offers = {each: needs for each, needs in result[plugin].offers.items() if each != function}
+                result[plugin] = msgspec.structs.replace(result[plugin], offers=offers)
+    return result
 
 
 def unmet_dependencies(

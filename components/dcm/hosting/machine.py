@@ -19,7 +19,7 @@ import msgspec
 from ....bus.backoff import backoff
 from ....plugins.hookspecs import Component
 from ..settings import CRASH_WINDOW_SECONDS, PLUGIN_BACKOFF_SECONDS
-from .declaration import Declaration, Inspection, unmet_dependencies
+from .declaration import YIELDING_SECTIONS, Declaration, Inspection, unmet_dependencies, without_yielded_sections
 
 Phase = Literal["new", "inspecting", "idle", "starting", "running", "stopping"]
 State = Literal["found", "running", "blocked", "failed", "incompatible"]
@@ -102,7 +102,8 @@ class HostedPlugin:
 
     @property
     def unreported(self) -> list[str]:
-        return [function for function in self.declared.offers if function not in self.ready]
+        required = [each for each in self.declared.offers if YIELDING_SECTIONS.get(each) != self.declared.name]
+        return [function for function in required if function not in self.ready]
 
     @property
     def active(self) -> bool:
@@ -332,11 +333,12 @@ class HostMachine:
 
     def _usable(self) -> dict[str, Declaration]:
         """Return the loaded and enabled components. Those with a process come first, so that none is displaced."""
-        return {
+        usable = {
             plugin: hosted.declared
             for plugin, hosted in sorted(self.plugins.items(), key=lambda item: not item[1].active)
             if hosted.enabled and hosted.inspection.declaration and not hosted.inspection.problem
         }
+        return without_yielded_sections(usable)
 
     def _may_run(self, plugin: str) -> bool:
         return self._joined and plugin in self._usable() and plugin not in self._unmet

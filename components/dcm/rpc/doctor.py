@@ -21,6 +21,7 @@ from ...interfaces.networks import Distance
 from ...sections.plan import hidden_sections
 from ..health import checks, probes, systemd_unit, udp_paths
 from ..health.confirmation import confirm_failures
+from ..hosting.declaration import YIELDING_SECTIONS
 from ..hosting.host import ComponentHost
 from ..model.endpoints import peer_endpoints
 from ..network.routes import compute_paths
@@ -84,6 +85,10 @@ class DoctorHandlers:
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
             for message in hidden_sections(self._host.graphs().offered_by).values()
         ]
+        for function, shipped in YIELDING_SECTIONS.items():
+            if (owner := self._host.graphs().offered_by.get(function, shipped)) != shipped:
+                message = f"the component {owner} offers {function}, so that of {shipped} is not available"
+                findings.append(Finding("doctor.plugin", "warning", None, message, "rename the plugin's section"))
         errors = [finding for finding in plugin_findings if finding.severity == "error"]
         findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
         findings.sort(key=lambda finding: finding.severity != "error")

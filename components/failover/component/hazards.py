@@ -86,7 +86,7 @@ def collect_hazards(host: HostFacts, status: Status, watchdog_problem: str = "")
 def _unprotected_hazards(host: HostFacts, status: Status) -> Iterator[Hazard]:
     """Yield what a kill alone cannot enforce."""
     obstacles = [host.kill_obstacle, *(hazard.message for hazard in status.hazards if hazard.kind == "unprotected")]
-    hint = "set a `fence` command or a watchdog"
+    hint = "set up a fence device or a watchdog"
     if status.adopted:
         obstacles.append(f"{status.adopted[0]} was not started by this guard")
     if host.mount is not None:

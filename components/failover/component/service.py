@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 
 import covey
 
+from ...interfaces.dcm import call_dcm
 from .device_checks import DeviceChecks
 from .device_section import FencingSection
 from .fencer import Fencer
@@ -47,10 +49,12 @@ async def main(context: covey.ComponentContext) -> None:
 
     context.bus.relays_errors = True  # The commands report the errors of the registry and of other nodes as they are.
     service = FailoverService(context, restart_pauses, fencer, checks)
+    offered_by = (await call_dcm(context.bus).components()).offered_by
+    has_section = offered_by.get("section.fencing") == "failover"  # A plugin keeps its section of that name.
     async with (
         context.bus.serve("failover", service),
         FailoverSection(context.bus).serve(context),
-        FencingSection(context.bus).serve(context),
+        FencingSection(context.bus).serve(context) if has_section else nullcontext(),
     ):
         await context.ready("failover", "doctor.failover")
         jobs = (restart_pauses.run(), checks.run(), fencer.run(), manage(), mirror.follow(changed))

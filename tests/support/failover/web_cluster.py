@@ -16,6 +16,7 @@ from covey.bus.transport.keys import make_keys
 
 from support.waiting import block_until
 
+from .devices import Devices
 from .site import ADDRESS, NAMES, Site
 
 FAULTS = ("move", "kill", "partition", "power_off")
@@ -157,6 +158,20 @@ class WebCluster:
                 await asyncio.sleep(0.2)
 
         return asyncio.run(call())
+
+
+class FencedWebCluster(WebCluster):
+    """Adds a fence device that takes half a second, and is used as soon as a host has left the view."""
+
+    def __init__(self, site: Site) -> None:
+        super().__init__(site)
+        device = Devices(site.directory).entry("pdu", NAMES, {"delay": 0.5}, after="0s")
+        self._persist("n1", "dcm", "cluster_apply", text=json.dumps({"covey": 1, "fencing": {"pdu": device}}))
+
+    def recover(self) -> None:
+        for name in NAMES:
+            (self.site.directory / f"off.{name}").unlink(missing_ok=True)
+        super().recover()
 
 
 def storm(cluster: WebCluster, rounds: int, seed: int = 0) -> Iterator[tuple[str, float, float]]:
