@@ -14,6 +14,7 @@ from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext, Local
 from ...bus.rpc.service import Request
 from ...errors import CoveyError, ResourceNotFound
+from ...plugins.discovery import find_plugins, rescan
 from ...plugins.manager import PluginManager
 from ..schema.classes import from_wire
 from ..schema.key_notation import names_resource
@@ -28,7 +29,7 @@ CALL_TIMEOUT_SECONDS = 3.0
 
 _REQUEST = Request("standalone", 0, Role.COMPONENT)
 _INSTANCE_FIELDS = ("controller", "revision", "options", "folder", "node")
-_PRELOADED_MODULES = ("builtin.exec", "builtin.ocf.instance", "builtin.service")
+_PRELOADED_MODULES = ("builtin.exec.description", "builtin.exec.output", "builtin.ocf.instance", "builtin.service")
 _run_numbers = itertools.count(1)
 
 
@@ -139,6 +140,8 @@ class _SharedController:
         name = source["controller"]
         settings = {"folder": source["folder"], "controllers": {name: {"options": source["options"]}}}
         local = Local(**source["node"], folder="", cluster_id="", node_id="", boot_id="", servers=(), settings=settings)
+        if all(candidate.name != name for candidate in find_plugins()):
+            await asyncio.to_thread(rescan)  # The controller may have been installed since this interpreter started.
         service = await load_service(None, PluginManager(), name, self.stack, {}, local)
         await service.classes()  # This raises the reason if the controller could not be loaded.
         return service

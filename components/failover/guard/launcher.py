@@ -7,12 +7,15 @@ import socket
 import subprocess
 import sys
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
 from ..host.processes import Targets, kill_targets, service_cgroup
 from ..model.worker_messages import FORK_OPTION, OWN_WORKER, SHARED_WORKER
 
 KEEPER_MODULE = "covey.components.failover.keeper"
+
+EXIT_TIMEOUT_SECONDS = 1.0
 
 _KEEPER_FILE = Path(__file__).parents[1] / "keeper.py"
 
@@ -60,16 +63,19 @@ class Launcher:
             self._close_group(group)
 
     def kill_server(self) -> None:
-        """End a server that has not produced a worker. The next worker gets a new one."""
-        if self._server is not None:
-            self._server.kill()
-        self.close()
-
-    def close(self) -> None:
-        """Let the server exit. Its workers do not need it."""
+        """End the fork server, which its workers do not need. The next worker gets a new one."""
         if self._control is not None:
             self._control.close()
             self._control = None
+        if self._server is not None:
+            self._server.kill()
+
+    async def close(self) -> None:
+        """End the fork server, and wait briefly for its exit."""
+        self.kill_server()
+        if self._server is not None:
+            with suppress(subprocess.TimeoutExpired):
+                await asyncio.to_thread(self._server.wait, EXIT_TIMEOUT_SECONDS)
 
     async def _start_group(self, group: str, connection: socket.socket) -> None:
         self._close_group(group)
@@ -89,7 +95,8 @@ class Launcher:
         installation = status.st_ino, status.st_mtime_ns
         if installation == self._installation and _pass_socket(self._control, kind, connection):
             return
-        self.close()
+        if self._control is not None:
+            self._control.close()  # The server exits when it has served the requests that it has.
         ours, theirs = _control_pair()
         self._control = ours
         self._installation = installation

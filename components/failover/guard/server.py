@@ -67,7 +67,7 @@ class Guard:
         server.close()
         socket.unlink(missing_ok=True)
         await asyncio.gather(*self._closing, *(service.close() for service in self._services.values()))
-        self._launcher.close()
+        await self._launcher.close()
 
     def _idle(self, now: float) -> bool:
         wanted = not self._terminating and (self._client is not None or now < self._wait_until)

@@ -118,8 +118,11 @@ def _find_busy(mount_point: str, worker: int) -> set[int]:
 
 
 def _is_covey(pid: int) -> bool:
-    """The daemon's first process has the name of the interpreter, but it names its children."""
-    return _name(pid).startswith(b"covey") or any(_name(child).startswith(b"covey:") for child in _children(pid))
+    """A process that was started as `python -m covey...` has the name of the interpreter."""
+    try:
+        return _name(pid).startswith(b"covey") or b"\0-m\0covey." in Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return False
 
 
 def kill_processes(cgroups: Collection[Path], keeper: int, worker: int) -> tuple[int, list[int]]:

@@ -34,6 +34,8 @@ RETRY_TIMEOUT_SECONDS = 20.0
 
 TEARDOWN_TIMEOUT_SECONDS = 5.0
 
+HELPER_TIMEOUT_SECONDS = 5.0
+
 MAX_REQUEST_BYTES = 64
 
 
@@ -103,8 +105,8 @@ class Worker:
         except covey.CoveyError as error:
             absent = isinstance(error, covey.ResourceNotFound | covey.Unsupported) or request.operation == "probe"
             return Result(request.number, "missing" if absent else "failed", error.message, unloadable=True)
-        if request.operation == "start":  # See `_enter_cgroup`.
-            await asyncio.wait(self._opened.values())
+        if request.operation == "start":
+            await self._enter_cgroup(request.cgroup)
         give_up_at = covey.lease_clock() + RETRY_TIMEOUT_SECONDS
         while not cancel.is_set():
             try:
@@ -123,7 +125,6 @@ class Worker:
         if operation == "locate":
             return Result(request.number, "running")
         if operation == "start":
-            self._enter_cgroup(request.cgroup)
             await resource.run(ref.start, cancel)
             return Result(request.number, "running")
         if operation == "stop":
@@ -140,9 +141,12 @@ class Worker:
         )
         return Result(request.number, outcome, reason, observation)
 
-    def _enter_cgroup(self, cgroup: str | None) -> None:
+    async def _enter_cgroup(self, cgroup: str | None) -> None:
         """Enter as late as possible, so that the controllers' own helper processes stay outside."""
         if cgroup is not None and not self._in_cgroup:
+            await asyncio.wait(self._opened.values())
+            with suppress(covey.CoveyError):  # The first command starts the helper that watches over all commands.
+                await asyncio.to_thread(covey.run_command, ["true"], timeout=HELPER_TIMEOUT_SECONDS)
             try:
                 enter_cgroup(Path(cgroup), [self._keeper, self._pid])
                 self._in_cgroup, self._cgroup_problem = True, ""

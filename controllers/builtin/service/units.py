@@ -74,11 +74,6 @@ class Unit:
         return not (leaves_state or self.name.endswith(".mount"))
 
     @property
-    def is_armed(self) -> bool:
-        """Whether a socket, timer or other trigger is active, or will be after a boot."""
-        return self["ActiveState"] == "active" or bool(self.unit_names(*DEPENDENTS))
-
-    @property
     def is_stopping(self) -> bool:
         """Whether a requested stop has yet to finish."""
         return bool(self["Job"]) or self["ActiveState"] == "deactivating"
@@ -162,8 +157,14 @@ def find_starters(units: Mapping[str, Unit], members: list[Unit]) -> list[str]:
     """Return the other units that make systemd start one of `members`. `units` has their triggers."""
     starters = {name for member in members for name in member.unit_names(*DEPENDENTS)}
     triggers = {name for member in members for name in member.unit_names("TriggeredBy")}
-    starters.update(name for name in triggers if name in units and units[name].is_armed)
-    return sorted(starters - {member.name for member in members})
+    names = {member.name for member in members}
+    starters.update(name for name in triggers if name in units and _is_armed(units[name], names))
+    return sorted(starters - names)
+
+
+def _is_armed(trigger: Unit, targets: set[str]) -> bool:
+    """Whether a socket or timer is active, or is started by another unit than its targets, for example at boot."""
+    return trigger["ActiveState"] == "active" or not targets.issuperset(trigger.unit_names(*DEPENDENTS))
 
 
 def _parse_timeout(text: str) -> float:

@@ -366,3 +366,11 @@ def test_on_a_node_values_arrive_as_written_and_a_hanging_monitor_fails(options:
     written = {f"OCF_RESKEY_{entry}" for entry in ("version=1.10", "depth=010", "fast-mode=True", "passwd=1e3")}
     assert written <= set((tmp_path / "environment").read_text().splitlines())
     assert "monitor 1000 6000" in recorded_calls(tmp_path)
+
+
+def test_the_check_level_reaches_monitors_but_not_probes(options: Options, tmp_path: Path) -> None:
+    (tmp_path / "monitor").write_text("echo $OCF_CHECK_LEVEL >> levels")
+    controller = create_ocf(options(check_level=20))
+    controller.read(TINY)
+    controller.read(replace(TINY, probe=True))
+    assert (tmp_path / "levels").read_text().split() == ["20", "0"]

@@ -1,0 +1,90 @@
+"""The guard's worker processes: which steps share one, and what happens when it hangs or dies."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+import psutil
+import pytest
+from covey.components.failover.guard.launcher import KEEPER_MODULE, Launcher
+from covey.components.failover.guard.service_workers import ServiceWorkers
+from covey.components.failover.lines import encode_line, read_lines
+from covey.components.failover.model.messages import Definition, Plan, ResourceRef
+from covey.components.failover.model.steps import Step
+from covey.components.failover.model.worker_messages import Heartbeat, LogLine, Perform, Result
+from support.failover.flags import CLASS, FlagResources
+
+FLAG = ResourceRef("Flag", "a")
+
+
+class Services:
+    """Two services with the same plan. Each read writes the process id of its worker to the file `reader`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.flags = FlagResources(folder)
+        (folder / "flag.yaml").write_text(CLASS.replace("'test -e", "'echo $PPID > reader; test -e"))
+        node = {"node": 1, "node_name": "n1", "cluster_name": "test", "state_dir": str(folder)}
+        self.source = {"class": "Flag", "key": "a", "stored": {}, "controller": "exec", "revision": "", "node": node}
+        self.source |= {"options": {"files": ["flag.yaml"]}, "folder": str(folder)}
+        self.launcher = Launcher()
+        self.workers = {name: ServiceWorkers(name, None, self.launcher) for name in ("web", "db")}
+
+    async def perform(self, service: str, operation, phase) -> str:
+        plan = Plan(Definition((FLAG,)), (self.source,))
+        return (await self.workers[service].perform(Step(operation, FLAG), self.source, plan, phase)).outcome
+
+    async def reader(self, service: str, phase) -> psutil.Process:
+        assert await self.perform(service, "probe", phase) in ("stopped", "running")
+        return psutil.Process(int((self.flags.folder / "reader").read_text()))
+
+
+@pytest.fixture
+async def services(tmp_path: Path) -> AsyncIterator[Services]:
+    created = Services(tmp_path)
+    yield created
+    await asyncio.gather(*(workers.close() for workers in created.workers.values()))
+    await created.launcher.close()
+
+
+async def test_a_hung_shared_worker_delays_no_stop_and_its_death_fails_no_probe(services: Services) -> None:
+    shared = await services.reader("web", "stopped")
+    assert await services.reader("db", "stopped") == shared
+    shared.suspend()
+    try:
+        probe = asyncio.create_task(services.perform("web", "probe", "stopped"))
+        assert await services.perform("db", "start", "starting") == "running"
+        assert await services.perform("db", "stop", "stopping") == "stopped"
+    finally:
+        shared.kill()
+    assert await probe == "stopped"
+
+
+async def test_a_start_loads_the_controller_again_and_a_broken_one_does_not_fail_the_stop(services: Services) -> None:
+    await services.reader("web", "stopped")
+    (services.flags.folder / "flag.yaml").write_text("classes: [")
+    assert await services.perform("web", "start", "starting") in ("failed", "missing")
+    assert await services.perform("web", "stop", "stopping") == "stopped"
+    assert await services.perform("web", "verify", "stopping") == "stopped"
+
+
+async def test_the_command_line_of_a_released_guard_starts_a_worker(services: Services) -> None:
+    ours, theirs = socket.socketpair()
+    with theirs:
+        command = [sys.executable, "-P", "-m", KEEPER_MODULE, str(theirs.fileno())]
+        launched = await asyncio.create_subprocess_exec(*command, pass_fds=[theirs.fileno()])
+    assert await launched.wait() == os.EX_OK
+    reader, writer = await asyncio.open_unix_connection(sock=ours)
+    writer.write(encode_line(Perform(7, "start", FLAG, services.source)))
+    async for line in read_lines(reader):
+        message = msgspec.json.decode(line, type=Result | Heartbeat | LogLine)
+        if isinstance(message, Result):
+            assert (message.number, message.outcome) == (7, "running")
+            writer.write_eof()
+    writer.close()
+    assert services.flags.active == ["n1.a"]
