@@ -16,6 +16,7 @@ from ...bus.rpc.service import Request
 from ...errors import CoveyError, ResourceNotFound
 from ...plugins.discovery import find_plugins, rescan
 from ...plugins.manager import PluginManager
+from ..api.base import GROUP
 from ..schema.classes import from_wire
 from ..schema.key_notation import names_resource
 from ..schema.queries import query_resources
@@ -158,7 +159,9 @@ class StandaloneResources:
         """Import the built-in controllers that run programs, so that processes forked later share their memory."""
         for name in _PRELOADED_MODULES:
             import_module(f"..{name}", __package__)
-        preload(PluginManager(), {})
+        plugins = PluginManager()
+        others = {candidate.name for candidate in plugins.loadable(GROUP)} - {"service"}
+        preload(plugins, {name: {"enabled": False} for name in others})
 
     @asynccontextmanager
     async def open(self, source: Mapping[str, Any]) -> AsyncIterator[StandaloneResource]:
