@@ -61,12 +61,15 @@ def test_restarting_units_and_busy_mounts_do_not_outlast_a_kill(systemd_shell: S
         shell.run(f"systemd-run --unit=in-{name} -p WorkingDirectory=/run/{name} sh -c 'trap \"\" TERM; sleep 1000'")
     block_until(lambda: shell.show("job", "ActiveState") == "active", "the timer's job")
 
+    shell.run("systemctl kill --signal=KILL app")
+    block_until(lambda: "Service app has crashed, and systemd has restarted it" in log.read_text(), "the crash", 20)
+
     shell.run("systemctl kill --kill-who=main --signal=KILL covey; systemctl stop covey")
     block_until(lambda: log.read_text().endswith(("app: stopped\n", "app: blocked\n")), "the stop")
     print(log.read_text())
     assert log.read_text().endswith("app: stopped\n")
     assert log.read_text().count("app: killing it") == 1, "a second kill means that a stop has failed after the first"
-    assert shell.run("cat /run/starts").split() == ["db", "app"]
+    assert shell.run("cat /run/starts").split() == ["db", "app", "app"]
     assert not shell.succeeds("mountpoint /run/data || mountpoint /run/bound || test -e /run/address")
     active = [unit for unit in ("db", "app", "job", "in-source") if shell.show(unit, "ActiveState") == "active"]
     assert active == ["in-source"], "it uses the same file system, but through another mount"

@@ -67,6 +67,7 @@ class GuardedService:
         self._workers = ServiceWorkers(name, self._cgroup, launcher)
         self._observations: dict[ResourceRef, Observation] = {}
         self._unit_cgroups: set[Path] = set()
+        self._unit_restarts: dict[ResourceRef, int] = {}  # systemd's count at the last read.
         self._tasks: set[asyncio.Task[None]] = set()
         self._corrections: dict[ResourceRef, Source | None] = {}  # The settings of the last retry of a stop.
         self._unrunnable_stops: set[ResourceRef] = set()
@@ -271,7 +272,8 @@ class GuardedService:
 
     def _read_unit(self, ref: ResourceRef) -> None:
         if self.runner.phase in ("starting", "running", "stopping"):
-            self._send(Step("monitor", ref)).add_done_callback(lambda result: self._observe(ref, result.result()))
+            step, runner = Step("monitor", ref), self.runner
+            self._send(step).add_done_callback(lambda result: self._finish(runner, step, result.result()))
 
     def _finish(self, runner: Runner, step: Step, result: Result) -> None:
         if runner is self.runner:
@@ -283,7 +285,19 @@ class GuardedService:
             elif step.operation == "stop":
                 self._unrunnable_stops.discard(step.ref)
             runner.done(covey.lease_clock(), step, _outcome(step, result), result.reason)
+            self._count_crashes(step, result)
             self._wake()
+
+    def _count_crashes(self, step: Step, result: Result) -> None:
+        """A unit that systemd restarts between two monitors looks healthy to both."""
+        if result.observation is None or result.observation.restarts is None:
+            return
+        restarts = result.observation.restarts
+        before = self._unit_restarts.get(step.ref, restarts)
+        self._unit_restarts[step.ref] = restarts
+        crashes = restarts - before if restarts >= before else restarts  # A start resets the count.
+        if crashes and step.operation == "monitor":
+            self.runner.crashed(covey.lease_clock(), step.ref, crashes)
 
     def _observe(self, ref: ResourceRef, result: Result) -> None:
         if result.observation is None or ref not in self._used.definition.resources:

@@ -123,6 +123,17 @@ class Runner:
             elif self.order.mode != "leave":
                 self._fail(now, step.ref, problem)
 
+    def crashed(self, now: float, ref: ResourceRef, count: int) -> None:
+        """Count crashes after which systemd has restarted a unit. The unit is left alone while restarts remain."""
+        if not self._is_supervised or self._known.get(ref) != "running" or ref in self._additions:
+            return
+        problem = f"{ref} has crashed, and systemd has restarted it"
+        for _ in range(count):
+            if len(self.failures.times) >= self.definition.restarts and self._stop is None:
+                self._fail(now, ref, problem)
+                return
+            self.failures.record(now, ref, problem)
+
     def killed(self, kill: Kill, problem: str = "") -> None:
         """Take the result of a kill."""
         if self._stop is not None:

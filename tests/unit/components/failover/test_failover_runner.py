@@ -256,3 +256,13 @@ def test_an_unreadable_probe_leads_to_a_stop_only_if_the_resource_was_never_seen
     runner = runner.succeed(runner.definition)
     complete(runner, 1, "unreadable")
     assert (runner.advance(1), runner.phase, bool(runner.status(1).missing)) == ([], "stopped", True)
+
+
+def test_crashes_that_systemd_hides_count_and_stop_the_service_once_its_restarts_are_used_up():
+    runner = running(order=FOREVER)
+    runner.crashed(1, SERVER, 3)
+    status = settle(runner, 1)
+    assert (status.phase, status.failures) == ("running", 3)
+    runner.crashed(2, SERVER, 12)
+    status = settle(runner, 2)
+    assert (status.phase, status.failures, "has crashed" in status.failed) == ("stopped", 4, True)
