@@ -10,7 +10,7 @@ from functools import partial
 
 import covey
 import psutil
-from support.failover.flags import kill_guard
+from support.failover.flags import kill_guard, kill_idle_workers
 
 from ..sites import NODES, InProcess
 from ..steps import step
@@ -28,6 +28,7 @@ PROCESSES = (
     "failover",
     "controller",
     "guard",
+    "idle-workers",
 )
 
 End = Callable[[], Awaitable[None]]
@@ -167,6 +168,8 @@ class Faults(Area):
         self.restarts[name] += process == "broker"
         if process == "guard":
             kill_guard(self.world.site.nodes[name].state)
+        if process == "idle-workers":
+            kill_idle_workers(self.world.site.nodes[name].state)
         for victim in self._find_processes(name, process):
             with suppress(psutil.Error):
                 victim.kill()

@@ -174,6 +174,14 @@ def kill_guard(state: Path) -> None:
                 os.kill(process.pid, signal.SIGKILL)
 
 
+def kill_idle_workers(state: Path) -> None:
+    """Kill the fork server and the shared workers of a test's own state directory."""
+    for process in psutil.process_iter(["name"]):
+        with suppress(psutil.Error):
+            if process.info["name"] in ("covey-forks", "covey-standby") and Path(process.cwd()) == state / "failover":
+                process.kill()
+
+
 def remove_cgroups(state: Path) -> None:
     """Kill what a test's guard has left running, and remove its cgroups."""
     prefix = service_cgroup(state / "failover", "")
