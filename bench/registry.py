@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from lib.bus_common import latency_percentiles
 from lib.bus_systems import Worker, WorkerError, find_program, start_worker
+from lib.costs import COST_HEADER, CostMeter, format_costs
 from lib.registry_common import KEY_COUNT
 from lib.registry_covey import start_cluster
 from lib.registry_etcd import start_etcd_members
@@ -34,7 +35,6 @@ from lib.rounds import (
     read_cpu_times,
     summarize,
 )
-from workers.bus_covey import cpu_seconds
 
 ROW_TITLES = {
     "put": "put latency, one client, microseconds (lower is better)",
@@ -113,13 +113,14 @@ def measure_disk(seconds: float) -> dict[str, float]:
 
 
 def measure_row(system: RunningStore, row: str, options: argparse.Namespace) -> dict[str, float]:
-    """Measure a row once. Add the system's CPU time for each request, and the background load."""
-    own_pids = [*system.processes(), system.client.pid]
-    start_time, (machine, _), used = time.monotonic(), read_cpu_times(), sum(map(cpu_seconds, own_pids))
+    """Measure a row once. Add what each request costs the client and all servers, and the background load."""
+    meter = CostMeter([*system.processes(), system.client.pid])
+    start_time, (machine, _) = time.monotonic(), read_cpu_times()
     result: dict[str, float] = system.client.request(do=row, seconds=options.seconds, clients=options.clients)
-    used = sum(map(cpu_seconds, own_pids)) - used
-    others = max(0.0, read_cpu_times()[0] - machine - used) / (time.monotonic() - start_time) / (os.cpu_count() or 1)
-    return {**result, "cpu": used / result["total"] * 1e6, "others": round(others, 3)}
+    used = meter.read()
+    others_seconds = max(0.0, read_cpu_times()[0] - machine - used.cpu_seconds)
+    others = others_seconds / (time.monotonic() - start_time) / (os.cpu_count() or 1)
+    return {**result, **used.per_request(result["total"]), "others": round(others, 3)}
 
 
 def compare_systems(systems: dict[str, RunningStore], options: argparse.Namespace, log: Log) -> Results:
@@ -168,7 +169,7 @@ def format_report(report: dict[str, Any], options: argparse.Namespace) -> str:
         baselines = list(result["ratios"])
         lines += ["", ROW_TITLES[row].format(clients=options.clients)]
         lines.append(
-            f"  {'':<32}{''.join(f'{figure:>10}' for figure in figures)}{'spread':>18}{'CPU µs each':>13}"
+            f"  {'':<32}{''.join(f'{figure:>10}' for figure in figures)}{'spread':>18}{COST_HEADER}"
             + "".join(f"{'/ ' + name:>12}" for name in baselines)
         )
         for name, values in result["systems"].items():
@@ -176,7 +177,7 @@ def format_report(report: dict[str, Any], options: argparse.Namespace) -> str:
             line = f"  {SYSTEM_TITLES[name].format(servers=servers):<32}"
             line += "".join(f"{values[figure]['median']:>10,.0f}" for figure in figures)
             line += f"{figure_range['min']:>10,.0f}-{figure_range['max']:<7,.0f}"
-            line += f"{values['cpu']['median']:>13,.0f}" if "cpu" in values else f"{'':>13}"
+            line += format_costs(values)
             for baseline in baselines:
                 ratio = result["ratios"][baseline].get(name)
                 line += f"{ratio['median']:>12.2f}" if ratio else f"{'':>12}"
