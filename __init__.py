@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from .components.registry.locks.clock import lease_clock as lease_clock
     from .components.registry.locks.queue import LockHolder as LockHolder
     from .components.registry.locks.queue import lock_prefix as lock_prefix
+    from .components.registry.prefix_deletion import PrefixDeletion as PrefixDeletion
     from .components.registry.watch import RegistryBatch as RegistryBatch
     from .components.registry.watch import RegistryChange as RegistryChange
     from .components.registry.watch import RegistryWatch as RegistryWatch
@@ -102,6 +103,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("LockHolder", "lock_prefix"), "components.registry.locks.queue"),
     "RegistryEntry": "components.interfaces.registry",
     **dict.fromkeys(("Registry", "RegistryListing", "TransactionResult"), "components.registry.api"),
+    "PrefixDeletion": "components.registry.prefix_deletion",
     **dict.fromkeys(("RegistryWatch", "RegistryChange", "RegistryBatch"), "components.registry.watch"),
     "Resources": "components.resource_client.api",
     **dict.fromkeys(

@@ -329,8 +329,9 @@ class DiskFull(ReadOnly):
 
 
 class QuotaExceeded(RegistryError):
-    """The write would take the registry beyond its quota, so nothing was written. Delete keys, or raise the quota with
-    `covey registry quota SIZE`. Deletes, writes that add no data, leases and locks still work."""
+    """The write would take the registry beyond its quota, so nothing was written. Delete keys with `covey registry
+    delete --prefix PREFIX`, or raise the quota with `covey registry quota SIZE`. Deletes, writes that add no data,
+    leases and locks still work."""
 
     code = "registry.quota_exceeded"
     exit_code = 6

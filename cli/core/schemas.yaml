@@ -74,6 +74,7 @@ answers:
   lease.show: registry:LeaseDetails
   lease.ls: [registry:LeaseSummary]
   registry.delete: registry:WriteResult
+  registry.delete --prefix: {revision: int, deleted: int, newer: int, locks: int}
   registry.txn: registry:WriteResult
   registry.define-server: &listed {servers: [registry:ServerStatus]}
   registry.undefine-server: *listed

@@ -16,7 +16,7 @@ from ..core.command_types import CommandGroup
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
 from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import TRANSIENT_ERRORS
+from ..core.waiting import TRANSIENT_ERRORS, yes_option
 from . import servers
 from .quota import format_size, quota, usage_of
 from .servers import server_name, servers_table
@@ -297,14 +297,29 @@ def _parse_json(text: str) -> Any:
         raise UsageError(f"with --json the value must be JSON: {error}", "JSON strings need double quotes") from None
 
 
-@command.subcommand("delete", examples=["covey registry delete /app/greeting"])
-@click.argument("key")
+@command.subcommand(
+    "delete", examples=["covey registry delete /app/greeting", "covey registry delete --prefix /app/cache/"]
+)
+@click.argument("key", required=False)
 @click.option("--if-revision", type=int, metavar="R", help="Delete only if the key's mod_revision is R.")
-def delete(key: str, if_revision: int | None) -> int:
-    """Delete a key under /app/.
+@click.option("--prefix", metavar="PREFIX", help="Delete all keys that begin with PREFIX, except locks.")
+@yes_option
+def delete(key: str | None, if_revision: int | None, prefix: str | None, yes: bool) -> int:
+    """Delete a key under /app/, or all keys with a prefix.
 
     Returns when the deletion is durable. If --if-revision does not match, deletes nothing and exits with code 3.
+
+    --prefix counts the keys and asks for confirmation. Keys that are written after the count began are kept. It deletes
+    in small transactions, and works in a full registry. If it is interrupted, run it again.
     """
+    if prefix is not None:
+        if key is not None or if_revision is not None:
+            raise UsageError("--prefix cannot be combined with KEY or --if-revision")
+        from .deletion import delete_keys_under
+
+        return delete_keys_under(prefix, yes)
+    if key is None:
+        raise UsageError("nothing to delete", "give a KEY, or --prefix PREFIX")
     return run_query(
         lambda session: session.registry().delete(key=key, if_revision=if_revision),
         _render_write,

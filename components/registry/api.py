@@ -11,6 +11,7 @@ from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import CompareFailed
 from ..interfaces.registry import Consistency, RegistryEntry, WriteResult, call_registry
+from .prefix_deletion import PrefixDeletion, delete_prefix
 from .watch import RegistryWatch, read_listing, to_prefix
 
 
@@ -94,6 +95,22 @@ class Registry:
         registry = call_registry(self._bus, request_id=request_id, timeout=timeout)
         return _require_success(await registry.delete(key=key, if_revision=if_revision), key, if_revision)
 
+    async def delete_prefix(
+        self,
+        prefix: str,
+        *,
+        revision: int | None = None,
+        dry_run: bool = False,
+        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+    ) -> PrefixDeletion:
+        """Delete any number of keys that begin with `prefix`, except locks, and return the counts. This is not atomic.
+
+        Keys that were written after `revision` (default: now) are kept. A `dry_run` only counts; pass its `revision`
+        to delete no more than it counted. `timeout` applies to each batch. After an error, call it again.
+        """
+        registry = call_registry(self._bus, timeout=timeout, cluster=self._bus.node.cluster_id)
+        return await delete_prefix(registry, prefix, revision, dry_run=dry_run)
+
     async def txn(
         self,
         compare: Iterable[Mapping[str, object]] = (),
@@ -121,7 +138,7 @@ class Registry:
         After a failure, the watch backs off by `retry` (default: 1 to 8 s) and resumes where it was. If that revision
         has been compacted, or the node has moved to another cluster, it lists the keys again and yields the difference.
         Only invalid arguments and missing permissions raise. `poll` is the duration of one long poll in seconds, and
-        `timeout` is how much longer a response may take.
+        `timeout` is how much longer a response may take. End the watch with `close` or a `with` block, or drop it.
         """
         return RegistryWatch(self._bus, prefix, poll=poll, timeout=timeout, retry=retry)
 

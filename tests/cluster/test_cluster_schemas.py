@@ -103,6 +103,7 @@ registry export
 registry export $new/app.yaml
 registry import $new/app.yaml
 registry delete /app/a
+registry delete --prefix /app/ --yes
 registry backup $new/all.backup
 registry backups
 registry backups $new

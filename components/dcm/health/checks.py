@@ -363,7 +363,10 @@ def _check_quota(survey: Survey) -> Iterator[Finding]:
     if size and quota and size >= quota * QUOTA_USE_LIMITS[0]:
         severity: Severity = "error" if size >= quota * QUOTA_USE_LIMITS[1] else "warning"
         message = f"the registry uses {size * 100 // quota}% of its quota of {quota / 2**20:,.0f} MiB"
-        hint = "writes that add data fail at the quota: delete keys, or raise it with `covey registry quota SIZE`"
+        hint = (
+            "writes that add data fail at the quota: free space with `covey registry delete --prefix PREFIX`, or raise "
+            "it with `covey registry quota SIZE`"
+        )
         yield Finding("doctor.quota", severity, None, message, hint)
 
 

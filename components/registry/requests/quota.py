@@ -54,7 +54,8 @@ def admit(store: Store, body: Transaction, pending_growth: int) -> int:
         raise QuotaExceeded(
             f"the registry is full, and nothing was written: it holds {size / MIB:,.1f} MiB of its quota of "
             f"{quota / MIB:,.1f} MiB, and this write adds {growth:,} bytes",
-            "delete keys, or raise the quota with `covey registry quota SIZE`",
+            "free space with `covey registry delete --prefix PREFIX`, or raise the quota with "
+            "`covey registry quota SIZE`",
             size_bytes=size,
             quota_bytes=quota,
         )

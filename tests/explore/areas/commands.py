@@ -106,6 +106,7 @@ COMMANDS = {
         Command("registry put", "{key} {number}"),
         Command("registry put", "{key} {number} --ttl 5s"),
         Command("registry delete", "{key}"),
+        Command("registry delete", "--prefix /app/data/ --yes"),
         Command("registry quota", "1MiB", undo="registry quota 1GiB"),
     ],
     "messages": [

@@ -127,6 +127,20 @@ class Keys(Area):
             await asyncio.gather(*(wait_briefly() for _ in range(first, min(first + 100, count))))
         await self._put(node, "steady")
 
+    @step("keys", node=NODES, count=(1, 250))
+    async def delete_prefix(self, node: str, count: int) -> None:
+        """Count the keys under a prefix, rewrite one, and delete those that were counted."""
+        registry, started_at = self.world.buses[node].registry, self.world.now()
+        prefix = f"/app/deleted/{next(self._numbers)}/"
+        with suppress(covey.CoveyError):
+            await registry.txn(then=[{"op": "put", "key": f"{prefix}{index}", "value": 0} for index in range(count)])
+            planned = await registry.delete_prefix(prefix, dry_run=True)
+            await registry.put(f"{prefix}0", 1)
+            await registry.delete_prefix(prefix, revision=planned.revision)
+            remaining = [entry.key for entry in await registry.ls(prefix)]
+            if remaining != [f"{prefix}0"] and self.world.is_calm_since(started_at):
+                self.world.report("prefix-deletion-differs", f"{prefix} has {remaining[:5]}, not the one newer key")
+
     async def check(self) -> None:
         world = self.world
         for name in set(NODES) - world.disturbed.within(0):

@@ -1,0 +1,84 @@
+"""Deletes the keys under a prefix in small transactions, which pass the same checks as any other write."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from ...errors import BadArguments, CoveyError, ReservedKey
+from ..interfaces.registry import Comparison, Operation, RegistryEntry, RegistryMethods
+from .keys import USER_PREFIX, check_prefix
+from .locks.queue import LOCKS_PREFIX
+from .watch import PAGE_KEYS
+
+BATCH_KEYS = 100
+"""Keys per transaction. It fits etcd's default limit of 128 operations, and barely delays other requests."""
+
+
+class PrefixDeletion(msgspec.Struct):
+    """How many keys were `deleted`, and how many were kept: `locks`, and the `newer` ones written after `revision`."""
+
+    revision: int
+    deleted: int = 0
+    newer: int = 0
+    locks: int = 0
+
+
+def check_deletable_prefix(prefix: str) -> None:
+    """Raise BadKey, ReservedKey or BadArguments unless users may delete the keys under a prefix."""
+    if not isinstance(prefix, str):
+        raise BadArguments(f"the prefix must be a string, not {type(prefix).__name__}")
+    if not check_prefix(prefix).startswith(USER_PREFIX):
+        raise ReservedKey(
+            f"the prefix {prefix!r} includes keys that are reserved for covey's components",
+            f"use a prefix that begins with {USER_PREFIX}",
+            key=prefix,
+        )
+    if prefix.startswith(LOCKS_PREFIX):
+        raise BadArguments("locks cannot be deleted by prefix", "end a holder's lease with `covey lease revoke`")
+
+
+async def delete_prefix(
+    registry: RegistryMethods,
+    prefix: str,
+    revision: int | None = None,
+    *,
+    dry_run: bool = False,
+    on_progress: Callable[[], object] = lambda: None,
+) -> PrefixDeletion:
+    """Delete the keys under a prefix that have not changed since `revision` (default: now), except those of locks.
+
+    An error has the number of keys that are known to be deleted in `details["deleted"]`.
+    """
+    check_deletable_prefix(prefix)
+    limit = PAGE_KEYS if dry_run else BATCH_KEYS
+    page = await registry.ls(prefix=prefix, limit=limit)
+    result = PrefixDeletion(page.revision if revision is None else revision)
+    after = ""
+    try:
+        while page.items:
+            unlocked = [entry for entry in page.items if not entry.key.startswith(LOCKS_PREFIX)]
+            unchanged = [entry for entry in unlocked if entry.mod_revision <= result.revision]
+            # If one of the keys has changed meanwhile, the page is read again, and that key is then left out.
+            if dry_run or not unchanged or await _delete_if_unchanged(registry, unchanged):
+                result.deleted += len(unchanged)
+                result.newer += len(unlocked) - len(unchanged)
+                result.locks += len(page.items) - len(unlocked)
+                if not page.more:
+                    break
+                after = page.items[-1].key
+            on_progress()
+            page = await registry.ls(prefix=prefix, after=after, limit=limit)
+    except CoveyError as error:
+        error.details["deleted"] = 0 if dry_run else result.deleted
+        raise
+    return result
+
+
+async def _delete_if_unchanged(registry: RegistryMethods, entries: list[RegistryEntry]) -> bool:
+    written = await registry.txn(
+        compare=tuple(Comparison(entry.key, entry.mod_revision) for entry in entries),
+        then=tuple(Operation("delete", entry.key) for entry in entries),
+    )
+    return written.succeeded
