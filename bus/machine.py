@@ -46,6 +46,12 @@ class Asked(msgspec.Struct, frozen=True):
     cause: str = ""
 
 
+class Abandoned(msgspec.Struct, frozen=True):
+    """The caller of a long poll has given up. Forget the `Asked` with this number, without a `Reply`."""
+
+    request: int
+
+
 class Persisted(msgspec.Struct, frozen=True):
     """`Persist(number, …)` and all earlier writes are durable."""
 

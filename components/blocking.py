@@ -10,7 +10,7 @@ import atexit
 import logging
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
@@ -24,7 +24,7 @@ from ..errors import ConnectionLost, CoveyError
 from .connection import Connection
 from .groups.client import Group, GroupEvent, GroupEvents, GroupProposal
 from .interfaces.groups import GroupMember
-from .loop_thread import LoopThread, SyncIterator
+from .loop_thread import ClosableIterator, LoopThread, SyncIterator
 from .registry.api import Registry
 from .registry.locks.blocking import SyncLease, SyncLock
 from .registry.locks.queue import LockHolder
@@ -51,9 +51,6 @@ class SyncSubscription(SyncIterator[Event]):
     def __enter__(self) -> Self:
         self._loop.run(self._events.__aenter__)
         return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def ready(self) -> None:
         """Wait until the broker confirms the subscription."""
@@ -170,7 +167,7 @@ def _blocking(
 
 
 def _iterating(
-    method: Callable[Concatenate[Api, P], AsyncIterator[T]],
+    method: Callable[Concatenate[Api, P], ClosableIterator[T]],
 ) -> Callable[Concatenate[_SyncApi[Api], P], SyncIterator[T]]:
     """Return the blocking form of a method that returns an async iterator, with the same parameters."""
 
@@ -189,6 +186,7 @@ class SyncRegistry(_SyncApi[Registry]):
     ls = _blocking(Registry.ls)
     put = _blocking(Registry.put)
     delete = _blocking(Registry.delete)
+    delete_prefix = _blocking(Registry.delete_prefix)
     txn = _blocking(Registry.txn)
     watch = _iterating(Registry.watch)
 

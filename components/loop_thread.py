@@ -13,11 +13,11 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager, closing, contextmanager, suppress
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Protocol, Self, TypeVar
 
 from ..bus.rpc.client import inherited_error
 from ..bus.rpc.execution import with_thread_deadline
@@ -26,6 +26,7 @@ from ..errors import ConnectionLost, Timeout, UsageError
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 CLOSED_MESSAGE = "this connection is closed"
 
 
@@ -108,13 +109,42 @@ class LoopThread:
         self._thread.join()
 
 
-class SyncIterator(Generic[T]):
-    """A blocking iterator for use by one thread. A timeout or an interrupted wait loses no event."""
+class ClosableIterator(Protocol[T_co]):
+    """An async iterator that can be ended early."""
 
-    def __init__(self, loop: LoopThread, events: AsyncIterator[T]) -> None:
+    async def __anext__(self) -> T_co: ...
+
+    async def aclose(self) -> None:
+        """End the iteration."""
+
+
+class SyncIterator(Generic[T]):
+    """A blocking iterator for use by one thread. As a context manager, it closes on exit.
+
+    A timeout or an interrupted wait loses no event, because the wait continues in the background. It ends when the
+    iterator is closed or garbage-collected.
+    """
+
+    def __init__(self, loop: LoopThread, events: ClosableIterator[T]) -> None:
         self._loop = loop
         self._events = events
         self._pending: Future[T] | None = None
+
+    def __del__(self) -> None:
+        if self._pending is not None and not self._loop.is_inherited:
+            self._pending.cancel()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End the iteration, also for a thread that is waiting."""
+        with suppress(ConnectionLost):
+            self._loop.run(self._events.aclose)
+        self._pending = None
 
     def __iter__(self) -> Self:
         return self

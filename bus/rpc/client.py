@@ -505,8 +505,7 @@ class Client:
             proof=self._proof,
             shared=tuple(shared) or msgspec.UNSET,
             workers=shared or msgspec.UNSET,
-            # A component finishes what it has begun, such as adding a node, even if the operator presses Ctrl-C.
-            cancellable=(bool(services) and not self._is_component) or msgspec.UNSET,
+            cancellable=bool(services) or msgspec.UNSET,
         )
         if self.wants_read_only:
             hello = msgspec.structs.replace(hello, read_only=True)

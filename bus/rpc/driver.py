@@ -18,7 +18,7 @@ import msgspec
 
 from ...errors import CoveyError
 from ..codec import DECODE_ERRORS
-from ..machine import Asked, Message, Publish, Reply, Send
+from ..machine import Abandoned, Asked, Message, Publish, Reply, Send
 from .client import Client
 
 log = logging.getLogger(__name__)
@@ -66,11 +66,26 @@ class Driver(Generic[E]):
         self.submit(payload, cause, partial(settle, future))
         return future
 
-    def submit(self, payload: Any, cause: str, on_result: Callable[[Any], None]) -> None:
-        """Submit a request. `on_result` is called once, possibly immediately, with the result or a CoveyError."""
+    def long_poll(self, payload: Any, cause: str = "") -> asyncio.Future[Any]:
+        """Like `request`, but cancelling the future feeds `Abandoned` to the machine."""
+        future: asyncio.Future[Any] = self._loop.create_future()
+        request_id = self.submit(payload, cause, partial(settle, future))
+        future.add_done_callback(lambda _: self._abandon(request_id))
+        return future
+
+    def _abandon(self, request_id: int) -> None:
+        if self._callbacks.pop(request_id, None):
+            self.feed(Abandoned(request_id))
+
+    def submit(self, payload: Any, cause: str, on_result: Callable[[Any], None]) -> int:
+        """Submit a request and return its number. `on_result` is called once, with the result or a CoveyError.
+
+        That may happen before this returns.
+        """
         request_id = next(self._request_ids)
         self._callbacks[request_id] = on_result
         self.feed(Asked(request_id, payload, cause))
+        return request_id
 
     def feed(self, input: Any = None) -> None:
         """Process one input (None: the deadline expired) and perform its effects."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import ContextVar
 from functools import partial
@@ -30,6 +30,18 @@ executions: dict[asyncio.Future[Any] | None, Execution] = {}
 
 thread_execution: ContextVar[Execution | None] = ContextVar("thread_execution", default=None)
 """Set on the thread of a blocking handler."""
+
+
+_cleanups: set[asyncio.Task[None]] = set()
+"""Keeps these tasks from being garbage-collected."""
+
+
+async def run_cleanup(cleanup: Coroutine[Any, Any, None]) -> None:
+    """Run a clean-up in a task of its own, which has no handler's deadline and outlasts the caller's cancellation."""
+    task = asyncio.create_task(cleanup)
+    _cleanups.add(task)
+    task.add_done_callback(_cleanups.discard)
+    await asyncio.shield(task)
 
 
 def remaining_seconds() -> float:

@@ -42,6 +42,7 @@ from ..messages import Header, Kind, Role
 from .batching import Outbox
 from .deadlines import Deadlines
 from .execution import Execution, executions
+from .long_polls import LongPolls
 from .service import Request, Requests, Service, Verb, current_cause, request_factory, role_of
 
 log = logging.getLogger(__name__)
@@ -88,6 +89,7 @@ class _Running(msgspec.Struct, frozen=True):
     header: Header
     position: Position
     on_done: Callable[[asyncio.Future[Any]], None]
+    is_long_poll: bool
 
 
 class RequestDispatcher:
@@ -105,7 +107,8 @@ class RequestDispatcher:
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count(1)
         self._running: dict[int, _Running] = {}
-        self._running_count = 0  # The number of requests in `_running`; a batch handler has several.
+        self._running_count = 0  # The requests in `_running`, except long polls; a batch handler has several.
+        self._long_polls = LongPolls()
         self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
 
     def dispatch(self, header: Header, body: bytes | memoryview) -> None:
@@ -140,7 +143,7 @@ class RequestDispatcher:
                     continue
                 cause = header.cause(index)
                 current_cause.set(cause)
-                if verb.is_async and self._running_count >= limit:
+                if verb.is_async and self._running_count >= limit and not verb.is_long_poll:
                     self._respond(header, index, _overloaded_error(header, limit))
                     continue
                 self._run_handler(
@@ -156,11 +159,19 @@ class RequestDispatcher:
 
     def cancel(self, source: str, call_id: int) -> None:
         """Cancel the handler of one request, unless it handles a whole batch."""
+        number = self._long_polls.find(source, call_id)
+        # A component finishes what it has begun, such as adding a node, even if the operator presses Ctrl-C.
+        if number is None and not self._is_component:
+            number = self._find_request(source, call_id)
+        if number is not None:
+            self._abort(number, Cancelled("the caller cancelled the request", "it may have taken effect"))
+
+    def _find_request(self, source: str, call_id: int) -> int | None:
         for number, running in self._running.items():
             header, position = running.header, running.position
             if isinstance(position, int) and header.ids and (header.source, header.ids[position]) == (source, call_id):
-                self._abort(number, Cancelled("the caller cancelled the request", "it may have taken effect"))
-                return
+                return number
+        return None
 
     async def wait_until_idle(self, name: str) -> None:
         """Wait until no handler of a service is running."""
@@ -227,15 +238,15 @@ class RequestDispatcher:
             elif isinstance(result, asyncio.Future):
                 # This handler has already begun its work. From now on, `dispatch` checks the limit before calling it.
                 verb.is_async = True
-                self._respond_when_done(next(self._numbers), header, position, result)
+                self._respond_when_done(next(self._numbers), header, position, verb, result)
             elif type(result) is not CoroutineType and not isinstance(result, Awaitable):
                 self._respond(header, position, result)
-            elif self._running_count < limit:
+            elif self._running_count < limit or verb.is_long_poll:
                 number = next(self._numbers)
                 task = self._loop.create_task(self._await_handler(number, result))
                 if not self._is_component:
                     executions[task] = Execution(self._loop.time() + header.budget if header.budget > 0 else math.inf)
-                self._respond_when_done(number, header, position, task, result)
+                self._respond_when_done(number, header, position, verb, task, result)
             else:  # The handler has not started, so the caller can retry safely.
                 self._respond(header, position, _overloaded_error(header, limit))
                 if isinstance(result, Coroutine):
@@ -254,28 +265,48 @@ class RequestDispatcher:
         running = self._running.pop(number, None)
         if running:
             executions.pop(running.future, None)  # The calls with which a cancelled handler cleans up have no deadline.
-            self._running_count -= 1 if isinstance(running.position, int) else len(running.position)
+            if running.is_long_poll:
+                self._long_polls.remove(number)
+            else:
+                self._running_count -= 1 if isinstance(running.position, int) else len(running.position)
         return running
 
     def _respond_when_done(
-        self, number: int, header: Header, position: Position, future: asyncio.Future[Any], awaited: object = None
+        self,
+        number: int,
+        header: Header,
+        position: Position,
+        verb: Verb,
+        future: asyncio.Future[Any],
+        awaited: object = None,
     ) -> None:
         """Respond with a future's result, now or when it completes. `awaited` is what a task is going to await."""
         if future.done():
             executions.pop(future, None)  # A task can start eagerly.
             self._respond(header, position, _result_or_error(header, future))
             return
-        self._track(number, header, position, future, awaited)
+        self._track(number, header, position, future, awaited, verb.is_long_poll)
         if header.budget > 0:
             self._deadlines.add(number, header.budget)
 
     def _track(
-        self, number: int, header: Header, position: Position, future: asyncio.Future[Any], awaited: object = None
+        self,
+        number: int,
+        header: Header,
+        position: Position,
+        future: asyncio.Future[Any],
+        awaited: object = None,
+        is_long_poll: bool = False,
     ) -> None:
         on_done = partial(self._on_done, number, header, awaited)
-        self._running[number] = _Running(future, header, position, on_done)
-        self._running_count += 1 if isinstance(position, int) else len(position)
+        self._running[number] = _Running(future, header, position, on_done, is_long_poll)
         future.add_done_callback(on_done)
+        if not isinstance(position, int):
+            self._running_count += len(position)
+        elif not is_long_poll:
+            self._running_count += 1
+        elif (evicted := self._long_polls.add(number, header, position)) is not None:
+            self._abort(evicted, Overloaded(f"too many long polls wait at {header.destination}", "try again later"))
 
     def _on_done(self, number: int, header: Header, awaited: object, future: asyncio.Future[Any]) -> None:
         if future.cancelled() and isinstance(awaited, Coroutine):

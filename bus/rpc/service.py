@@ -60,19 +60,27 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def verb(
-    role: Role = Role.LOOK, *, anywhere: bool = False, together: type[msgspec.Struct] | None = None
+    role: Role = Role.LOOK,
+    *,
+    anywhere: bool = False,
+    together: type[msgspec.Struct] | None = None,
+    long_poll: bool = False,
 ) -> Callable[[Function], Function]:
     """Mark an RPC method for callers with at least `role`. `anywhere` also admits callers from other clusters.
 
     Arguments are passed by name; a positional parameter named `request` receives the `Request`. With `together`, a
     struct type for the arguments, the method handles a whole batch: it takes `Requests` and returns a list with a
     result or `CoveyError` for each, or an awaitable of that list.
+
+    A `long_poll` only waits. Such requests have limits of their own, beyond which an older one fails with Overloaded,
+    and their callers can cancel them even in a component.
     """
 
     def mark(function: Function) -> Function:
         function.__covey_role__ = role  # type: ignore[attr-defined]
         function.__covey_anywhere__ = anywhere  # type: ignore[attr-defined]
         function.__covey_together__ = together  # type: ignore[attr-defined]
+        function.__covey_long_poll__ = long_poll  # type: ignore[attr-defined]
         return function
 
     return mark
@@ -193,6 +201,7 @@ class Verb:
         self.role = role
         self.anywhere = _get_mark(function, "__covey_anywhere__", False) or name in ("ping", "describe")
         self.handles_batches = _get_mark(function, "__covey_together__", None) is not None
+        self.is_long_poll = _get_mark(function, "__covey_long_poll__", False) and not self.handles_batches
         self.function = function
         method = getattr(function, "__func__", None)
         # The dispatcher also sets this when a plain function returns a future.

@@ -99,9 +99,8 @@ class Exchange:
         self,
         counters: Counter[str],
         find_client: Callable[[Hashable], LocalClient | None],
-        is_reserved: Callable[[str], bool],
     ) -> None:
-        """`find_client` takes a connection's key. `is_reserved` tells whether a topic is that of a component."""
+        """`find_client` takes a connection's key."""
         self.node = NodeInfo()
         self.peers: dict[int, Peer] = {}
         self.services: dict[str, LocalClient] = {}  # For a shared service, one of its workers.
@@ -109,7 +108,7 @@ class Exchange:
         """Returns the monotonic time, for the inputs that do not carry it."""
         self.locator = Locator(self.send_own, self._send_located, self._reject, self.set_capacities)
         self.pools: Pools = Pools(self, self.locator.is_surveying)
-        self._find_client, self._is_reserved = find_client, is_reserved
+        self._find_client = find_client
         self.node_numbers: dict[str, int] = {}  # By node name.
         self.labels = NodeLabels()
         self.pending: dict[str, dict[int, Pending]] = {}
@@ -468,8 +467,6 @@ class Exchange:
         if pending is None:
             self.locator.cancel((source, number), self.clock())
             return []
-        if self._is_reserved(pending.topic):
-            return []  # Components finish what they have begun, so their node need not be told.
         target, node = pending.target, node_of(pending.target.key) if pending.target.port == "link" else None
         if node is not None:
             # This is a request, because an older broker would count an unknown control message as a fault.

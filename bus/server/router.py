@@ -94,7 +94,7 @@ class Router:
         self.inbound_peers: dict[Hashable, InboundPeer] = {}  # Brokers that have connected to the peer port.
         self.join_peers: dict[Hashable, InboundPeer] = {}  # Callers on the join port.
         self.counters: Counter[str] = Counter()
-        self.exchange = Exchange(self.counters, self.clients.get, self.is_reserved_topic)
+        self.exchange = Exchange(self.counters, self.clients.get)
         self.fanout = Fanout(self.counters, self.is_reserved_topic)
         self._reserved = frozenset(reserved)
         self._open_links: set[LinkKey] = set()

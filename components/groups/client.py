@@ -11,13 +11,14 @@ import inspect
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
-from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 import msgspec
 from msgspec import UNSET
 
 from ...bus.rpc.client import Client
+from ...bus.rpc.execution import run_cleanup
+from ...bus.rpc.long_polls import PollingIterator
 from ...errors import (
     ConnectionLost,
     CoveyError,
@@ -92,14 +93,15 @@ VoteFunction = Callable[[GroupProposal], Any]
 """A vote function, sync or async. Returns `approve`, `reject` or `continue`, or a `(vote, reason)` pair."""
 
 
-class GroupEvents:
+class GroupEvents(PollingIterator):
     """Watches a group without joining it: `async for event in bus.group_events("db")`.
 
     The watch starts at the first iteration or at `begin`. `members`, `view` and `state` reflect the last event
-    returned.
+    returned. The iteration ends with `close`, the end of an `async with` block, or the connection.
     """
 
     def __init__(self, bus: Client, name: str) -> None:
+        super().__init__()
         self.name = name
         self.view = 0
         self.members: tuple[GroupMember, ...] = ()
@@ -112,11 +114,19 @@ class GroupEvents:
         self._events: deque[GroupEvent] = deque()
         self._missed = 0  # Missed events that have not been reported in a `GroupEvent` yet.
 
-    def __aiter__(self) -> GroupEvents:
-        return self
-
     async def __anext__(self) -> GroupEvent:
-        while not self._events:
+        if not self._events:
+            await self._unless_closed(self._poll_for_events)
+        if self._is_closed or not self._events:
+            raise StopAsyncIteration
+        event = self._events.popleft()
+        self.members, self.view = event.members, event.view
+        if event.kind == "state":
+            self.state = event.body
+        return event
+
+    async def _poll_for_events(self) -> None:
+        while not (self._events or self._bus.closed):
             try:
                 if self._since is None:
                     await self.begin()
@@ -128,11 +138,6 @@ class GroupEvents:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             self._queue_events(response)
-        event = self._events.popleft()
-        self.members, self.view = event.members, event.view
-        if event.kind == "state":
-            self.state = event.body
-        return event
 
     async def begin(self) -> None:
         """Load the group's current state and start watching from there. The group need not exist yet."""
@@ -196,7 +201,7 @@ class Group(GroupEvents):
         self._vote_function: VoteFunction | None = None
         self._vote_task: asyncio.Task[None] | None = None
 
-    async def __aenter__(self) -> Group:
+    async def __aenter__(self) -> Self:
         response = await call_groups(self._bus).join(group=self.name, state=self._initial_state, voted=self._voted)
         self._me = response.member
         # A new join is the last event, or is followed only by the initial state. Otherwise this connection was already
@@ -210,9 +215,10 @@ class Group(GroupEvents):
         self._set_members(response.members)
         return self
 
-    async def __aexit__(
-        self, error_type: type[BaseException] | None, exception: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
+        await run_cleanup(self._leave())
+
+    async def _leave(self) -> None:
         if self._vote_task is not None:
             self._vote_task.cancel()
             await asyncio.gather(self._vote_task, return_exceptions=True)
@@ -220,8 +226,7 @@ class Group(GroupEvents):
         if self._me is None:
             return
         try:
-            # In a task of its own, the call does not inherit the deadline of a handler, which may have passed.
-            await asyncio.create_task(call_groups(self._bus, timeout=LEAVE_TIMEOUT_SECONDS).leave(group=self.name))
+            await call_groups(self._bus, timeout=LEAVE_TIMEOUT_SECONDS).leave(group=self.name)
         except NotMember:
             pass
         except CoveyError as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...bus.machine import Address, Asked, Effect, Message, Notify, Publish, Received, Send
+from ...bus.machine import Abandoned, Address, Asked, Effect, Message, Notify, Publish, Received, Send
 from ..liveness.messages import ViewChanged
 from ..registry.messages import Leading, SystemAppended, SystemRead, SystemRefused
 from .coordinator import Coordinator
@@ -119,6 +119,8 @@ class GroupsMachine:
             self._dispatch(now, input)
         elif isinstance(input, Asked):
             self.requests.handle(now, input)
+        elif isinstance(input, Abandoned):
+            self.pollers.remove(input.request)
         elif isinstance(input, ClientGone):
             self.voters.client_gone(input.client)
             self.proposer.client_gone(now, input.client)

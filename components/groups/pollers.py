@@ -68,6 +68,17 @@ class Pollers:
             waiter.expires_at if self._next_expiry is None else min(self._next_expiry, waiter.expires_at)
         )
 
+    def remove(self, request: int) -> None:
+        """Forget a poll whose caller has given up."""
+        for group, waiters in self._waiting.items():
+            for waiter in waiters:
+                if waiter.request == request:
+                    waiters.remove(waiter)
+                    self._count -= 1
+                    if not waiters:
+                        del self._waiting[group]
+                    return
+
     def wake(self, group: str) -> None:
         """Answer the polls of a group that has new events."""
         self._complete_ready(group, now=None)

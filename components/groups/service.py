@@ -105,7 +105,8 @@ class GroupsEngine:
 
     async def submit(self, operation: GroupRequest[T], cause: str) -> T:
         """Submit a request and return its result, or raise its error."""
-        result: T = await self._driver.request(operation, cause)
+        submit = self._driver.long_poll if isinstance(operation, Poll) else self._driver.request
+        result: T = await submit(operation, cause)
         return result
 
     def receive(self, body: bytes, node: int, cause: str) -> None:
@@ -278,7 +279,7 @@ class GroupsService:
         operation = Expel(group, self._local_client(request), member, _encode_value(reason or None), outside)
         return await self._engine.submit(operation, request.cause)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, long_poll=True)
     async def await_vote(self, request: Request, *, group: str, wait: Seconds = 10.0) -> AwaitedVote:
         """Register the caller as a voter and wait up to `wait` seconds for a proposal.
 
@@ -296,7 +297,7 @@ class GroupsService:
 
     # --- RPC methods for observers ----------------------------------------------------------------------------------
 
-    @verb()
+    @verb(long_poll=True)
     async def poll(
         self,
         request: Request,
@@ -384,7 +385,5 @@ async def main(context: ComponentContext) -> None:
 
     async with context.bus.serve(SERVICE, GroupsService(engine)) as served, asyncio.TaskGroup() as tasks:
         served.cluster_id = context.local.cluster_id
-        # Polls have their own limit, and must not keep other clients from joining.
-        served.max_concurrent += Settings().max_polls
         tasks.create_task(announce())
         await engine.run()

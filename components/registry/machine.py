@@ -14,7 +14,7 @@ from math import inf
 from mmap import mmap
 from typing import Any
 
-from ...bus.machine import Asked, Effect, Message, Persisted, Received, Reply, Send
+from ...bus.machine import Abandoned, Asked, Effect, Message, Persisted, Received, Reply, Send
 from ...bus.rpc.deadlines import clamp_wait
 from ...errors import (
     CoveyError,
@@ -527,6 +527,9 @@ class RegistryMachine:
         else:
             self._watchers.add(watch)
 
+    def _handle_abandoned_watch(self, event: Abandoned) -> None:
+        self._watchers.remove(event.request)
+
     def _wake_watchers(self, first_revision: int) -> None:
         """Respond to the watches that match a change from `first_revision` on. No earlier change matched them."""
         events = self.store.changes(self._watchers.prefixes, first_revision, self.settings.max_history_bytes).events
@@ -663,6 +666,7 @@ class RegistryMachine:
 
     _event_handlers: dict[type[Any], Callable[[RegistryMachine, Any], None]] = {
         Asked: _handle_request,
+        Abandoned: _handle_abandoned_watch,
         Received: _handle_message,
         Persisted: _on_persisted,
         messages.GroupFormed: _on_group_formed,

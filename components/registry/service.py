@@ -120,7 +120,7 @@ class RegistryService:
         """List the keys under one or more prefixes at one revision. Paginate with `after` and `limit` (0 for all)."""
         return self._engine.execute(messages.List(prefix, consistency, after, limit), request)
 
-    @verb()
+    @verb(long_poll=True)
     def watch(
         self, request: Request, *, prefix: Prefix, from_revision: int = 0, wait: Seconds = 0.0
     ) -> Awaitable[WatchResult]:

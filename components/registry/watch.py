@@ -7,12 +7,13 @@ import builtins
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
 from ...bus import models
 from ...bus.rpc.client import Client
+from ...bus.rpc.long_polls import PollingIterator
 from ...bus.rpc.retry_delay import RetryDelay, jittered
 from ...errors import Compacted, CoveyError, Denied, UsageError, WrongCluster
 from ..interfaces.registry import Consistency, Prefix, RegistryEntry, RegistryMethods, call_registry
@@ -81,11 +82,12 @@ async def read_listing(
     return [entries[key] for key in sorted(entries)], revision
 
 
-class RegistryWatch:
+class RegistryWatch(PollingIterator):
     """An async iterator over the `RegistryChange`s under a prefix, created by `bus.registry.watch`.
 
-    One task at a time may iterate. Cancelling its wait loses no change. The iteration ends when the connection closes.
-    `poll` is the duration of the next long poll in seconds, and may be changed.
+    One task at a time may iterate. Cancelling its wait ends the poll and loses no change. The iteration ends with
+    `close`, the end of an `async with` block, or the connection. `poll` is the duration of the next long poll in
+    seconds, and may be changed.
     """
 
     def __init__(
@@ -98,6 +100,7 @@ class RegistryWatch:
         retry: RetryDelay | None = None,
         keep_retrying: Callable[[], bool] = lambda: True,
     ) -> None:
+        super().__init__()
         self.poll = poll
         self._bus = bus
         self._prefix = to_prefix(prefix)
@@ -109,12 +112,9 @@ class RegistryWatch:
         self._pending: deque[RegistryChange] = deque()
         self._mod_revisions: dict[str, int] = {}  # The keys that exist once `_pending` has been delivered.
 
-    def __aiter__(self) -> Self:
-        return self
-
     async def __anext__(self) -> RegistryChange:
-        while not self._pending:
-            batch = await self._next_batch()
+        while self._is_closed or not self._pending:
+            batch = await self._unless_closed(self._next_batch)
             if batch is None:
                 raise StopAsyncIteration
             self._pending.extend(self._diff_listing(batch) if batch.is_listing else batch.changes)
@@ -130,7 +130,7 @@ class RegistryWatch:
 
         A copy that applies whole batches never shows half of a transaction.
         """
-        while (batch := await self._next_batch()) is not None:
+        while (batch := await self._unless_closed(self._next_batch)) is not None:
             yield batch
 
     def _diff_listing(self, listing: RegistryBatch) -> list[RegistryChange]:
@@ -143,7 +143,8 @@ class RegistryWatch:
         """Return a listing or a batch with changes, retrying after failures. Return None at the end."""
         while not self._bus.closed:
             try:
-                if self._revision is None or self._cluster_id != self._bus.node.cluster_id:
+                self._follow_cluster()
+                if self._revision is None:
                     batch = await self._list()
                 else:
                     # One change completes the polls of all nodes, which without jitter would then expire together.
@@ -157,13 +158,24 @@ class RegistryWatch:
                     break
             else:
                 self._revision = batch.revision
+                self._cluster_id = self._cluster_id or self._bus.node.cluster_id
                 if batch.changes or batch.is_listing:
                     return batch
         return None
 
+    def _follow_cluster(self) -> None:
+        """Start over if the node has moved. An empty id is no move: a restarted broker has none at first."""
+        cluster_id = self._bus.node.cluster_id
+        if cluster_id and self._cluster_id not in ("", cluster_id):
+            # Revisions of different clusters cannot be compared, so every key counts as changed.
+            self._revision = None
+            self._mod_revisions = dict.fromkeys(self._mod_revisions, 0)
+        self._cluster_id = cluster_id or self._cluster_id
+
     async def _recover(self, error: CoveyError) -> bool:
         """Prepare the next attempt after a failed request, and return whether to make one."""
         was_polling = self._revision is not None
+        self._follow_cluster()  # An id that was unknown must be learned before the node can move.
         if isinstance(error, Compacted | WrongCluster):
             self._revision = None
         if not (self._bus.closed or (was_polling and isinstance(error, Compacted))):
@@ -172,11 +184,6 @@ class RegistryWatch:
 
     async def _list(self) -> RegistryBatch:
         """Read all keys as of one revision."""
-        self._revision = None
-        if self._cluster_id != self._bus.node.cluster_id:
-            # Revisions of different clusters cannot be compared, so every key counts as changed.
-            self._cluster_id = self._bus.node.cluster_id
-            self._mod_revisions = dict.fromkeys(self._mod_revisions, 0)
         items, revision = await read_listing(self._registry(self._timeout), self._prefix)
         puts = [RegistryChange("put", item.key, item.value, item.mod_revision) for item in items]
         return RegistryBatch(puts, revision, is_listing=True)

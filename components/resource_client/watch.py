@@ -1,21 +1,23 @@
 """`bus.resources.watch`: list a class, then follow its changes on every node.
 
 Dynamic attributes stay on their node, so each node is polled separately. A node's next poll starts only when the reader
-asks for more, so an abandoned watch stops by itself, and a slow one falls behind and lists again.
+asks for more, so a slow one falls behind and lists again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
-from typing import Any, Self
+from typing import Any, TypeVar
 
 import msgspec
 
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from ...bus.rpc.long_polls import PollingIterator
 from ...bus.rpc.retry_delay import RetryDelay, jittered
 from ...errors import CoveyError, Denied, ResourceNotFound, UnknownNode, UsageError
 from ..interfaces.resources import LocalChange, LocalChanges, call_resources
@@ -24,6 +26,8 @@ from ..registry.watch import RegistryChange, RegistryWatch
 from .results import ResourceChange, ResourceList, ResourceRow
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 POLL_SECONDS = 10.0
 """Duration of one long poll."""
@@ -113,10 +117,22 @@ class _NodeWatch:
         return [ResourceChange("changed", row, changed)] if changed or previous.unreadable != row.unreadable else []
 
 
-class ResourceWatch:
+async def _next_or_none(watch: RegistryWatch) -> RegistryChange | None:
+    return await anext(watch, None)
+
+
+def _cancel_polls(polls: set[asyncio.Task[Any]]) -> None:
+    """Cancel tasks from any thread, because the garbage collector may run on any."""
+    for poll in list(polls):
+        with suppress(RuntimeError):  # The loop is closed.
+            poll.get_loop().call_soon_threadsafe(poll.cancel)
+
+
+class ResourceWatch(PollingIterator):
     """An async iterator over the `ResourceChange`s of a class, created by `bus.resources.watch`.
 
-    One task at a time may iterate. Cancelling its wait loses no change. The iteration ends when the connection closes.
+    One task at a time may iterate. Cancelling its wait loses no change. The iteration and the polls end with `close`,
+    the end of an `async with` block, the connection, or garbage collection.
     """
 
     def __init__(
@@ -128,6 +144,7 @@ class ResourceWatch:
         ls: ListResources,
         node_number: Callable[[int | str | None], Awaitable[int | None]],
     ) -> None:
+        super().__init__()
         self._bus, self._cls, self._select, self._node = bus, cls, select, node
         self._ls, self._node_number = ls, node_number
         self._is_validated = self._is_cluster_wide = False
@@ -136,17 +153,31 @@ class ResourceWatch:
         self._nodes: dict[int, _NodeWatch] = {}
         self._steps: dict[int, asyncio.Task[list[ResourceChange]]] = {}
         self._pending: deque[ResourceChange] = deque()
+        self._polls: set[asyncio.Task[Any]] = set()  # They must not refer to this object, or it is never collected.
+        weakref.finalize(self, _cancel_polls, self._polls)
 
-    def __aiter__(self) -> Self:
-        return self
+    def close(self) -> None:
+        """End the polls and the iteration, also for a task that is waiting."""
+        super().close()
+        _cancel_polls(self._polls)
 
     async def __anext__(self) -> ResourceChange:
-        await self._validate()
-        while not self._pending:
-            if self._bus.closed:
-                raise StopAsyncIteration
-            await self._wait_for_steps()
+        if not self._pending:
+            await self._unless_closed(self._wait_for_changes)
+        if self._is_closed or not self._pending:
+            raise StopAsyncIteration
         return self._pending.popleft()
+
+    async def _wait_for_changes(self) -> None:
+        await self._validate()
+        while not (self._pending or self._is_closed or self._bus.closed):
+            await self._wait_for_steps()
+
+    def _start_poll(self, poll: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(poll)
+        self._polls.add(task)
+        task.add_done_callback(self._polls.discard)
+        return task
 
     async def _validate(self) -> None:
         """Raise for an unknown class or node or an invalid selection, waiting until that can be checked."""
@@ -175,12 +206,14 @@ class ResourceWatch:
 
     async def _wait_for_steps(self) -> None:
         """Wait until a node has responded or the defined nodes have changed."""
-        self._next_definition = self._next_definition or asyncio.ensure_future(anext(self._definitions, None))
+        self._next_definition = self._next_definition or self._start_poll(_next_or_none(self._definitions))
         for number, node in self._nodes.items():
             if number not in self._steps:
-                self._steps[number] = asyncio.create_task(node.step())
+                self._steps[number] = self._start_poll(node.step())
         running: list[asyncio.Future[Any]] = [self._next_definition, *self._steps.values()]
         await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+        if self._is_closed:
+            return
         for number in [number for number, step in self._steps.items() if step.done()]:
             self._pending += self._steps.pop(number).result()
         if self._next_definition.done():

@@ -60,6 +60,7 @@ class EffectRunner:
         self.driver = Driver(machine, self.perform)
         self.feed = self.driver.feed
         self.request = self.driver.request
+        self.long_poll = self.driver.long_poll
         self.check_change: Callable[[ChangeRequest], Awaitable[None]] | None = None
         """Raises CoveyError if a change that was queued is no longer allowed."""
         self._bus = bus

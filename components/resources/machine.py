@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from ...bus.machine import Address, Asked, Effect, Notify, Received, Reply, Send
+from ...bus.machine import Abandoned, Address, Asked, Effect, Notify, Received, Reply, Send
 from ...controllers.schema.catalog import Catalog, Versions
 from ...controllers.schema.selection import compile_selection
 from ...errors import CoveyError
@@ -140,6 +140,8 @@ class ResourcesMachine:
                 effects += self._handle_message(now, source, message)
             case Withdrawn(run, reason):
                 effects += self.changes.withdraw(run, reason)
+            case Abandoned(request):
+                self.watch_buffer.remove_watcher(request)
             case Asked():
                 try:
                     effects += self._handle_request(now, input)

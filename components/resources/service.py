@@ -169,7 +169,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         queries = self._health if await self._health.includes(cls) else self._cluster
         return await queries.show(cls, to_key_text(cls, key), of_node, fresh)
 
-    @verb()
+    @verb(long_poll=True)
     async def watch(
         self,
         *,
@@ -322,7 +322,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         result: LocalSelection = await self._runner.request(SelectLocal(cls, select, fresh, wait))
         return self._large_results.return_or_store(result)
 
-    @verb()
+    @verb(long_poll=True)
     async def watch_local(
         self, *, cls: str, select: str = "", token: str = "", since: int = 0, wait: Seconds = 10.0
     ) -> LocalChanges:
@@ -334,7 +334,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         query = WatchLocal(cls, select, token, since, clamp_wait(wait, MAX_POLL_SECONDS))
         if await self._health.includes(cls):
             return await self._health.monitor.watch(query)
-        result: LocalChanges = await self._runner.request(query)
+        result: LocalChanges = await self._runner.long_poll(query)
         return result
 
     @verb()

@@ -32,7 +32,6 @@ REPRODUCTIONS = {
             "leak/dropped-connections": "a blocking client that is dropped keeps its thread and descriptors",
             "request-starved": "a request waits behind a long one while another node's worker is idle",
             "sends-lost": "the last worker's drain drops queued requests",
-            "write-fails/abandoned-watches": "abandoned watches take the slots of other requests",
         },
     ),
     "slow-disks": Reproduction(
@@ -173,8 +172,6 @@ REPRODUCTIONS = {
         """,
         {
             "not-converged/slow-change": "a `set` that takes more than 10 s never succeeds",
-            "lock-not-released/blocking-handler": "the release of a lock inherits its caller's expired deadline",
-            "watch-differs/broker-restarted": "a watch repeats or skips changes after a restart of its broker",
         },
         site="daemons",
     ),

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 import covey
+import msgspec
 import pytest
 from covey.components.registry import watch as watch_module
 from support.registry.real_nodes import Node, server_and_client
+from support.waiting import wait_until
 
 
 @pytest.fixture
@@ -126,6 +129,82 @@ async def test_when_it_cannot_resume_it_yields_the_difference(
     assert await take(watch, 3) == [("put", "changed", 3), ("put", "created", 1), ("delete", "deleted", None)]
     await put(server, last=1)
     assert await take(watch, 1) == [("put", "last", 1)]
+
+
+@pytest.mark.parametrize("unknown_from_the_start", [False, True])
+async def test_a_broker_that_does_not_know_its_cluster_yet_causes_no_gap_or_duplicate(
+    server: Node, bus: covey.Connection, unknown_from_the_start: bool
+) -> None:
+    """A restarted broker welcomes its clients before the DCM has configured it."""
+    known, unknown = bus.node, msgspec.structs.replace(bus.node, cluster_id="")
+    await put(server, old=1)
+    bus.node = unknown if unknown_from_the_start else known
+    watch = bus.registry.watch("/app/")
+    await take(watch, 1)
+    for node in (unknown, known):
+        bus.node = node
+        await put(server, a=1)
+        await put(server, a=2)
+        assert await take(watch, 2) == [("put", "a", 1), ("put", "a", 2)]
+
+
+async def test_after_a_move_every_key_counts_as_changed(server: Node, bus: covey.Connection) -> None:
+    await put(server, a=1)
+    watch = bus.registry.watch("/app/")
+    await take(watch, 1)
+    watch._cluster_id = "the previous cluster"
+    assert await take(watch, 1) == [("put", "a", 1)]
+
+
+@pytest.mark.parametrize("blocking", [False, True])
+async def test_a_lock_is_released_after_the_deadline_of_its_handler(
+    server: Node, bus: covey.Connection, blocking: bool
+) -> None:
+    """Neither handler can be cancelled before it leaves the block: one has a thread, and the other blocks its loop."""
+    caller_gave_up, stop = threading.Event(), threading.Event()
+    is_serving, is_held = threading.Event(), threading.Event()
+
+    def hold() -> None:
+        is_held.set()
+        caller_gave_up.wait(60)
+
+    def serve_blocking() -> None:
+        with covey.connect_sync(server.directory) as own:
+
+            def run() -> None:
+                with own.lock("job", ttl=600):
+                    hold()
+
+            with own.serve("jobs", {"run": run}):
+                is_serving.set()
+                stop.wait(120)
+
+    async def serve_async() -> None:
+        async with covey.connect(server.directory) as own:
+
+            async def run() -> None:
+                async with own.lock("job", ttl=600):
+                    hold()
+
+            async with own.serve("jobs", {"run": run}):
+                is_serving.set()
+                await asyncio.to_thread(stop.wait, 120)
+
+    serving = asyncio.create_task(asyncio.to_thread(serve_blocking if blocking else lambda: asyncio.run(serve_async())))
+    try:
+        await wait_until(is_serving.is_set)
+        while not is_held.is_set():  # On a slow host, the deadline can pass before the lock is acquired.
+            with pytest.raises(covey.Timeout):
+                await bus.call("jobs", "run", timeout=0.3)
+        assert await bus.lock_holder("job")
+        await asyncio.sleep(0.1)  # The handler's deadline is slightly later than the caller's.
+        caller_gave_up.set()
+        async with bus.lock("job", wait=30) as lock:
+            assert lock.held
+    finally:
+        caller_gave_up.set()
+        stop.set()
+        await serving
 
 
 async def test_a_listing_of_several_pages_is_consistent_despite_concurrent_writes(

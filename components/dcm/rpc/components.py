@@ -162,7 +162,7 @@ class ComponentHandlers:
             crashed=dict(sorted(self._daemon.crashed.items())),
         )
 
-    @verb()
+    @verb(long_poll=True)
     async def components_settled(self, *, wait: float) -> None:
         """Wait up to `wait` seconds (at most 60) until no plugin component is loading, starting or stopping."""
         await self._host.settled(clamp_wait(wait, 60.0))

@@ -246,7 +246,12 @@ class EtcdEngine:
     def execute(self, request: Any, rpc: Request) -> asyncio.Future[Any]:
         """Execute a request. Fails with NotPrimary if it requires the primary."""
         future: asyncio.Future[Any] = self._loop.create_future()
-        self.submit(request, rpc.cause, partial(settle, future))
+        if isinstance(request, messages.Watch) and self._primary is not None:
+            on_done = partial(self._on_request_done, partial(settle, future))
+            task = self._start_task(self._epoch_tasks, self._primary.execute(request), on_done)
+            future.add_done_callback(lambda _: task.cancel())
+        else:
+            self.submit(request, rpc.cause, partial(settle, future))
         return future
 
     def submit(
@@ -298,11 +303,12 @@ class EtcdEngine:
         tasks: set[asyncio.Task[Any]],
         coroutine: Coroutine[Any, Any, Any],
         on_done: Callable[[asyncio.Task[Any]], None],
-    ) -> None:
+    ) -> asyncio.Task[Any]:
         task = self._loop.create_task(coroutine)
         tasks.add(task)
         task.add_done_callback(on_done)
         task.add_done_callback(tasks.discard)
+        return task
 
     def _on_request_done(self, on_result: Callable[[Any], None], task: asyncio.Task[Any]) -> None:
         result = self._not_primary_error(True) if task.cancelled() else task.exception() or task.result()

@@ -62,6 +62,8 @@ class Watches:
             return await future
         finally:
             timer.cancel()
+            self._watchers.remove(watch.request_number)
+            self._futures.pop(watch.request_number, None)
 
     def _expire(self, now: float) -> None:
         for watch in self._watchers.pop_expired(now):

@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from ....bus.rpc.client import Client
+from ....bus.rpc.execution import run_cleanup
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import Timer
 from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, UsageError
@@ -145,12 +146,15 @@ class Renewal:
         if self.skip_revoke or not self.machine.lease or (self.was_held and self.machine.error):
             return
         self.skip_revoke = True
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RELEASE_TIMEOUT_SECONDS):
-                await self._revoke()
+        await run_cleanup(self._revoke())
 
     async def _revoke(self) -> None:
-        while True:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RELEASE_TIMEOUT_SECONDS):
+                await self._revoke_with_retries()
+
+    async def _revoke_with_retries(self) -> None:
+        while not self.bus.closed:
             try:
                 await self.registry(RELEASE_TIMEOUT_SECONDS).lease_revoke(lease=self.machine.lease)
                 return

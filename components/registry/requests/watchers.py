@@ -46,6 +46,11 @@ class Watchers:
         heapq.heappush(self._deadlines, (watch.deadline, watch.request_number))
         self._refresh()
 
+    def remove(self, request_number: int) -> None:
+        """Remove a watch if it still waits."""
+        if self.waiting.pop(request_number, None):
+            self._refresh()
+
     def _refresh(self) -> None:
         """Invalidate the cached prefixes, and find the earliest deadline of a watch that still waits."""
         self._prefixes = None

@@ -188,7 +188,8 @@ class RequestRouter:
             ):
                 return local_result
             return self._read_stale_remotely(request, rpc, local_result)
-        if engine is not None and self.leading.primary == node:
+        # A watch takes the general path even on the primary, because there a cancellation reaches the engine.
+        if engine is not None and self.leading.primary == node and not isinstance(request, messages.Watch):
             return self._execute_locally(engine, request, rpc)
         return self._call_primary(ForwardedCall(self._bus, self._cluster_id, request, rpc))
 

@@ -191,6 +191,8 @@ class EmbeddedEngine:
 
     def execute(self, request: RegistryRequest[Any], rpc: Request) -> asyncio.Future[Any]:
         """Execute a request on this replica. Fails with NotPrimary if it requires the primary."""
+        if isinstance(request, messages.Watch):
+            return self._driver.long_poll(request, rpc.cause)
         return self._driver.request(request, rpc.cause)
 
     def submit(

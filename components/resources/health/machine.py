@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from ....bus.machine import Asked, Effect, Received, Reply
+from ....bus.machine import Abandoned, Asked, Effect, Received, Reply
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.selection import compile_selection
 from ....errors import BadExpression
@@ -84,6 +84,8 @@ class HealthMachine:
                     self._watch_buffer.add_watcher(now, request, cause, query, predicate)
                 except BadExpression as error:
                     effects.append(Reply(request, error, cause))
+            case Abandoned(request):
+                self._watch_buffer.remove_watcher(request)
             case Received(_, StoredItems() as message) if self.alerts:
                 self.alerts.handle_stored_items(message)
             case Received(_, Written() as message) if self.alerts:

@@ -129,7 +129,7 @@ class HealthMonitor:
         if not was_watched:
             await self.read(query.cls, fresh=False)  # What changed while nobody watched is not news.
             self._outdated[query.cls].set()
-        result: LocalChanges = await self._runner.request(query)
+        result: LocalChanges = await self._runner.long_poll(query)
         return result
 
     async def _read(self, cls: str, since: float) -> HealthTable:

@@ -85,6 +85,10 @@ class WatchBuffer:
         expires_at = now + query.wait
         self.waiting.append(Watcher(request, expires_at, cause, query.cls, since, missed, predicate))
 
+    def remove_watcher(self, request: int) -> None:
+        """Forget a watcher whose caller has given up."""
+        self.waiting = [watcher for watcher in self.waiting if watcher.request != request]
+
     def tick(self, now: float) -> list[Effect]:
         """Reply to watchers that have events or have timed out."""
         if self._watched and self._retain_until <= now:

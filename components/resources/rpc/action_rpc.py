@@ -46,7 +46,7 @@ class ActionHandlers:
         items, warnings = await self._collect_runs(of_node, lambda peer: peer.actions_local(cls=cls, limit=limit))
         return ActionListing(select_recent(items, limit), warnings)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, long_poll=True)
     async def action_wait(self, *, run: str, after: int | None = None, wait: Seconds = 5.0) -> ActionRun:
         """Wait up to `wait` seconds for an action to end, and return its item with the progress `reports`.
 
@@ -68,7 +68,7 @@ class ActionHandlers:
         summaries = (item.summary for item in self._changes.history.runs.values())
         return select_recent((item for item in summaries if cls in ("", item.cls) and run in ("", item.run)), limit)
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, long_poll=True)
     async def wait_local(self, *, run: str, after: int | None, wait: Seconds) -> ActionRun:
         """Follow an action of this node."""
         return await self._require_run(run).follow(after, wait)

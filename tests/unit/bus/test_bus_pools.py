@@ -117,15 +117,14 @@ def test_only_the_caller_can_cancel_a_request(router: Router) -> None:
     assert (notice.connection.key, header_of(notice).source, header_of(notice).ids) == ("w", CALLER, (1,))
 
 
-def test_another_node_is_told_of_a_cancellation_unless_a_component_has_the_request(router: Router) -> None:
+def test_another_node_is_told_of_each_cancellation(router: Router) -> None:
     call(router, 1, destination="jobs@2")
-    router.from_client("a", Header(Kind.REQUEST, (2,), "", "dcm@2", "dcm.define"), b"\x80", 0.0)
-    (notice,) = router.from_client("a", Header(Kind.CONTROL, (1, 2), topic=CANCEL), b"", 0.0)
-    assert (notice.connection.key, header_of(notice).topic, codec.decode_body(notice.body)) == (
-        2,
-        "bus.cancel",
-        {"id": 1},
-    )
+    router.from_client("a", Header(Kind.REQUEST, (2,), "", "registry@2", "registry.watch"), b"\x80", 0.0)
+    notices = router.from_client("a", Header(Kind.CONTROL, (1, 2), topic=CANCEL), b"", 0.0)
+    assert [(notice.connection.key, header_of(notice).topic, codec.decode_body(notice.body)) for notice in notices] == [
+        (2, "bus.cancel", {"id": 1}),
+        (2, "bus.cancel", {"id": 2}),
+    ]
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_QUEUED_REQUESTS", 1), ("MAX_HELD_BYTES", 2000)])
