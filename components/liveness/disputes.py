@@ -43,6 +43,11 @@ class Disputes:
         self.reprobe_deadlines = {n: until for n, until in self.reprobe_deadlines.items() if n in disputed}
         self.failed &= disputed
 
+    def forget(self, departed: Set[int]) -> None:
+        """Drop the disputes about members that have departed. The next `update` ends their re-probes."""
+        self.disputed_since = {n: since for n, since in self.disputed_since.items() if n not in departed}
+        self.failed -= departed
+
     def start_due_reprobes(self, now: float) -> list[int]:
         """Start the re-probes that are due and return their nodes."""
         started = [number for number, start_at in self._reprobe_start_times().items() if now >= start_at]

@@ -8,7 +8,7 @@ including its own probes. After a local pause all peers reset to `alive`, so a s
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Literal
 
 from .settings import Settings
@@ -90,10 +90,17 @@ class FailureDetector:
         """No peer was probed or suspect at the last `tick`, and no fast probing has started since."""
         self._peers: dict[Target, Peer] = {}
 
-    def set_observed(self, observed: Iterable[tuple[int, str, str]], now: float) -> None:
-        """Set the observed `(number, network, boot id)` triples, keeping the state of unchanged ones."""
+    def set_observed(self, observed: Iterable[tuple[int, str, str]], now: float, reprobed: Container[int] = ()) -> None:
+        """Set the observed `(number, network, boot id)` triples, keeping the state of unchanged ones.
+
+        The `reprobed` nodes stay observed until `end_reprobe`.
+        """
         boot_ids = {(number, network): boot_id for number, network, boot_id in observed}
-        self._peers = {target: peer for target, peer in self._peers.items() if boot_ids.get(target) == peer.boot_id}
+        for target, peer in list(self._peers.items()):
+            if target not in boot_ids and peer.number in reprobed:
+                peer.temporary = True
+            elif boot_ids.get(target) != peer.boot_id:
+                del self._peers[target]
         for (number, network), boot_id in boot_ids.items():
             if (number, network) not in self._peers:
                 self._peers[number, network] = Peer(number, network, boot_id, now)

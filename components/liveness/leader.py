@@ -115,8 +115,7 @@ class Leader:
         if isinstance(message, Join):
             self._handle_join(message, number, now)
         elif isinstance(message, Alert):
-            if message.view == self.chain.id and self._is_member(number, message.boot_id):
-                self.suspicions.record_alert(message, number, now)
+            self._handle_alert(message, number, now)
         elif isinstance(message, Configured):
             if self._is_member(number, message.boot_id):
                 if any(m.boot_id == message.boot_id and m.state == "pending online" for m in self.chain.members):
@@ -131,6 +130,15 @@ class Leader:
                 self.leaving_boot_ids.add(message.boot_id)
             else:
                 self._send_removed(number, message.boot_id, now)
+
+    def _handle_alert(self, alert: Alert, number: int, now: float) -> None:
+        """Record an alert. One from another view may refer to earlier boot ids, so it can only withdraw suspicions."""
+        if not self._is_member(number, alert.boot_id):
+            return
+        if alert.view == self.chain.id:
+            self.suspicions.record_alert(alert, number, now)
+        else:
+            self.suspicions.record_withdrawals(alert, number)
 
     def _handle_join(self, join: Join, number: int, now: float) -> None:
         """Handle a join. If the node number is in use, probe the old boot id first to detect a clone."""
@@ -395,8 +403,10 @@ class Leader:
         online = {m.boot_id for m in view.members if m.state == "online"}
         self.configured_boot_ids = (self.configured_boot_ids & boot_ids) - online
         self.leaving_boot_ids &= boot_ids
-        self.suspicions.clear()
-        self.roll_call = RollCall(self.settings)
+        # What is known about the other members stays valid. Otherwise frequent views would restart every timer.
+        departed = {member.number for member in left}
+        self.suspicions.forget(departed)
+        self.roll_call.forget(departed)
         for member in left:
             if member.number in self.nodes_to_remove:
                 self.backoff.record_failure(member.number, member.boot_id)

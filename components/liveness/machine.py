@@ -511,7 +511,7 @@ class LivenessMachine:
         self.chain.append(view)
         self._member_state = next((m.state for m in view.members if m.boot_id == self.boot_id), "offline")
         self.view_applied_at = self._now
-        self._reported_suspects = ()  # An alert is valid for one view only.
+        self._reported_suspects = ()  # The leader accepts new suspects only from its own view.
         self._update_topology()
         if self._in_view and self.phase == "outside":
             self._transition("in view")
@@ -529,10 +529,12 @@ class LivenessMachine:
     def _update_topology(self) -> None:
         """Recompute the networks and this node's subjects, after the members or their addresses changed."""
         self.networks = networks_of((m.number for m in self.chain.members), self._adapters)
+        reprobed: set[int] = set()
         if self.leader_role is not None:
             self.leader_role.suspicions.set_networks(self.networks)
+            reprobed.update(self.leader_role.suspicions.disputes.reprobe_deadlines)
         # Sorting sends all probes for one node together, so that it can read them in one batch.
-        self.detector.set_observed(sorted(self._assigned_subjects()), self._now)
+        self.detector.set_observed(sorted(self._assigned_subjects()), self._now, reprobed)
         self._subjects_verified = False
         # Contact is recorded per node and network. `networks` lists only current members, so this forgets both the
         # departed nodes and the networks that a member is no longer on.

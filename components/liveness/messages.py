@@ -157,8 +157,9 @@ class ProbeKey(Message, frozen=True):
 class Alert(Message, frozen=True):
     """Member to leader: the complete list of observed nodes that are unreachable in `view`.
 
-    Sent on change and repeated while not empty. The leader drops alerts that expire or refer to another view. `unsure`
-    means that the sender was paused or cannot reach most peers, so the fault may be its own.
+    Sent on change and repeated while not empty. The leader drops alerts that expire, and takes only withdrawals from
+    one that refers to another view. `unsure` means that the sender was paused or cannot reach most peers, so the fault
+    may be its own.
     """
 
     boot_id: str

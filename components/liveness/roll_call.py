@@ -5,13 +5,13 @@ Used when the leader's own node is not in the last view, and when the observers 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 from .settings import Settings
 
 
 class RollCall:
-    """The members of one view that are being probed (`awaited`) or have timed out (`silent`)."""
+    """The members that are being probed (`awaited`) or have timed out (`silent`)."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -40,6 +40,12 @@ class RollCall:
         self.awaited.discard(number)
         if number in self.silent:
             self.silent -= {number}
+
+    def forget(self, departed: Set[int]) -> None:
+        """Drop the members that have departed."""
+        self.awaited -= departed
+        self.silent -= departed
+        self._cooldown_until = {n: until for n, until in self._cooldown_until.items() if n not in departed}
 
     def tick(self, now: float) -> list[int]:
         """Return the nodes to probe now."""

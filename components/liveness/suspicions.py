@@ -97,6 +97,16 @@ class Suspicions:
         if self._replace_alert(number, targets, alert.unsure, now):
             self._changed = True
 
+    def record_withdrawals(self, alert: Alert, number: int) -> None:
+        """Drop the member's suspects that an alert no longer lists, without adding any or postponing their expiry."""
+        previous = self.alerts.get(number)
+        if previous is None:
+            return
+        remaining = previous.suspects & {(suspect, network) for suspect, network in alert.suspects}
+        if remaining != previous.suspects:
+            previous.suspects = remaining
+            self._recount()
+
     def _replace_alert(self, number: int, targets: frozenset[Target], unsure: bool, at: float) -> bool:
         """Replace an observer's alert and return whether its content changed."""
         suspects = self._filter_observed(number, targets)
@@ -147,14 +157,17 @@ class Suspicions:
                     self._suspected_everywhere.add(number)
             reporters.add(observer)
 
-    def clear(self) -> None:
-        """Discard all alerts after a view change."""
-        self._clear_counts()
-        self.suspected_since = {}
+    def forget(self, departed: Set[int]) -> None:
+        """Discard the alerts from and about departed members, whose numbers may return with new boot ids."""
+        for number in departed:
+            self.alerts.pop(number, None)
+            self.suspected_since.pop(number, None)
+        for alert in self.alerts.values():
+            alert.suspects = frozenset(target for target in alert.suspects if target[0] not in departed)
+        self.disputes.forget(departed)
         self._cut = set()
         self._own_suspects = ()
-        self.disputes = Disputes(self.settings)
-        self._changed = True
+        self._recount()
 
     def _clear_counts(self) -> None:
         self.alerts.clear()
