@@ -53,9 +53,10 @@ class Abandoned(msgspec.Struct, frozen=True):
 
 
 class Persisted(msgspec.Struct, frozen=True):
-    """`Persist(number, …)` and all earlier writes are durable."""
+    """`Persist(number, …)` and all earlier writes are durable. Their batch took `seconds`, or 0 if unknown."""
 
     number: int
+    seconds: float = 0.0
 
 
 # --- effects ------------------ -------------------------------------------------------------------------------

@@ -562,20 +562,22 @@ class World:
         disk = node.disks[service]
         disk.busy = bool(disk.pending)
         if disk.busy:
-            self._continue_batch(node, service, birth, *disk.next_batch())
+            self._continue_batch(node, service, birth, self.now, *disk.next_batch())
 
-    def _continue_batch(self, node: Node, service: str, birth: int, number: int, syncs_left: int) -> None:
+    def _continue_batch(self, node: Node, service: str, birth: int, since: float, number: int, syncs_left: int) -> None:
         """Start the next sync of the batch that ends with write `number`, or report that batch after its last sync."""
         if node.births[service] != birth:
             return
         disk = node.disks[service]
         if node.paused:
-            self._schedule(0.01, lambda: self._continue_batch(node, service, birth, number, syncs_left))
+            self._schedule(0.01, lambda: self._continue_batch(node, service, birth, since, number, syncs_left))
         elif syncs_left:
             seconds = self.random.uniform(disk.low, disk.high)
-            self._schedule(seconds, lambda: self._continue_batch(node, service, birth, number, syncs_left - 1))
+            self._schedule(seconds, lambda: self._continue_batch(node, service, birth, since, number, syncs_left - 1))
         else:
             result = disk.sync(number)
+            if isinstance(result, Persisted):
+                result = Persisted(result.number, self.now - since)
             self._start_batch(node, service, birth)  # A writer thread does not wait for its state machine.
             self._step(node, service, result)
 

@@ -75,6 +75,10 @@ def _add_node_status(samples: Samples, status: ClusterStatus) -> None:
     samples.add("covey_online", status.node_state == "online")
     samples.add("covey_quorate", status.quorate)
     samples.add("covey_registry_writable", status.registry.writable)
+    names = status.node_names()
+    for server in status.registry.servers:  # A slow disk can be the reason why there is no quorum.
+        name = names.get(server.number, str(server.number))
+        samples.add("covey_registry_write_seconds", server.write_seconds or None, name)
     states = Counter(node.state for node in status.nodes)
     if not status.quorate:  # Without a quorum the view cannot change, so it still lists failed nodes.
         states["unknown"] = states.pop("online", 0)

@@ -38,6 +38,7 @@ NODE_METRICS = (
     _metric("online", "", "Whether this node is online."),
     _metric("quorate", "", "Whether this node is in contact with a quorum."),
     _metric("registry_writable", "", "Whether the registry accepts writes."),
+    _metric("registry_write_seconds", "name", "Recent disk write latency of a registry server, if known."),
     _metric("nodes", "state", "Defined nodes, by state. Without a quorum, the last known members are unknown."),
     _metric("nodes_down", "", "Offline nodes that have failed, as opposed to those that were stopped."),
     _metric("state_directory_available_bytes", "", "Free space on the file system of the state directory."),

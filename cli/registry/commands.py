@@ -91,7 +91,7 @@ def status() -> int:
 
 def render_registry_status(summary: RegistrySummary) -> list[Block]:
     """Render the registry status, or its part of the cluster status."""
-    from ...components.interfaces.registry import RegistryStatus
+    from ...components.interfaces.registry import RegistryStatus, find_slow_disks
 
     full = summary if isinstance(summary, RegistryStatus) else None
     names = {server.number: server_name(server) for server in summary.servers}
@@ -114,10 +114,13 @@ def render_registry_status(summary: RegistrySummary) -> list[Block]:
         pairs += [("direct links", _format_direct_links(full.direct or (), names)), ("rejected", refusals or None)]
     blocks: list[Block] = [Fields([(name, value) for name, value in pairs if value is not None])]
     blocks += ["", servers_table(summary.servers)]
+    slow_disks = find_slow_disks(summary.servers)
     for server in summary.servers:
         name = names[server.number]
         if server.disk_full:
             blocks.append(f"disk full: node {name} cannot write until space is freed: {server.disk_full}")
+        if server.number in slow_disks:
+            blocks.append(f"slow disk: a write on node {name} takes {slow_disks[server.number] * 1000:,.0f} ms")
         if server.outdated:
             blocks.append(f"outdated: node {name} receives no data until it runs a release with leases")
     if problem:

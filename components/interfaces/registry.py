@@ -175,7 +175,8 @@ class LeaseSummary(_OwnedLease, frozen=True):
 class ServerStatus(Result, frozen=True):
     """A registry server. `incarnation` is its log position, and `lag` the number of entries that it lacks.
 
-    `outdated` tells whether its release predates leases, where that matters. `disk_full` is the disk's error.
+    `outdated` tells whether its release predates leases, where that matters. `disk_full` is the disk's error, and
+    `write_seconds` the time that it has recently taken to make a write durable.
     """
 
     number: int
@@ -186,6 +187,7 @@ class ServerStatus(Result, frozen=True):
     outdated: Maybe[bool] = UNSET
     disk_full: Maybe[str] = UNSET
     name: Maybe[str] = UNSET
+    write_seconds: Maybe[Number] = UNSET
 
 
 class EtcdProblem(Result, frozen=True):
@@ -286,6 +288,16 @@ def count_failed_voters(status: RegistrySummary) -> dict[str, int]:
             server.state in ("primary", "follower") and bool(server.disk_full) for server in voters
         ),
     }
+
+
+SLOW_WRITE_SECONDS = 0.1
+"""The write latency from which a server's disk is reported as slow."""
+
+
+def find_slow_disks(servers: list[ServerStatus]) -> dict[int, float]:
+    """Return the write latency in seconds of each server whose disk is slow, by its number."""
+    latencies = {server.number: server.write_seconds or 0.0 for server in servers}
+    return {number: seconds for number, seconds in latencies.items() if seconds >= SLOW_WRITE_SECONDS}
 
 
 def failures_tolerated_now(status: RegistrySummary) -> int | None:

@@ -79,7 +79,7 @@ class RegistryMachine:
         self._pending = PendingWrites()
         self._read_index = ReadIndex()
         self._lease_timers = LeaseTimers()
-        self._transfer_requests = PendingTransfers(settings.transfer_timeout_seconds)
+        self._transfer_requests = PendingTransfers()
         self._snapshots = SnapshotJobs(self.raft, recovered)
         self._next_slice_at: float | None = None  # When work that is done in slices continues.
         self._has_backlog = False  # Committed entries are waiting for the next slice.
@@ -264,6 +264,8 @@ class RegistryMachine:
         """Fail all pending requests, so that their clients retry at the next primary."""
         self._writes_opened_index, self._retry_proposal_at = 0, None
         self._lease_timers.clear()
+        # A transfer now waits only for the election, which may be slowed by the disks.
+        self._transfer_requests.extend(self.settings.max_disk_allowance_seconds)
         for waiter, _ in self._pending.clear():
             if waiter.request_number is not None:
                 self._reply(waiter, self._not_primary_error(in_doubt=True))
@@ -293,7 +295,7 @@ class RegistryMachine:
         self._pending.add(Proposal(entry, raft.log.size_at(entry.index), writes))
 
     def _on_persisted(self, event: Persisted) -> None:
-        self.raft.on_persisted(self._now, event.number)
+        self.raft.on_persisted(self._now, event.number, event.seconds)
         if self.damaged and self.state is not State.DAMAGED:
             self.damaged = ()
 
@@ -505,6 +507,7 @@ class RegistryMachine:
             self._reply(waiter, queries.execute(self.store, request, self.epoch, self.settings.max_list_bytes))
 
     def _handle_status(self, request: messages.Status, waiter: Waiter) -> None:
+        self.raft.update_write_latency(self._now)
         report = status.build_report(
             self._now, self.raft, self.store, self.leading, self.read_only_reason, self.damaged, self.repaired
         )
@@ -606,7 +609,8 @@ class RegistryMachine:
             subject = f"node {request.to} cannot" if request.to else "no other server can"
             raise Refused(f"{subject} become the primary: the target must be a reachable voter with an intact replica")
         else:
-            self._transfer_requests.add(self._now, waiter)
+            assert self.raft.leadership.transfer is not None
+            self._transfer_requests.add(self.raft.leadership.transfer.deadline, waiter)
 
     def _on_shutting_down(self, event: messages.ShuttingDown) -> None:
         if self.raft.leadership and not self.raft.is_only_voter:

@@ -64,8 +64,10 @@ class Settings(msgspec.Struct, frozen=True):
     max_election_seconds: float = 2.0
     min_link_down_seconds: float = 0.02  # The range of the election timeout after the link to the leader closes.
     max_link_down_seconds: float = 0.15
-    min_election_retry_seconds: float = 0.2
+    min_election_retry_seconds: float = 0.2  # The range of the wait after a failed pre-vote or a split vote.
     max_election_retry_seconds: float = 0.6
+    max_election_backoff: int = 8  # A candidate's timeout doubles with each failed campaign, up to this factor.
+    max_disk_allowance_seconds: float = 15.0  # The most that a slow disk adds to an election or a transfer.
     # How long small entries for spare followers, and commit notices for all, are delayed.
     spare_batch_seconds: float = 0.05
     hedge_seconds: float = 0.01  # After this long without a commit, spare followers get entries immediately.

@@ -155,6 +155,8 @@ FINDINGS: dict[str, str] = {
     "doctor.read_only": "The registry is read-only. Writes resume automatically once the reported cause is resolved.",
     "doctor.quota": "The registry has used 80% of its quota or more. At the quota, writes that add data fail. Delete "
     "keys, or raise it with `covey registry quota SIZE` if the servers have the memory.",
+    "doctor.slow_disk": "A registry server's disk takes 100 ms or more to make a write durable. Writes that need this "
+    "server take as long, and an election several times as long. Give the state directory a faster or less busy disk.",
     "doctor.server": "A registry server is offline or its replica is corrupt. Another failure may cause quorum loss.",
     "doctor.etcd_unreachable": "No etcd endpoint responds, or etcd has lost its quorum. The registry serves only stale "
     "reads until it returns.",

@@ -41,9 +41,7 @@ REPRODUCTIONS = {
         lose_power node=@primary seconds=null
         wait seconds=75
         """,
-        {
-            "no-progress/slow-disks": "no primary is elected while all disks are slow",
-        },
+        {},
     ),
     "service-edits": Reproduction(
         """

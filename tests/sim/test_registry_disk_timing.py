@@ -8,7 +8,12 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from covey.bus.machine import Received
+from covey.components.registry import messages
+from covey.components.registry.messages import SERVICE
+from covey.components.registry.raft.peer_messages import TimeoutNow, server_address
 from covey.components.registry.raft.states import State
+from covey.components.registry.raft.write_latency import SAMPLE_EXPIRY_SECONDS, WriteLatency
 from covey.components.registry.state import entries, records
 from covey.components.registry.storage.write_ahead_log import Disk
 from support.registry.cluster import CLIENT_NODES, SETTINGS, RegistryCluster, initial_snapshot
@@ -115,7 +120,7 @@ def test_replacing_an_old_generation_takes_as_many_syncs_as_in_the_real_store(
 
 
 def test_an_election_waits_for_the_syncs_of_the_candidate_and_then_of_a_voter() -> None:
-    """Each needs two syncs for its vote, and one for the commit index that it writes with it."""
+    """Each needs two syncs for its vote, and writes nothing else with it."""
     cluster = RegistryCluster(0, 3)
     primary = cluster.wait_writable()
     cluster.settle()
@@ -125,39 +130,116 @@ def test_an_election_waits_for_the_syncs_of_the_candidate_and_then_of_a_voter() 
         lambda: any(cluster.server(number).state is State.CANDIDATE for number in cluster.servers), 1.0, "a campaign"
     )
     seconds = cluster.world.eventually(lambda: cluster.primary not in (0, primary), 1.0, "the election")
-    assert 6 * 0.02 < seconds < 7 * 0.02
+    assert 4 * 0.02 < seconds < 5 * 0.02
 
 
-class NoLeaderElected(Exception):
-    """No server became the leader. Other violations raise AssertionError, which an expected failure must not hide."""
-
-
-endless_elections = pytest.mark.xfail(
-    strict=True,
-    raises=NoLeaderElected,
-    reason="a candidate starts its next election after at most 0.6 s, before its own vote and another are on disk",
-)
-
-
-@pytest.mark.parametrize(
-    "sync_seconds", [0.02, pytest.param(0.16, marks=endless_elections), pytest.param(1.0, marks=endless_elections)]
-)
-@pytest.mark.parametrize("seed", range(2))
-def test_a_killed_primary_is_replaced_while_all_disks_stay_slow(seed: int, sync_seconds: float) -> None:
-    cluster = RegistryCluster(seed, 3)
-    world, primary = cluster.world, cluster.wait_writable()
+def settled_cluster(seed: int, servers: int = 3) -> RegistryCluster:
+    cluster = RegistryCluster(seed, servers)
+    cluster.wait_writable()
     cluster.settle()
+    return cluster
+
+
+def write(cluster: RegistryCluster) -> None:
+    call = cluster.probe(CLIENT_NODES[0])
+    cluster.world.eventually(lambda: call.is_over, 20, "a write")
+    assert isinstance(call.result, dict), call
+
+
+def write_latencies(cluster: RegistryCluster, number: int) -> dict[int, float | None]:
+    """Return the write latency of each server, according to one of them."""
+    request = cluster.world.ask(number, SERVICE, messages.Status())
+    cluster.world.eventually(lambda: request.done, 1, "the status")
+    return {server.number: server.write_seconds or None for server in request.result.servers}
+
+
+@pytest.mark.parametrize("sync_seconds", [0.02, 0.16, 1.0])
+@pytest.mark.parametrize(("seed", "servers", "power"), [(0, 3, False), (1, 3, True), (2, 5, False)])
+def test_a_killed_primary_is_replaced_while_all_disks_stay_slow(
+    seed: int, servers: int, power: bool, sync_seconds: float
+) -> None:
+    """The first campaign succeeds, and its winner stays the primary."""
+    cluster = settled_cluster(seed, servers)
+    epoch = cluster.server(cluster.primary).epoch
     cluster.slow_disks(sync_seconds, sync_seconds)
-    cluster.crash(primary)
+    cluster.crash(cluster.primary, power=power)
 
-    give_up_at = world.now + 30 + 60 * sync_seconds
-    while not cluster.primary:
-        if world.now > give_up_at:
-            raise NoLeaderElected(world.story())
-        world.run(0.1)
-
-    cluster.wait_writable(10 + 10 * sync_seconds)
-    write = cluster.probe(CLIENT_NODES[0])
-    world.eventually(lambda: write.is_over, 10 + 10 * sync_seconds, "a write on slow disks")
-    assert isinstance(write.result, dict), write
+    cluster.wait_writable(2.5 + 8 * sync_seconds)
+    for _ in range(5):
+        write(cluster)
+        cluster.world.run(1)
+    assert cluster.server(cluster.primary).epoch == epoch + 1
     cluster.finish()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_candidate_waits_longer_each_time_for_a_voter_with_a_slower_disk(seed: int) -> None:
+    cluster = settled_cluster(seed)
+    slow, fast = (number for number in cluster.servers if number != cluster.primary)
+    cluster.world.partition([cluster.primary], [slow])  # It misses a write, so only the other can win.
+    write(cluster)
+    cluster.slow_disk(slow, 2.0, 2.0)
+    cluster.crash(cluster.primary)
+    assert cluster.wait_writable(30) == fast
+    assert cluster.server(fast).raft.election.backoff == 0
+
+
+def test_a_split_vote_on_fast_disks_does_not_wait_for_an_election_timeout() -> None:
+    cluster = settled_cluster(0)
+    followers = [number for number in cluster.servers if number != cluster.primary]
+    epoch = cluster.server(cluster.primary).epoch
+    for number in followers:
+        request = TimeoutNow(cluster.generation, epoch)
+        cluster.world.feed(number, SERVICE, Received(server_address(cluster.primary), request))
+    cluster.crash(cluster.primary)
+    cluster.wait_writable(SETTINGS.max_election_retry_seconds + 0.1)
+    assert cluster.server(cluster.primary).epoch == epoch + 2
+
+
+def test_a_single_server_elects_itself_on_a_slow_disk() -> None:
+    cluster = settled_cluster(0, servers=1)
+    cluster.slow_disks(2.0, 2.0)
+    cluster.crash(1, down=0.1)
+    cluster.wait_writable(9)
+
+
+def test_leadership_is_transferred_on_slow_disks() -> None:
+    cluster = settled_cluster(0)
+    primary = cluster.primary
+    cluster.slow_disks(1.0, 1.0)
+    write(cluster)
+    transfer = cluster.world.ask(primary, SERVICE, messages.TransferLeadership(0))
+    cluster.world.eventually(lambda: transfer.done, 10, "the transfer")
+    assert transfer.error is None
+    assert transfer.result.primary == cluster.primary != primary
+
+
+def test_the_primary_reports_a_slow_disk_until_it_recovers() -> None:
+    cluster = settled_cluster(0)
+    slow = next(number for number in cluster.servers if number != cluster.primary)
+    for sync_seconds, expected in ((0.16, {slow}), (0.001, set())):
+        cluster.slow_disk(slow, sync_seconds, sync_seconds)
+        for _ in range(2):
+            write(cluster)
+            cluster.world.run(1)
+        latencies = write_latencies(cluster, cluster.primary)
+        assert {number for number, seconds in latencies.items() if seconds and seconds > 0.1} == expected
+
+
+def test_a_server_reports_its_stalled_disk_while_there_is_no_primary() -> None:
+    cluster = settled_cluster(0)
+    survivors = [number for number in cluster.servers if number != cluster.primary]
+    cluster.slow_disks(60, 60)
+    cluster.crash(cluster.primary)
+    cluster.world.run(5)
+    assert not cluster.primary
+    assert all((write_latencies(cluster, number)[number] or 0) > 3 for number in survivors)
+
+
+def test_the_write_latency_ignores_one_late_write_and_expires() -> None:
+    latency = WriteLatency()
+    for seconds in (0.001, 0.002, 0.5):
+        latency.record(0.0, seconds)
+    assert latency.seconds == 0.002
+    latency.update(SAMPLE_EXPIRY_SECONDS, is_writing=False)
+    assert latency.seconds is None

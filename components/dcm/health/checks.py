@@ -16,6 +16,7 @@ from ....bus.transport.traffic import host_of
 from ....errors import Preflight
 from ...interfaces.health import ClusterStatus, Finding, Health, NodeReport, ProbeResult, Severity
 from ...interfaces.networks import Distance
+from ...interfaces.registry import find_slow_disks
 from ..identity.join_check import REMEDIES
 
 CLOCK_SKEW_LIMITS_SECONDS = (2.0, 300.0)
@@ -345,6 +346,11 @@ def _describe_lost_quorum(survey: Survey, recovery: str) -> Finding:
     if full := ", ".join(survey.name_of(number) for number in voters if voters[number].disk_full):
         message += f": a registry server cannot vote while its disk is full, as on {full}"
         recovery = recovery or f"free disk space on {full}, and start any registry server that is down"
+    running = [server for server in voters.values() if server.state in ("primary", "follower")]
+    slow = ", ".join(map(survey.name_of, find_slow_disks(running)))
+    if slow and 2 * len(running) > len(voters):
+        message += f": the election waits for the slow disk on {slow}"
+        recovery = recovery or "wait for the election, which takes several disk syncs; see `doctor.slow_disk`"
     if any(health.moving for health in survey.health):
         recovery = recovery or f"start the other registry servers; {NEW_ADDRESSES_HINT}"
     if 2 * sum(health.number in voters and health.state == "online" for health in survey.health) > len(voters):
@@ -355,6 +361,13 @@ def _describe_lost_quorum(survey: Survey, recovery: str) -> Finding:
         "cluster whose majority still runs"
     )
     return Finding("doctor.no_quorum", "error", None, message, hint)
+
+
+def _check_disk_latency(survey: Survey) -> Iterator[Finding]:
+    for number, seconds in find_slow_disks(survey.status.registry.servers).items():
+        message = f"the disk of {survey.name_of(number)} is slow: a registry write takes {seconds * 1000:,.0f} ms"
+        hint = "writes and elections wait for it: reduce the other load on that disk, or move the state directory"
+        yield Finding("doctor.slow_disk", "warning", number, message, hint)
 
 
 def _check_quota(survey: Survey) -> Iterator[Finding]:
@@ -549,6 +562,7 @@ DOCTOR_CHECKS: tuple[Callable[[Survey], Iterator[Finding]], ...] = (
     _check_single_cluster,
     _check_node_states,
     _check_registry,
+    _check_disk_latency,
     _check_quota,
     _check_reachability,
     _check_networks,

@@ -16,6 +16,7 @@ from .memory_log import Log, Position
 from .peer_messages import PeerMessage
 from .states import State, Trigger
 from .unsynced_writes import UnsyncedWrites
+from .write_latency import WriteLatency
 
 
 class LeaderStatus(NamedTuple):
@@ -63,6 +64,7 @@ class RaftNode(Protocol):
     upgraded_servers: tuple[int, ...]
     log: Log
     unsynced: UnsyncedWrites
+    write_latency: WriteLatency
     state_machine: StateMachine | None
     disk_full_reason: str
     disk_retry_at: float | None

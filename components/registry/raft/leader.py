@@ -353,6 +353,7 @@ class Leadership:
         if progress is None:
             return
         log = self._raft.log
+        progress.write_seconds = message.write_seconds
         if progress.disk_full_reason != message.disk_full_reason:
             progress.disk_full_reason = message.disk_full_reason
             self.update_blocking_full_disks(now)
@@ -577,7 +578,10 @@ class Leadership:
         if not eligible or self.blocking_full_disks:
             return 0
         successor = max(eligible, key=lambda server: (self.followers[server].match_index, -server))
-        self.transfer = LeadershipTransfer(successor, now + self._raft.settings.transfer_timeout_seconds)
+        settings = self._raft.settings
+        catch_up_seconds = MAX_INFLIGHT_APPENDS * (self.followers[successor].write_seconds or 0.0)
+        disk_allowance = min(catch_up_seconds, settings.max_disk_allowance_seconds)
+        self.transfer = LeadershipTransfer(successor, now + settings.transfer_timeout_seconds + disk_allowance)
         self._maybe_send_timeout_now()
         return successor
 

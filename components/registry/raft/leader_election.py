@@ -1,4 +1,9 @@
-"""Leader election: the election timer, pre-vote and voting (Raft thesis 3.4, 3.10 and 9.6). Pure: no I/O."""
+"""Leader election: the election timer, pre-vote and voting (Raft thesis 3.4, 3.10 and 9.6). Pure: no I/O.
+
+An election waits for the candidate's disk and then for a voter's, which may take longer than any fixed timeout. So a
+server neither starts nor supports another election while it writes a term or a vote, and afterwards it allows the
+others time in proportion to that write. If their disks are slower still, the candidate's timeout doubles each time.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +16,9 @@ from . import membership, peer_messages
 from .interfaces import RaftNode
 from .states import State, Trigger
 
+VOTER_WRITES = 2
+"""The writes that a voter may need before it responds: one for the new term, and one for its vote."""
+
 
 class Election:
     """One server's part in elections, as a candidate and as a voter."""
@@ -20,7 +28,13 @@ class Election:
         self.deadline = 0.0
         self.leader_seen_at = -inf
         self._votes: set[int] = set()
-        self._own_vote_write_number = 0  # The disk write that makes this candidate's vote for itself durable.
+        self.backoff = 0  # The factor for the latest campaign's timeout, or 0 if a leader has been seen since.
+        self._disk_allowance_seconds = 0.0  # The time that the other servers' disks are given in this election.
+
+    @property
+    def is_writing_vote(self) -> bool:
+        """Whether this server knows no leader and is writing a term or a vote."""
+        return not self._raft.leader and self._raft.unsynced.has_hard_state
 
     def random_timeout(self) -> float:
         """Draw a random election timeout."""
@@ -31,6 +45,12 @@ class Election:
     def reset_timer(self, now: float) -> None:
         """Wait a full election timeout from now."""
         self.deadline = now + self.random_timeout()
+
+    def on_leader_seen(self, now: float) -> None:
+        """Restart the timer, because the leader has sent a message."""
+        self.leader_seen_at = now
+        self.backoff = 0
+        self.reset_timer(now)
 
     def on_leader_down(self, now: float) -> None:
         """Shorten the timeout because the link to the leader closed."""
@@ -48,11 +68,12 @@ class Election:
         raft = self._raft
         if raft.leader:
             raft.forget_leader()
-        self._schedule_retry(now)
+        self.deadline = now + self._random_retry_delay()
         if (
             raft.state is State.DAMAGED
             or raft.node not in raft.log.configuration.voters
             or raft.disk_retry_at is not None
+            or self.is_writing_vote
         ):
             return
         raft.transition(Trigger.ELECTION_TIMEOUT)
@@ -64,16 +85,21 @@ class Election:
         for voter in self._other_voters():
             raft.send(voter, peer_messages.PreVote(raft.generation, raft.current_term + 1, last.term, last.index))
 
-    def on_persisted(self, now: float, write_number: int) -> None:
-        """Count this server's own vote once it is durable."""
-        if self._raft.state is State.CANDIDATE and write_number >= self._own_vote_write_number:
-            self._count_vote(now, self._raft.node)
-
-    def _schedule_retry(self, now: float) -> None:
+    def on_vote_durable(self, now: float, write_seconds: float) -> None:
+        """Give the election time to finish, now that the term and vote are durable. A candidate counts its own vote."""
         raft = self._raft
-        self.deadline = now + raft.random.uniform(
-            raft.settings.min_election_retry_seconds, raft.settings.max_election_retry_seconds
-        )
+        self._disk_allowance_seconds = min(VOTER_WRITES * write_seconds, raft.settings.max_disk_allowance_seconds)
+        if raft.state is State.CANDIDATE:
+            self.deadline = now + self.backoff * self.random_timeout() + self._disk_allowance_seconds
+            self._count_vote(now, raft.node)
+        elif raft.is_only_voter:
+            self.deadline = now  # There is no other candidate to wait for.
+        else:
+            self.deadline += self._disk_allowance_seconds
+
+    def _random_retry_delay(self) -> float:
+        settings = self._raft.settings
+        return self._raft.random.uniform(settings.min_election_retry_seconds, settings.max_election_retry_seconds)
 
     def _other_voters(self) -> list[int]:
         return [voter for voter in self._raft.log.configuration.voters if voter != self._raft.node]
@@ -84,15 +110,15 @@ class Election:
         raft.transition(Trigger.CAMPAIGN)
         raft.current_term += 1
         raft.voted_for = raft.node
-        self._votes = set()  # This server's own vote is counted in `on_persisted`.
+        self._votes = set()  # This server's own vote is counted in `on_vote_durable`.
+        self.backoff = min(2 * self.backoff or 1, raft.settings.max_election_backoff)
         last = raft.log.last_position
         request = peer_messages.RequestVote(raft.generation, raft.current_term, last.term, last.index, is_transfer)
         raft.hard_state_dirty = True
         raft.persist(
             [], [Send(peer_messages.server_address(voter), request, raft.cause) for voter in self._other_voters()]
         )
-        self._own_vote_write_number = raft.unsynced.last_number
-        self._schedule_retry(now)
+        self.reset_timer(now)
 
     def _count_vote(self, now: float, voter: int) -> None:
         """Count a vote or pre-vote, and advance on a majority."""
@@ -120,8 +146,14 @@ class Election:
         raft = self._raft
         if message.term > raft.current_term:
             raft.advance_term(now, message.term)
-        elif message.vote_granted and raft.state is State.CANDIDATE and message.term == raft.current_term:
+        elif raft.state is not State.CANDIDATE or message.term != raft.current_term:
+            return
+        elif message.vote_granted:
             self._count_vote(now, source)
+        else:
+            # The vote may be split, and waiting out the whole timeout would only prolong the outage.
+            retry_at = now + self.backoff * self._random_retry_delay() + self._disk_allowance_seconds
+            self.deadline = min(self.deadline, retry_at)
 
     def _handle_timeout_now(self, now: float, source: int, message: peer_messages.TimeoutNow) -> None:
         raft = self._raft
@@ -150,7 +182,8 @@ class Election:
             message.term > raft.current_term and self._is_log_up_to_date(message) and not self._has_active_leader(now)
         )
         # A vote could not be written to a full disk, so the candidate would raise its term in vain, again and again.
-        granted = granted and raft.disk_retry_at is None
+        # A vote that is being written belongs to an election that can still succeed.
+        granted = granted and raft.disk_retry_at is None and not self.is_writing_vote
         raft.send(
             source,
             peer_messages.PreVoteResponse(raft.generation, message.term if granted else raft.current_term, granted),

@@ -28,6 +28,7 @@ from .replay import Recovered
 from .snapshots import IncomingSnapshot
 from .states import LEADER_STATES, NON_LEADER_STATES, TRANSITIONS, State, Trigger
 from .unsynced_writes import UnsyncedWrites
+from .write_latency import WriteLatency
 
 RUN_ID_BITS = 53
 """Random bits in a run id: as many as a JSON number holds exactly."""
@@ -56,6 +57,7 @@ class Raft:
         self.disk_full_reason = ""  # The error of the last write, if it failed for lack of space.
         self.damage_reason = ""  # Set only for damage that is detected at run time.
         self.unsynced = UnsyncedWrites(log.last_index)
+        self.write_latency = WriteLatency()
         self.disk_retry_at: float | None = None  # While set, the disk is full and nothing is written.
         self.hard_state_dirty = False  # The term or vote has changed and has not been written.
         self._unsynced_snapshot: bytes | None = None  # A snapshot that was installed and is not durable yet.
@@ -121,6 +123,7 @@ class Raft:
 
     def tick(self, now: float) -> None:
         """Run the expired timers."""
+        self.update_write_latency(now)
         # A single server does not retry failed writes: see `roll_back_unsynced`.
         if self.disk_retry_at is not None and now >= self.disk_retry_at and not self.is_only_server:
             self._retry_unsynced_writes()
@@ -128,6 +131,10 @@ class Raft:
             self.leadership.tick(now)
         elif now >= self.election.deadline and (self.state in NON_LEADER_STATES or self.leader):
             self.election.on_timeout(now)
+
+    def update_write_latency(self, now: float) -> None:
+        """Bring `write_latency` up to date. A snapshot is not timed, because it is slow on any disk if it is large."""
+        self.write_latency.update(now, is_writing=len(self.unsynced) > 0 and self._unsynced_snapshot is None)
 
     def work_on_snapshots(self, now: float) -> None:
         """Do one slice of the work on snapshots that are to be sent, or that were received."""
@@ -164,26 +171,32 @@ class Raft:
     # --- persistence ---
 
     def persist(self, encoded_records: Sequence[bytes], when_durable: Sequence[Effect] = ()) -> None:
-        """Write records, with the term, vote and commit index if they changed, and release `when_durable` afterwards.
+        """Write records, with the term and vote if they changed, and release `when_durable` afterwards.
 
-        It does nothing while backing off from a full disk.
+        The commit index is added only to other records, because it would cost a vote another sync. Nothing is written
+        while backing off from a full disk.
         """
         if self.disk_retry_at is not None:
             return
         encoded_records = list(encoded_records)
-        if self.hard_state_dirty:
-            encoded_records.insert(0, records.encode_hard_state(self.current_term, self.voted_for))
-            self.hard_state_dirty = False
-        if self.log.commit_index > self._written_commit_hint:
+        if encoded_records and self.log.commit_index > self._written_commit_hint:
             self._written_commit_hint = self.log.commit_index
             encoded_records.append(records.encode_commit_hint(self._written_commit_hint))
+        has_hard_state = self.hard_state_dirty
+        if has_hard_state:
+            encoded_records.insert(0, records.encode_hard_state(self.current_term, self.voted_for))
+            self.hard_state_dirty = False
         assert encoded_records, "an empty write would never complete"
         self.effects.append(
-            self.unsynced.add(encoded_records, self.log.last_index, self.current_term, when_durable, self.cause)
+            self.unsynced.add(
+                encoded_records, self.log.last_index, self.current_term, when_durable, self.cause, has_hard_state
+            )
         )
 
-    def on_persisted(self, now: float, write_number: int) -> None:
+    def on_persisted(self, now: float, write_number: int, seconds: float = 0.0) -> None:
         """Handle a completed write: release held messages, count this server's vote and advance the commit index."""
+        self.write_latency.record(now, seconds if self._unsynced_snapshot is None else 0.0)
+        was_writing_vote = self.election.is_writing_vote
         try:
             self.effects.extend(self.unsynced.complete(write_number, self.current_term))
         except ValueError as error:
@@ -202,7 +215,8 @@ class Raft:
         ):
             self.transition(Trigger.REBUILT)
             self.election.reset_timer(now)
-        self.election.on_persisted(now, write_number)
+        if was_writing_vote and not self.election.is_writing_vote:
+            self.election.on_vote_durable(now, seconds)
         if self.leadership:
             self.leadership.maybe_commit(now)
 
@@ -273,6 +287,7 @@ class Raft:
         """Start leading after winning an election."""
         self.transition(Trigger.ELECTED)
         self.leader = self.node
+        self.election.backoff = 0
         self._incoming_snapshot = None
         self.leadership = Leadership(self, now)
 
@@ -351,8 +366,7 @@ class Raft:
         if self.state in NON_LEADER_STATES and self.state is not State.FOLLOWER:
             self.transition(Trigger.BECOME_FOLLOWER)
         self.leader = source
-        self.election.leader_seen_at = now
-        self.election.reset_timer(now)
+        self.election.on_leader_seen(now)
 
     def _handle_append_entries(self, now: float, source: int, message: peer_messages.AppendEntries) -> None:
         """Follow the sender and append its entries. A damaged replica asks to be rebuilt instead."""
@@ -457,6 +471,7 @@ class Raft:
             commit_index=self.log.commit_index,
             disk_full_reason=disk_full_reason,
             format=NEWEST_FORMAT,
+            write_seconds=self.write_latency.seconds,
         )
 
     def _send_success(self, source: int, round: int, match_index: int) -> None:
@@ -489,6 +504,7 @@ class Raft:
             commit_index=log.commit_index,
             disk_full_reason=self.disk_full_reason,
             format=NEWEST_FORMAT,
+            write_seconds=self.write_latency.seconds,
         )
         self.send(source, response)
 

@@ -89,6 +89,7 @@ class AppendEntriesResponse(Message, frozen=True, tag="Appended"):
 
     On `success`, the sender's log durably matches the leader's up to `match_index`. Otherwise `match_index` and
     `match_digest` suggest where to resume, and `commit_index` is the fallback if the leader's log differs there.
+    `write_seconds` is the latency of the sender's disk, if it is known.
     """
 
     generation: int = field(name="gen")
@@ -101,6 +102,7 @@ class AppendEntriesResponse(Message, frozen=True, tag="Appended"):
     commit_index: int = field(name="committed")
     disk_full_reason: str = field(name="no_room", default="")
     format: int = BASE_FORMAT
+    write_seconds: float | None = None
 
 
 class RebuildRequest(Message, frozen=True, tag="Refill"):

@@ -21,6 +21,7 @@ class UnsyncedWrite(msgspec.Struct, frozen=True):
     term: int
     last_index: int
     when_durable: tuple[Effect, ...]
+    has_hard_state: bool  # It includes a term or a vote.
 
 
 class UnsyncedWrites:
@@ -34,6 +35,11 @@ class UnsyncedWrites:
     def __len__(self) -> int:
         return len(self._writes)
 
+    @property
+    def has_hard_state(self) -> bool:
+        """Whether a term or a vote is being written."""
+        return any(write.has_hard_state for write in self._writes)
+
     def add(
         self,
         encoded_records: Sequence[bytes],
@@ -41,10 +47,11 @@ class UnsyncedWrites:
         term: int,
         when_durable: Sequence[Effect] = (),
         cause: str = "",
+        has_hard_state: bool = False,
     ) -> Persist:
         """Register a write that ends the log at `last_index`, and return its effect."""
         self.last_number += 1
-        self._writes.append(UnsyncedWrite(self.last_number, term, last_index, tuple(when_durable)))
+        self._writes.append(UnsyncedWrite(self.last_number, term, last_index, tuple(when_durable), has_hard_state))
         return Persist(self.last_number, list(encoded_records), cause)
 
     def hold_until_durable(self, effect: Effect, term: int) -> bool:

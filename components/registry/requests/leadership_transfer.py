@@ -9,20 +9,23 @@ from .pending_writes import Waiter
 
 
 class PendingTransfers:
-    """Pending transfer requests, each of which fails after `timeout` seconds."""
+    """Pending transfer requests, each with the deadline of its transfer."""
 
-    def __init__(self, timeout: float) -> None:
-        self._timeout = timeout
+    def __init__(self) -> None:
         self.waiting: list[tuple[float, Waiter]] = []
 
     @property
     def deadline(self) -> float | None:
-        """When the oldest request expires."""
-        return self.waiting[0][0] if self.waiting else None
+        """When the next request expires."""
+        return min((deadline for deadline, _ in self.waiting), default=None)
 
-    def add(self, now: float, waiter: Waiter) -> None:
+    def add(self, deadline: float, waiter: Waiter) -> None:
         """Queue a request."""
-        self.waiting.append((now + self._timeout, waiter))
+        self.waiting.append((deadline, waiter))
+
+    def extend(self, seconds: float) -> None:
+        """Give all requests more time."""
+        self.waiting = [(deadline + seconds, waiter) for deadline, waiter in self.waiting]
 
     def pop_finished(self, now: float, raft: Raft) -> list[tuple[Waiter, TransferResult | Refused]]:
         """Remove and return the finished requests with their results."""
@@ -31,5 +34,5 @@ class PendingTransfers:
             result = TransferResult(raft.leader, raft.current_term)
         finished = [waiter for deadline, waiter in self.waiting if result or now >= deadline]
         self.waiting = [pending for pending in self.waiting if pending[1] not in finished]
-        timed_out = Refused(f"no other server took over within {self._timeout:g} s")
+        timed_out = Refused("no other server took over in time", "`covey registry status` shows the primary")
         return [(waiter, result or timed_out) for waiter in finished]

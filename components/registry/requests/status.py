@@ -8,7 +8,7 @@ from msgspec import UNSET
 
 from ....bus.rpc.results import Maybe
 from ....errors import DiskFull, NotPrimary, ReadOnly
-from ...interfaces.registry import FileDamage, Phase, RegistryStatus, ServerStatus
+from ...interfaces.registry import FileDamage, Phase, RegistryStatus, ServerStatus, find_slow_disks
 from ..messages import Leading
 from ..raft import membership
 from ..raft.node import Raft
@@ -110,17 +110,24 @@ def merge_reports(listed: Iterable[int], reports: Mapping[int, RegistryStatus]) 
             continue
         state = own.state if voter else "learner"
         lag = max(last_index - own.incarnation[2], 0) if own.incarnation else None
-        servers.append(ServerStatus(number, state, voter, own.incarnation, lag, disk_full=own.disk_full))
+        servers.append(
+            ServerStatus(
+                number, state, voter, own.incarnation, lag, disk_full=own.disk_full, write_seconds=own.write_seconds
+            )
+        )
     return servers, tolerates
 
 
-def blocked_election_reason(servers: Sequence[ServerStatus], names: Mapping[int, str]) -> str:
-    """Return why no primary can be elected if free disk space would be enough to elect one, or ""."""
+def blocked_election_reason(servers: list[ServerStatus], names: Mapping[int, str]) -> str:
+    """Return why there is no primary if a majority is running and full or slow disks explain it, or ""."""
     voters = [server for server in servers if server.voter]
     running = [server for server in voters if server.state in ("primary", "follower")]
     full = [names.get(server.number, server.number) for server in running if server.disk_full]
     if 2 * (len(running) - len(full)) <= len(voters) < 2 * len(running):
         return f"no primary can be elected, because {_format_full_disks(full)}"
+    slow = [str(names.get(number, number)) for number in find_slow_disks(running)]
+    if slow and len(voters) < 2 * len(running):
+        return f"no primary has been elected yet; votes wait for the slow disk on {', '.join(slow)}"
     return ""
 
 
@@ -134,7 +141,9 @@ def _describe_server(now: float, raft: Raft, number: int) -> ServerStatus:
     servers, log = raft.log.configuration, raft.log
     match_index: int | None = None
     disk_full_reason = ""
+    write_seconds: float | None = None
     if number == raft.node:
+        write_seconds = raft.write_latency.seconds
         disk_full_reason = raft.disk_full_reason
         is_intact = raft.state is not State.DAMAGED
         match_index = log.last_index if is_intact else None
@@ -143,6 +152,7 @@ def _describe_server(now: float, raft: Raft, number: int) -> ServerStatus:
         progress = raft.leadership.followers.get(number) if raft.leadership else None
         state = "offline"
         if raft.leadership and progress and raft.leadership.responded_recently(now, number):
+            write_seconds = progress.write_seconds
             disk_full_reason = progress.disk_full_reason
             match_index = None if progress.damaged else progress.match_index
             state = "offline" if number in servers.stopped else "damaged" if progress.damaged else "follower"
@@ -164,6 +174,7 @@ def _describe_server(now: float, raft: Raft, number: int) -> ServerStatus:
         lag=None if match_index is None or state == "offline" else log.last_index - match_index,
         outdated=outdated,
         disk_full=disk_full_reason or UNSET,
+        write_seconds=UNSET if write_seconds is None else round(write_seconds, 6),
     )
 
 

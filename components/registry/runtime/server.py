@@ -319,7 +319,7 @@ class EmbeddedEngine:
         await asyncio.shield(self._failed)
 
     def _on_persisted(self, number: int) -> None:
-        self._driver.feed(Persisted(number))
+        self._driver.feed(Persisted(number, self._writer.last_write_seconds if self._writer else 0.0))
 
     def _on_disk_full(self, reason: str) -> None:
         # Small writes may succeed between failures, so the error is rate-limited.

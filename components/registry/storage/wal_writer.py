@@ -50,6 +50,7 @@ class Writer:
         on_trimmed: Callable[[], None],
         on_disk_full: Callable[[str], None],
     ) -> None:
+        self.last_write_seconds = 0.0  # How long the latest batch took, without its time in the queue.
         self._disk = disk
         self._on_durable, self._on_trimmed, self._on_disk_full = on_durable, on_trimmed, on_disk_full
         self._loop = asyncio.get_running_loop()
@@ -148,12 +149,14 @@ class Writer:
                 break
             operation = self._queue.get()
         if batch and not self._discarding:
+            started_at = self._loop.time()
             try:
                 self._disk.append(batch)
             except NoSpaceError as error:
                 self._discarding = True
                 self._notify(self._report_disk_full, str(error))
             else:
+                self.last_write_seconds = self._loop.time() - started_at
                 self._notify(self._on_durable, number)
         if not isinstance(operation, _Write):
             operation()

@@ -80,10 +80,7 @@ class Keys(Area):
             await self._put(world.best_node() if node in world.disturbed.within(10) else node, "steady")
             since = world.now() - PROGRESS_WITHIN_SECONDS
             if self._last_commit_at < since and world.has_quorum_since(since):
-                suffix = "/slow-disks" if world.slowed.since(since) else ""
-                world.report(
-                    f"no-progress{suffix}", f"no write for a minute; disturbed: {world.disturbed.since(since)}"
-                )
+                world.report("no-progress", f"no write for a minute; disturbed: {world.disturbed.since(since)}")
 
     @step("keys", weight=3, node=NODES, count=COUNTS, distinct=(False, True), size=(0, 0, 2000))
     async def write_keys(self, node: str, count: int, distinct: bool, size: int) -> None:

@@ -383,11 +383,7 @@ class Explorer:
         if raft.leadership:
             for item in raft.leadership.followers.values():
                 item.last_response_at = item.idle_heartbeats = 0
-        raft.election.leader_seen_at, raft.election.deadline, raft.election._own_vote_write_number = (
-            float("-inf"),
-            0.0,
-            0,
-        )
+        raft.election.leader_seen_at, raft.election.deadline = float("-inf"), 0.0
         return Server(raft, disk), sent
 
     def _with_server(self, world: World, server: Server, sent: list[Packet]) -> World:

@@ -150,8 +150,7 @@ def rejoining_server_causes_no_election() -> None:
     sim.run(20.0)
     sim.cuts = set()
     sim.run(3.0)
-    assert sim.is_leader(1), "PreVote: a healthy primary was deposed"
-    assert sim.raft(1).current_term == term, "there was a needless election"
+    assert sim.is_leader(1) and sim.raft(1).current_term == term, "PreVote: a healthy primary was deposed"
     sim.heal_and_settle()
 
 

@@ -32,7 +32,7 @@ from support.status import (
     service_status,
 )
 
-SERVERS = [server_status(1, "primary", lag=0), server_status(2, lag=7), server_status(3, "offline")]
+SERVERS = [server_status(1, "primary", lag=0), server_status(2, lag=7, write_seconds=0.2), server_status(3, "offline")]
 STATUS = cluster_status(
     [node_status(1), node_status(2), node_status(3, "offline", health="down")],
     registry=registry_summary(writable=False, servers=SERVERS, tolerates=1, size_bytes=5, quota_bytes=9),
@@ -89,6 +89,7 @@ def test_once_prints_the_metrics_of_the_node(node: Any, covey: Any) -> None:
     assert samples["covey_up",] == samples["covey_online",] == samples["covey_quorate",] == 1
     assert samples["covey_registry_writable",] == 0
     assert [samples["covey_nodes", state] for state in ("online", "offline")] == [2, 1]
+    assert samples["covey_registry_write_seconds", "n2"] == 0.2
     assert samples["covey_nodes_down",] == 1
     assert samples["covey_requests_total", "app.get"] == 5 and samples["covey_request_seconds", "0.99", "app.get"] > 0
     assert samples["covey_bus_lost_total", "no_target"] == 3

@@ -262,6 +262,16 @@ def test_the_hint_for_a_lost_quorum_depends_on_its_cause(third: dict[str, str], 
     assert finding.hint.startswith(hint)
 
 
+@pytest.mark.parametrize("quorate", [True, False])
+def test_a_slow_disk_is_named_and_the_network_is_not_blamed(quorate: bool) -> None:
+    servers = [server_status(1, write_seconds=0.002), server_status(2, write_seconds=0.16), server_status(3)]
+    status = registry(servers=servers, writable=quorate, quorate=quorate)
+    *others, finding = run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))
+    assert (finding.code, finding.node) == ("doctor.slow_disk", 2) and "160 ms" in finding.message
+    assert [other.code for other in others] == ([] if quorate else ["doctor.no_quorum"])
+    assert all("slow disk on n2" in other.message and "network" not in other.hint for other in others)
+
+
 def test_a_node_in_another_cluster_is_not_reported_as_unreachable() -> None:
     survey = Survey(
         1, {1: "n1", 2: "n2", 3: "n3"}, (health(report=REPORT_WITH_FAILURES),), {}, HEALTHY_STATUS, frozenset({2, 3})

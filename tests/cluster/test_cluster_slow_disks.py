@@ -1,0 +1,48 @@
+"""Three real registry servers whose disks are all slow."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from covey.testing import Cluster
+
+SLOW_SYNCS = """
+import os, time
+
+def slowed(sync):
+    def wait_and_sync(descriptor):
+        if os.path.exists({switch!r}):
+            time.sleep(0.16)
+        sync(descriptor)
+    return wait_and_sync
+
+os.fsync, os.fdatasync = slowed(os.fsync), slowed(os.fdatasync)
+"""
+"""A `sitecustomize` module that delays every sync while a file exists."""
+
+
+def test_a_killed_primary_is_replaced_and_the_slow_disks_are_named(tmp_path: Path) -> None:
+    switch = tmp_path / "slow"
+    (tmp_path / "sitecustomize.py").write_text(SLOW_SYNCS.format(switch=str(switch)))
+    environment = {"PYTHONPATH": str(tmp_path)}
+    with closing(Cluster(3, isolation="inline", servers=3, fresh=True, environment=environment)) as cluster:
+        cluster.up()
+        primary = cluster.wait_voting(1, 2, 3)["primary"]
+        survivors = [node for node in cluster if node is not cluster[primary]]
+        switch.touch()
+        cluster[primary].kill()
+
+        def has_new_primary(status: Any) -> bool:
+            return bool(status["writable"]) and status["primary"] != primary
+
+        survivors[0].wait("a new primary", has_new_primary, ask=("registry", "status"))
+        survivors[0].call("registry", "put", key="/app/slow", value=1)
+
+        report = survivors[0].covey("doctor").out
+        metrics = survivors[0].covey("metrics", "--once").out
+        for node in survivors:
+            assert f"the disk of {node.name} is slow" in report
+            assert f'covey_registry_write_seconds{{name="{node.name}"}}' in metrics
+        switch.unlink()
