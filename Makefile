@@ -29,7 +29,7 @@ help:
 	@echo "make test-system   run all other tests: real daemons, the manual, the web console and network namespaces"
 	@echo "make test-quick    run the unit tests, except property tests and slow ones (under a minute)"
 	@echo "make explore       check the invariants under random commands, edits, clients and faults (SEED=, DURATION= in seconds; ten minutes)"
-	@echo "make explore-known reproduce the faults that are known and not yet fixed, as strict expected failures (minutes)"
+	@echo "make explore-known replay the faults that were found; those not yet fixed are strict expected failures (minutes)"
 	@echo "make check         run the linter, the type checker and the layering rules"
 	@echo "make docs          build the manual in $(SITE)/html; warnings are errors"
 	@echo "make deb           build a Debian package in dist/ (REVISION=; needs dpkg-dev)"

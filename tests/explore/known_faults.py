@@ -1,4 +1,4 @@
-"""`make explore-known`: each known fault is a strict expected failure."""
+"""`make explore-known`: each known fault is a strict expected failure, and no fixed one comes back."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from explore.known import REPRODUCTIONS
+from explore.known import KNOWN_FAULTS, REPRODUCTIONS
 from explore.run import run_isolated
 from explore.steps import parse_steps
 
 
 @cache
 def violations_of(name: str, directory: Path) -> dict[str, str]:
-    steps, faults, site = REPRODUCTIONS[name]
-    return {each.kind: each.detail for each in run_isolated(site, parse_steps(steps), directory / name, set(faults))}
+    steps, _, site = REPRODUCTIONS[name]
+    return {each.kind: each.detail for each in run_isolated(site, parse_steps(steps), directory / name)}
 
 
 @pytest.mark.parametrize(
@@ -32,3 +32,9 @@ def violations_of(name: str, directory: Path) -> dict[str, str]:
 )
 def test_the_promise_holds(name: str, kind: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     assert kind not in violations_of(name, tmp_path_factory.getbasetemp())
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in REPRODUCTIONS])
+def test_the_steps_break_no_other_promise(name: str, tmp_path_factory: pytest.TempPathFactory) -> None:
+    violations = violations_of(name, tmp_path_factory.getbasetemp())
+    assert {kind: detail for kind, detail in violations.items() if kind not in KNOWN_FAULTS} == {}
