@@ -58,13 +58,19 @@ def _by_service(histograms: Histograms, names: Iterable[str]) -> dict[str, dict[
     return split
 
 
-def _service_row(name: str, shares: list[_Share]) -> dict[str, Any]:
+def _sharing_of(shares: list[_Share]) -> str | None:
     pools = [share.pool for share in shares if share.pool]
-    is_shared = pools or any(len(share.clients) > 1 for share in shares)  # An older broker reports no pools.
+    if any(pool.balanced for pool in pools):
+        return "cluster"
+    has_several_workers = any(len(share.clients) > 1 for share in shares)  # An older broker reports no pools.
+    return "node" if pools or has_several_workers else None
+
+
+def _service_row(name: str, shares: list[_Share]) -> dict[str, Any]:
     return {
         "service": name,
         "builtin": all(client.role == "component" for share in shares for client in share.clients),
-        "shared": "cluster" if any(pool.balanced for pool in pools) else "node" if is_shared else None,
+        "shared": _sharing_of(shares),
         **_figures(shares),
         "nodes": [
             {

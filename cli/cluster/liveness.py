@@ -75,13 +75,19 @@ def paths(network: str) -> int:
     return run_query(lambda session: session.liveness().paths(network=network), _render_paths)
 
 
+def _format_path_state(path: PathStatus) -> str:
+    if path.state != "one-way":
+        return path.state
+    return "one-way, arrives" if path.arrives else "one-way, lost"
+
+
 def _render_paths(data: list[PathStatus]) -> list[Block]:
     rows = [
         (
             row.network,
             f"{row.from_node_name or row.from_node} ({row.from_})",
             f"{row.to_node_name or row.to_node} ({row.to})",
-            row.state if row.state != "one-way" else f"one-way, {'arrives' if row.arrives else 'lost'}",
+            _format_path_state(row),
             "" if row.rtt_ms is None else f"{row.rtt_ms:.2f}",
         )
         for row in data

@@ -84,7 +84,7 @@ def modify(
     for other, count in hops:
         if counts[other] != count:
             print_warning(f"--hops {other}={counts[other]} overrides the earlier --hops {other}={count}")
-    if not (name or prefix or network or counts):
+    if not any((name, prefix, network, counts)):
         raise click.UsageError("pass --name, --prefix, --network or --hops", click.get_current_context())
     return run_change(
         lambda session: session.dcm().subnet_modify(

@@ -172,7 +172,10 @@ def _format_failures(row: ConditionState) -> list[str]:
 
 
 def _format_location(nodes: Sequence[str]) -> str:
-    return f" on node{'s' if len(nodes) > 1 else ''} {', '.join(nodes)}" if nodes else ""
+    if not nodes:
+        return ""
+    noun = "nodes" if len(nodes) > 1 else "node"
+    return f" on {noun} {', '.join(nodes)}"
 
 
 def _format_problem(problem: Problem) -> str:
@@ -289,7 +292,9 @@ def _qualifier(record: AlertHistory) -> str:
     """Qualify the last transition if it is not the current state."""
     if record.state != record.last[-1].what:
         return " (not evaluable)" if record.state == "not_evaluable" else " (earlier definition)"
-    return " (orphaned)" if record.orphaned else " (stale)" if record.stale else ""
+    if record.orphaned:
+        return " (orphaned)"
+    return " (stale)" if record.stale else ""
 
 
 def definition_fields(data: ConditionDetails | ResponseDetails, *without: str) -> Fields:

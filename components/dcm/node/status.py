@@ -36,7 +36,8 @@ def node_list(
         if is_own:
             active = state not in ("undefined", "offline", "failed", "new")
             boot = boot_id if active else None
-            if state == "leaving" or not active or member is None or member.boot_id != boot_id:
+            is_in_view = member is not None and member.boot_id == boot_id
+            if state == "leaving" or not active or not is_in_view:
                 shown_state = TRANSITIONAL_STATES.get(state, "offline")
         nodes.append(
             NodeStatus(

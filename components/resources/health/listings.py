@@ -100,7 +100,10 @@ def finding_listing(findings: Collection[Finding], unchecked: Mapping[str, Colle
             "Message": "; ".join(finding.message for finding in group)[:MAX_TEXT_LENGTH],
             "Hint": "; ".join(dict.fromkeys(finding.hint for finding in group))[:MAX_TEXT_LENGTH],
         }
-        rows.append(Row(f"{code}:{node}" if node else code, group[0].node if node else None, values))
+        if node:
+            rows.append(Row(f"{code}:{node}", group[0].node, values))
+        else:
+            rows.append(Row(code, None, values))
 
     def why_unknown(name: str) -> str:
         code, _, node = name.partition(":")

@@ -154,9 +154,9 @@ class ConditionHandlers:
         Built-in conditions are listed if they have alerts or failing responses, or if `built_in` is set.
         """
         rows = [report.summary() for report in await self._status.reports(await self._status.definitions())]
-        return self._large_results.return_or_store(
-            [row for row in rows if built_in or not row.built_in or row.fired or row.gone or row.failing]
-        )
+        if not built_in:
+            rows = [row for row in rows if not row.built_in or any((row.fired, row.gone, row.failing))]
+        return self._large_results.return_or_store(rows)
 
     @verb()
     async def condition_show(self, *, name: str) -> ConditionDetails:
