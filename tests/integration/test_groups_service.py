@@ -10,11 +10,14 @@ from pathlib import Path
 import pytest
 from covey import errors
 from covey.bus.rpc.client import Client, connect
+from covey.components.groups import client as groups_client
 from covey.components.groups import service as groups_service
 from covey.components.groups.client import Group, GroupEvent, GroupEvents, GroupProposal
+from covey.components.groups.pollers import Pollers
 from covey.components.liveness import service as liveness_service
 from covey.components.registry import service as registry_service
 from support.nodes.with_fake_dcm import Mains, Node, free_port, node
+from support.waiting import wait_until
 
 MAINS: Mains = {
     "registry": registry_service.main,
@@ -184,3 +187,23 @@ async def test_vote_functions_decide_proposals_and_expulsions_that_an_observer_s
         ]
         with pytest.raises(errors.NotMember):
             await second.broadcast("still here?")
+
+
+async def test_closing_an_observer_or_its_connection_ends_its_poll_and_its_iteration(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tables: set[Pollers] = set()
+    add = Pollers.add
+    monkeypatch.setattr(Pollers, "add", lambda table, *arguments: tables.add(table) or add(table, *arguments))
+    monkeypatch.setattr(groups_client, "POLL_SECONDS", 60.0)
+
+    def count_polls() -> int:
+        return sum(len(table._waiting.get("db", ())) for table in tables)
+
+    async with pair(folder) as (one, _), client(one) as bus:
+        async with GroupEvents(bus, "db") as events:
+            reads = [asyncio.create_task(anext(each, "ended")) for each in (events, GroupEvents(bus, "db"))]
+            await wait_until(lambda: count_polls() == 2)
+        await wait_until(lambda: count_polls() == 1)
+        await bus.close()
+        assert await asyncio.gather(*reads) == ["ended", "ended"]

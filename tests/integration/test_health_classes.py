@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -44,6 +46,25 @@ def advance_until(clock: Clock, holds: Callable[[], Any]) -> None:
             return
         clock.advance("1s")
     raise AssertionError("the state was not reached")
+
+
+@pytest.mark.parametrize("ending", ["closed", "dropped"])
+def test_a_watch_leaves_no_poll_behind(cluster: Callable[..., HostedCluster], clock: Clock, ending: str) -> None:
+    (node,) = cluster(1)
+    watch = node.bus.resources.watch("ClusterNode")
+    clock.run(anext(watch))
+    with pytest.raises(TimeoutError):
+        clock.run(asyncio.wait_for(anext(watch), 1))
+    polls = list(watch._polls)
+    assert len(polls) == 2, "one for the node's resources, and one for the node definitions"
+    if ending == "closed":
+        watch.close()
+        assert clock.run(anext(watch, "ended")) == "ended"
+    else:
+        del watch
+        gc.collect()
+    clock.advance("1s")
+    assert all(poll.cancelled() for poll in polls)
 
 
 def test_a_planned_departure_is_no_alert_but_a_stopped_daemon_must_return(
