@@ -182,7 +182,8 @@ class Hello(msgspec.Struct, frozen=True):
     `name` is the requested name (empty: the broker assigns one). `shared` lists those `services` that other clients may
     serve too. `before` and `proof` reclaim the name of a previous connection. A peer broker sends its `node`.
     `read_only` asks for the read-only role, whatever role the user has. `workers` has the options of shared services.
-    With `cancellable`, the client is sent `CANCEL` when a caller gives up.
+    With `cancellable`, the client is sent `CANCEL` when a caller gives up. `accepts` lists the optional control
+    messages that the sender understands.
     """
 
     name: str = ""
@@ -195,6 +196,7 @@ class Hello(msgspec.Struct, frozen=True):
     read_only: bool | msgspec.UnsetType = msgspec.UNSET
     workers: dict[str, WorkerOptions] | msgspec.UnsetType = msgspec.UNSET
     cancellable: bool | msgspec.UnsetType = msgspec.UNSET
+    accepts: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Welcome(msgspec.Struct, frozen=True):
@@ -268,6 +270,10 @@ UNSUBSCRIBE = "unsubscribe"
 RESOLVE = "resolve"
 CANCEL = "cancel"
 """A caller no longer waits for the request in `ids`. The broker tells the provider, with the caller as `source`."""
+INVITE = "invite"
+"""A broker that declined an offer has reserved a slot for the peer. The service's name is the `destination`."""
+PASS = "pass"
+"""The response to `INVITE` from a broker that has no request to offer."""
 SYNC = "sync"
 """Echoed by the broker once it has routed all earlier messages. Neither direction counts towards `READ`."""
 READ = "read"

@@ -71,10 +71,11 @@ class Endpoint:
 
     `in_flight` counts its requests in flight, and `subscriptions` holds (node, topic) pairs. `missed` counts
     undelivered events by source and topic, and `dropped` in total; `unsent` counts dropped broker messages.
-    `missing_since` is when it began to miss events under a previous broker.
+    `missing_since` is when it began to miss events under a previous broker. `accepts` is that of its hello.
     """
 
     __slots__ = (
+        "accepts",
         "connection",
         "dropped",
         "in_flight",
@@ -89,6 +90,7 @@ class Endpoint:
     def __init__(self, connection: Connection, window: Window | None = None) -> None:
         self.connection = connection
         self.window = window
+        self.accepts: tuple[str, ...] = ()
         self.in_flight = 0
         self.is_closed = False
         self.subscriptions: set[tuple[int, str]] = set()

@@ -28,6 +28,7 @@ from ..capture.tap import Taps
 from ..messages import (
     HELLO,
     HELLO_WANTED,
+    INVITE,
     PEER_TOPIC,
     REFUSED_TOPIC,
     SUBSCRIBE,
@@ -307,7 +308,7 @@ class Broker:
         if header.kind is CONTROL and header.topic == HELLO:
             hello = self._decode_hello(frames[1])
             if hello and hello.node and not self._end_if_impostor(key, public_key, hello.node.number):
-                self.router.add_inbound_peer(key, hello.node)
+                self.router.add_inbound_peer(key, hello.node, hello.accepts or ())
                 self._report_recovery(hello.node.number)
                 self.links.skip_backoff(hello.node.number)
             return
@@ -474,7 +475,7 @@ class Broker:
         self.publish(REFUSED_TOPIC, msgspec.to_builtins(refusal))
 
     def _make_hello(self) -> list[bytes]:
-        body = msgspec.msgpack.encode(Hello(node=self.router.node))
+        body = msgspec.msgpack.encode(Hello(node=self.router.node, accepts=(INVITE,)))
         return [codec.encode_header(Header(Kind.CONTROL, topic=HELLO)), body]
 
     def _on_link_up(self, key: LinkKey) -> None:

@@ -5,13 +5,17 @@ responds. Requests for which there is no free slot wait here, oldest first.
 
 A *balanced* request is one for `service@any` whose workers have opted in. It may also go to another node. This broker
 knows that node's capacity and what it has sent there itself, but not what others have sent. It therefore only *offers*
-the request: a node without a free slot rejects it, which proves that no handler saw it, and it returns to the queue. So
-that busier callers cannot starve it, a request that has waited long is sent to join the other node's queue instead.
+the request: a node without a free slot rejects it, which proves that no handler saw it, and it returns to the queue.
+
+A node that has declined an offer *invites* the caller's broker when a slot becomes free, and reserves the slot until
+that broker responds. A request thus waits only on its caller's node, for whichever worker is free first. An older node
+sends no invitations. So that its own callers cannot starve a request, one that has waited long joins its queue.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -24,14 +28,17 @@ from .. import codec
 from ..messages import (
     ANY_NODE,
     FIRST_RECEIPT_ID,
+    INVITE,
     MAX_CONCURRENT_REQUESTS,
+    MAX_NAME_LENGTH,
+    PASS,
     ROLE_SHARES,
     Header,
     Kind,
     Role,
     WorkerOptions,
 )
-from ..peers.endpoints import Connection, Endpoint, LinkKey, LocalClient, Output
+from ..peers.endpoints import Connection, Endpoint, LinkKey, LocalClient, Output, broker_message
 from .interface import PoolStatus, WorkerStatus
 from .jobs import Job, JobKey
 
@@ -42,10 +49,16 @@ MAX_HELD_BYTES = 64 * 1024 * 1024
 """Size of all requests that are waiting, or that are kept in case another node rejects them."""
 
 BUSY_SECONDS = 0.05
-"""How long a node that had no free slot gets no further offer."""
+"""How long an older node that had no free slot gets no further offer."""
+
+INVITATION_WAIT_SECONDS = 5.0
+"""How long a node that has promised an invitation gets no further offer. The promise ends with its connection."""
+
+RESERVATION_SECONDS = 0.5
+"""How long a slot stays reserved for an invited node that does not respond."""
 
 PATIENCE_SECONDS = 1.0
-"""How long a balanced request waits for a free slot before it joins the queue of a busy node."""
+"""How long a balanced request waits for a free slot before it joins the queue of a busy older node."""
 
 MAX_FAILED_SENDS = 2
 """How often a balanced request is sent elsewhere because its node could not be reached."""
@@ -79,18 +92,31 @@ class RemoteNode:
     active: dict[JobKey, Job] = field(default_factory=dict)
     link: Connection | None = None
     busy_until: float = 0.0
+    invites: bool = False
     last_turn: int = 0
 
 
 @dataclass(eq=False, slots=True)
 class Pool:
-    """The workers and the waiting requests of one service."""
+    """The workers and the waiting requests of one service.
+
+    `declined` has the peers that wait for an invitation, each with the turn at which it began to. `reserved` has the
+    invited ones, each with the time at which its slot is released. `last_turn` is that of the queues here.
+    """
 
     service: str
     workers: list[Worker] = field(default_factory=list)
     nodes: dict[int, RemoteNode] = field(default_factory=dict)
     local_queue: deque[Job] = field(default_factory=deque)
     balanced_queue: deque[Job] = field(default_factory=deque)
+    declined: dict[Endpoint, int] = field(default_factory=dict)
+    reserved: dict[Endpoint, float] = field(default_factory=dict)
+    last_turn: int = 0
+
+    @property
+    def has_free_slot(self) -> bool:
+        """Whether the local workers have a slot that is neither occupied nor reserved."""
+        return sum(max(worker.capacity - len(worker.active), 0) for worker in self.workers) > len(self.reserved)
 
     @property
     def queued(self) -> int:
@@ -172,11 +198,12 @@ class Pools:
 
     def set_capacities(self, number: int, capacities: Mapping[str, int]) -> None:
         """Record the capacity of each balanced service on another node."""
-        for pool in self.by_service.values():
-            if number in pool.nodes:
-                pool.nodes[number].capacity = 0
-        for service, capacity in capacities.items():
-            self._pool(service).nodes.setdefault(number, RemoteNode(number, 0)).capacity = max(capacity, 0)
+        for service in capacities:
+            self._pool(service).nodes.setdefault(number, RemoteNode(number, 0))
+        for service, pool in self.by_service.items():
+            node, capacity = pool.nodes.get(number), max(capacities.get(service, 0), 0)
+            if node and node.capacity != capacity:
+                node.capacity, node.busy_until = capacity, 0.0
 
     def capacities(self) -> dict[str, int]:
         """Return the capacity of each balanced service on this node."""
@@ -235,9 +262,35 @@ class Pools:
         pool = self.by_service.get(service)
         if pool is None or not pool.balanced_capacity:
             return self._carrier.reject_job(job, NoService(f"no balanced workers of '{service}' on this node"))
-        if not any(len(worker.active) < worker.capacity for worker in pool.workers):
-            return self._carrier.reject_job(job, NoService(f"all workers of '{service}' are busy", busy=True))
-        return self._assign_locally(job, min(pool.workers, key=_load), now)
+        pool.reserved.pop(job.origin, None)
+        if pool.has_free_slot:
+            return self._assign_locally(job, min(pool.workers, key=_load), now)
+        invites = INVITE in job.origin.accepts
+        if invites:
+            pool.declined.setdefault(job.origin, next(self._turns))
+        error = NoService(f"all workers of '{service}' are busy", busy=True, invites=invites)
+        return self._carrier.reject_job(job, error)
+
+    def handle_invitation(self, service: str, number: int, link: Connection, now: float) -> list[Output]:
+        """Offer the oldest balanced request to a node that has reserved a slot, or else give the slot back."""
+        outputs: list[Output] = []
+        pool = self.by_service.get(service)
+        if pool and (node := pool.nodes.get(number)):
+            node.busy_until = 0.0
+            while pool.balanced_queue and node.capacity:
+                offer = self._assign_remotely(self._let_go(pool.balanced_queue.popleft()), pool, node, True, now)
+                outputs += offer
+                if _was_sent(offer):
+                    return outputs + self._dispatch(pool, now)
+        return outputs + _slot_message(Endpoint(link), PASS, service[:MAX_NAME_LENGTH])
+
+    def handle_pass(self, service: str, peer: Endpoint, now: float) -> list[Output]:
+        """Release the slot that was reserved for a peer."""
+        pool = self.by_service.get(service)
+        if pool is None:
+            return []
+        pool.reserved.pop(peer, None)
+        return self._dispatch(pool, now)
 
     def handle_worker_response(self, client: LocalClient, header: Header, now: float) -> list[Output]:
         """Free the slots of the requests that a client has answered."""
@@ -265,7 +318,8 @@ class Pools:
                 continue
             # A node that rejects a request without being busy no longer has workers of this service.
             if rejection.details.get("busy"):
-                node.busy_until = now + BUSY_SECONDS
+                node.invites = bool(rejection.details.get("invites"))
+                node.busy_until = now + (INVITATION_WAIT_SECONDS if node.invites else BUSY_SECONDS)
             else:
                 node.capacity = 0
             self._requeue(pool, key, job)
@@ -307,6 +361,8 @@ class Pools:
             for worker in pool.workers:
                 if not worker.options.concurrency:  # Only a worker that states a limit promises to answer everything.
                     worker.active = {key: expiry for key, expiry in worker.active.items() if expiry >= now}
+            pool.declined = {peer: turn for peer, turn in pool.declined.items() if not peer.is_closed}
+            pool.reserved = {peer: until for peer, until in pool.reserved.items() if until > now}
             pool.nodes = {number: node for number, node in pool.nodes.items() if node.capacity or node.active}
             if not (pool.workers or pool.nodes or pool.queued):
                 del self.by_service[service]
@@ -328,10 +384,13 @@ class Pools:
             for job in self._take_stranded(pool):
                 outputs += self._carrier.send_job(job, job.header_at(now), now) if job.is_wanted(now) else []
         while pool.queued:
+            outputs += self._invite(pool, before_turn=pool.last_turn, now=now)
             queue = pool.oldest_queue()
             # Until the other nodes have reported, a burst must not all go to the workers that are already known.
             limit = 1 if queue is pool.balanced_queue and self._is_surveying(now) else None
-            targets: list[Worker | RemoteNode] = [worker for worker in pool.workers if _is_free(worker, limit)]
+            targets: list[Worker | RemoteNode] = []
+            if pool.has_free_slot:
+                targets += [worker for worker in pool.workers if _is_free(worker, limit)]
             nodes = [node for node in pool.nodes.values() if _is_free(node, limit)] if pool.balanced_queue else []
             # With no free local worker, only a balanced request can proceed, even if a local one is older.
             if not targets:
@@ -339,7 +398,8 @@ class Pools:
             if queue is pool.balanced_queue:
                 targets += [node for node in nodes if node.busy_until <= now]
             has_free_slot = bool(targets)
-            if not (has_free_slot or nodes):
+            older_nodes = [node for node in nodes if not node.invites]
+            if not (has_free_slot or older_nodes):
                 break
             is_overdue = now - queue[0].arrived_at > PATIENCE_SECONDS
             # Without local workers or requests elsewhere, no response will prompt another attempt.
@@ -347,11 +407,25 @@ class Pools:
             if not (has_free_slot or is_overdue or is_stuck):
                 break
             job = self._let_go(queue.popleft())
-            target = min(targets or nodes, key=_load)
+            target = min(targets or older_nodes, key=_load)
             if isinstance(target, Worker):
+                pool.last_turn = next(self._turns)
                 outputs += self._assign_locally(job, target, now)
             else:
                 outputs += self._assign_remotely(job, pool, target, has_free_slot, now)
+        return outputs + self._invite(pool, before_turn=math.inf, now=now)
+
+    def _invite(self, pool: Pool, before_turn: float, now: float) -> list[Output]:
+        """Reserve free slots for the peers that were declined before a turn, so that they alternate with the queues."""
+        outputs: list[Output] = []
+        while pool.declined and pool.has_free_slot:
+            peer = next(iter(pool.declined))
+            if pool.declined[peer] > before_turn:
+                break
+            del pool.declined[peer]
+            if not peer.is_closed:
+                pool.reserved[peer] = now + RESERVATION_SECONDS
+                outputs += _slot_message(peer, INVITE, pool.service)
         return outputs
 
     def _assign_locally(self, job: Job, worker: Worker, now: float) -> list[Output]:
@@ -426,6 +500,11 @@ def _is_free(target: Worker | RemoteNode, limit: int | None) -> bool:
 def _load(target: Worker | RemoteNode) -> tuple[float, int]:
     """Order by the fraction of occupied slots. Equally loaded targets take turns."""
     return len(target.active) / target.capacity, target.last_turn
+
+
+def _slot_message(peer: Endpoint, topic: str, service: str) -> list[Output]:
+    """Return an `INVITE` or a `PASS`."""
+    return broker_message(peer, Header(Kind.CONTROL, destination=service, topic=topic))
 
 
 def _was_sent(outputs: list[Output]) -> bool:

@@ -27,7 +27,9 @@ from ..messages import (
     GOODBYE,
     HELLO,
     HELLO_WANTED,
+    INVITE,
     MAX_NAME_LENGTH,
+    PASS,
     READ,
     RESOLVE,
     SUBSCRIBE,
@@ -177,10 +179,10 @@ class Router:
         event = {"party": client.name, "state": "gone", "reason": reason, "pid": client.pid}
         return [*self._remove_endpoint(client), *self._announce_capacities(), *self.publish_own(CLIENT_TOPIC, event)]
 
-    def add_inbound_peer(self, key: Hashable, node: NodeInfo) -> None:
+    def add_inbound_peer(self, key: Hashable, node: NodeInfo, accepts: tuple[str, ...] = ()) -> None:
         """Register the node of an inbound connection."""
         peer = self.inbound_peers.setdefault(key, InboundPeer(Connection("peer", key), node))
-        peer.node, peer.suffix = node, f"@{node.number}"
+        peer.node, peer.suffix, peer.accepts = node, f"@{node.number}", accepts
 
     def remove_inbound_peer(self, key: Hashable) -> list[Output]:
         """Remove an inbound connection with its requests and subscriptions."""
@@ -320,6 +322,8 @@ class Router:
             return self._handle_subscription(peer, header, body)
         elif header.kind is Kind.CONTROL and header.topic == GOODBYE:
             return self.remove_inbound_peer(key)
+        elif header.kind is Kind.CONTROL and header.topic == PASS:
+            return self.exchange.pools.handle_pass(header.destination, peer, now)
         else:
             self.counters["unexpected"] += 1
         return []
@@ -364,6 +368,8 @@ class Router:
                 self.counters["forged_source"] += 1
         elif node is not None and header.kind is Kind.CONTROL and header.topic == SUBSCRIBED:
             return self._handle_remote_confirmation(node, body)
+        elif node is not None and header.kind is Kind.CONTROL and header.topic == INVITE:
+            return self.exchange.pools.handle_invitation(header.destination, node, Connection("link", key), now)
         elif node is not None and header.kind is Kind.ERROR and header.topic == SUBSCRIBE:
             return self._handle_remote_rejection(node, body)
         else:

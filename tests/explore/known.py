@@ -30,7 +30,6 @@ REPRODUCTIONS = {
             "events-lost/many-topics": "with a topic for each event, losses are not counted",
             "wrong-error": "one subclass of CoveyError arrives as another",
             "leak/dropped-connections": "a blocking client that is dropped keeps its thread and descriptors",
-            "request-starved": "a request waits behind a long one while another node's worker is idle",
             "sends-lost": "the last worker's drain drops queued requests",
         },
     ),

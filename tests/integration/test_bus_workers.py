@@ -98,10 +98,33 @@ async def wait_for_both_nodes(bus: covey.Connection) -> None:
         seen.add(await bus.call("jobs", "run", node="any"))
 
 
-async def test_a_node_that_another_caller_keeps_busy_is_passed_over(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("caller", [0, 2])
+async def test_a_waiting_call_goes_to_the_worker_that_is_free_first(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, caller: int
 ) -> None:
-    monkeypatch.setattr("covey.bus.server.pools.PATIENCE_SECONDS", 600.0)
+    monkeypatch.setattr("covey.bus.server.pools.PATIENCE_SECONDS", 0.0)
+    monkeypatch.setattr("covey.bus.server.pools.INVITATION_WAIT_SECONDS", 600.0)
+    async with (
+        cluster(folder) as buses,
+        worker(folder / "1", "a", shared="cluster", concurrency=1) as short,
+        worker(folder / "2", "b", shared="cluster", concurrency=1) as long,
+    ):
+        await wait_for_both_nodes(buses[caller])
+        held = [asyncio.create_task(bus.call("jobs", "hold", timeout=60)) for bus in buses[:2]]
+        await short.holding.wait()
+        await long.holding.wait()
+        waiting = asyncio.create_task(buses[caller].call("jobs", "run", node="any"))
+        for node in (1, 2, 1, 2):  # These follow the offers and their rejections.
+            await buses[caller].call("bus", "ping", node=node)
+        short.gate.set()
+        assert await waiting == "a"
+        long.gate.set()
+        await asyncio.gather(*held)
+        for bus in buses:
+            await assert_no_losses(bus)
+
+
+async def test_a_node_that_another_caller_keeps_busy_is_passed_over(folder: Path) -> None:
     async with (
         cluster(folder) as (first, second, third),
         worker(folder / "1", "a", shared="cluster", concurrency=1),

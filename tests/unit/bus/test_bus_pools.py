@@ -6,12 +6,12 @@ import msgspec
 import pytest
 from covey import errors
 from covey.bus import codec
-from covey.bus.messages import CANCEL, Header, Hello, Kind, Role, WorkerOptions
+from covey.bus.messages import CANCEL, INVITE, PASS, Header, Hello, Kind, NodeInfo, Role, WorkerOptions
 from covey.bus.peers.endpoints import Output
 from covey.bus.server import locator, pools
 from covey.bus.server.latencies import percentile
 from covey.bus.server.router import Router
-from support.bus.router import errors_in, header_of, make_router, reply, request
+from support.bus.router import control_messages, errors_in, header_of, make_router, reply, request
 
 CALLER = "client-1@1"
 
@@ -151,17 +151,72 @@ def test_requests_wait_at_their_own_node_for_the_first_free_slot(balancing: Rout
     assert routes(balancing.from_link(3, reply(CALLER, 2), b"\xc0", 0.0)) == [(3, "jobs@any", 3)]
 
 
-def test_a_request_that_every_node_declines_joins_the_queue_of_one(balancing: Router) -> None:
+def test_a_request_that_every_older_node_declines_joins_the_queue_of_one(balancing: Router) -> None:
     assert routes(decline(balancing, 2, 1, busy=True)) == [(3, "jobs@any", 1)]
     assert routes(decline(balancing, 3, 1, busy=True)) == [(2, "jobs@2", 1)]
 
 
-def test_a_request_that_has_waited_long_joins_the_queue_of_a_busy_node(balancing: Router) -> None:
+def test_a_request_that_has_waited_long_joins_the_queue_of_a_busy_older_node(balancing: Router) -> None:
     call(balancing, 2)
     assert decline(balancing, 3, 2, busy=True) == []
     now = pools.PATIENCE_SECONDS + 0.1
     assert routes(balancing.sweep(now)) == [(3, "jobs@any", 2)]
     assert routes(decline(balancing, 3, 2, now, busy=True)) == [(3, "jobs@3", 2)]
+
+
+def slot_message(topic: str) -> Header:
+    return Header(Kind.CONTROL, destination="jobs", topic=topic)
+
+
+def test_a_declined_request_waits_for_the_first_node_that_invites_it(balancing: Router) -> None:
+    decline(balancing, 2, 1, busy=True, invites=True)
+    assert decline(balancing, 3, 1, busy=True, invites=True) == []
+    assert routes(balancing.sweep(3.0)) == []
+    assert routes(balancing.from_link(3, slot_message(INVITE), b"", 3.0)) == [(3, "jobs@any", 1)]
+    assert control_messages(balancing.from_link(2, slot_message(INVITE), b"", 3.0)) == [(2, PASS)]
+
+
+def test_a_declined_request_goes_to_a_local_worker_that_is_free_first(balancing: Router) -> None:
+    for node in (2, 3):
+        decline(balancing, node, 1, busy=True, invites=True)
+    balancing.sweep(3.0)
+    hello = Hello(services=("jobs",), shared=("jobs",), workers={"jobs": WorkerOptions(1, balanced=True)})
+    assert routes(balancing.hello("w", hello, Role.ADMIN, 0, 200)) == [("w", "jobs@any", 1)]
+
+
+def offer(router: Router, number: int) -> list[Output]:
+    header = Header(Kind.REQUEST, (number,), "far@2", "jobs@any", "jobs.run", budget=5.0)
+    return router.from_inbound_peer("p", header, b"\x80", 0.0)
+
+
+def decline_peer(router: Router, accepts: tuple[str, ...]) -> list[Output]:
+    """Decline a peer's offer while local calls wait, and return the outputs once two of those have finished."""
+    add_worker(router, "w", WorkerOptions(1, balanced=True))
+    router.add_inbound_peer("p", NodeInfo(2), accepts)
+    for number in (1, 2, 3):
+        call(router, number, destination="jobs")
+    assert errors_in(offer(router, 1)[0])[0].details == {"busy": True, "invites": bool(accepts)}
+    assert routes(router.from_client("w", reply(CALLER, 1), b"\xc0", 0.0)) == [("w", "jobs", 2)]
+    return router.from_client("w", reply(CALLER, 2), b"\xc0", 0.0)
+
+
+def test_a_declined_peer_takes_turns_with_the_local_queue(router: Router) -> None:
+    outputs = decline_peer(router, (INVITE,))
+    assert (control_messages(outputs), routes(outputs)) == ([("p", INVITE)], [])
+    assert [output.connection.key for output in offer(router, 1)] == ["w"]
+    assert routes(router.from_client("w", reply("far@2", 1), b"\xc0", 0.0)) == [("w", "jobs", 3)]
+
+
+@pytest.mark.parametrize("responds", [True, False])
+def test_a_reserved_slot_is_released_if_the_peer_passes_or_is_silent(router: Router, responds: bool) -> None:
+    decline_peer(router, (INVITE,))
+    outputs = router.from_inbound_peer("p", slot_message(PASS), b"", 0.0) if responds else router.sweep(1.0)
+    assert routes(outputs) == [("w", "jobs", 3)]
+
+
+def test_an_older_peer_is_not_invited(router: Router) -> None:
+    outputs = decline_peer(router, ())
+    assert (control_messages(outputs), routes(outputs)) == ([], [("w", "jobs", 3)])
 
 
 def test_a_handlers_own_error_is_not_taken_for_a_declined_offer(balancing: Router) -> None:
