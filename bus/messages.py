@@ -7,7 +7,7 @@ with a default. The body holds one item or a batch. tests/wire/ pins the encodin
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Any
 
 import msgspec
@@ -84,7 +84,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     empty or has one per item. The receiving broker sets `key` to the sending node's authenticated public key, in hex.
 
     Events: `sequence` is the number of the first item, counted from 1 per source, topic and `run` (0: unnumbered).
-    `run` is when the numbering began, and `at` when a republished event was first published (0: now), both in
+    `run` is when the numbering began, and `at` when the event was first published (0: now), both in
     microseconds since the epoch. `welcome` marks a retained event, of which only the last item counts. `lost` counts
     the events that this subscriber missed just before, and `earlier` the known events of previous runs. An event with a
     `destination` is for that client only.
@@ -248,6 +248,30 @@ class Subscribe(msgspec.Struct, frozen=True):
         return (now if self.sent_at is msgspec.UNSET else min(now, self.sent_at)) - self.since
 
 
+_Counter = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
+
+
+class Tally(msgspec.Struct, frozen=True):
+    """The number of events that match a subscription and were `published` since a broker began to count, at `epoch`.
+
+    It covers the events whose `at` is not after its own. With `has_gap`, the broker cannot tell how many events a
+    subscription has missed in the time that it gave as `since`.
+    """
+
+    topic: str
+    node: int
+    epoch: _Counter
+    published: _Counter
+    at: _Counter
+    has_gap: bool = False
+
+
+class Subscribed(Subscribe, frozen=True):
+    """The body of `SUBSCRIBED`. A subscriber that accepts `TALLY` counts its events from `tally`."""
+
+    tally: Tally | msgspec.UnsetType = msgspec.UNSET
+
+
 class Resolve(msgspec.Struct, frozen=True):
     """A client's lookup of a node name. The broker returns it with the node's `number`, or None if it is unknown.
 
@@ -267,6 +291,8 @@ GOODBYE = "goodbye"
 SUBSCRIBE = "subscribe"
 SUBSCRIBED = "subscribed"
 UNSUBSCRIBE = "unsubscribe"
+TALLY = "tally"
+"""A list of `Tally`, sent after a loss and after retained events. Counted events that have not arrived never will."""
 RESOLVE = "resolve"
 CANCEL = "cancel"
 """A caller no longer waits for the request in `ids`. The broker tells the provider, with the caller as `source`."""
@@ -305,6 +331,17 @@ CUT_TOPIC = "bus.cut"
 def topic_matches(pattern: str, topic: str) -> bool:
     """Whether a topic matches a subscription's pattern, which is a topic or `name.*`."""
     return topic.startswith(pattern[:-1]) if pattern.endswith("*") else topic == pattern
+
+
+def matching_patterns(topic: str) -> Iterator[str]:
+    """Yield each pattern that matches a topic once."""
+    if not (topic == "*" or topic.endswith(".*")):
+        yield topic
+    yield "*"
+    dot = topic.find(".")
+    while dot >= 0:
+        yield f"{topic[:dot]}.*"
+        dot = topic.find(".", dot + 1)
 
 
 def split_address(destination: str) -> tuple[str, int | str | None]:

@@ -48,6 +48,16 @@ class SyncSubscription(SyncIterator[Event]):
 
     _events: Subscription
 
+    @property
+    def missed(self) -> int:
+        """The number of events that this subscription has lost so far, on any topic."""
+        return self._events.missed
+
+    @property
+    def missed_is_exact(self) -> bool:
+        """False once `missed` is only an estimate, as after a restart of the publishers' broker."""
+        return self._events.missed_is_exact
+
     def __enter__(self) -> Self:
         self._loop.run(self._events.__aenter__)
         return self

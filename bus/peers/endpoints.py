@@ -72,6 +72,7 @@ class Endpoint:
     `in_flight` counts its requests in flight, and `subscriptions` holds (node, topic) pairs. `missed` counts
     undelivered events by source and topic, and `dropped` in total; `unsent` counts dropped broker messages.
     `missing_since` is when it began to miss events under a previous broker. `accepts` is that of its hello.
+    `unreported` has the subscriptions whose tally it has yet to be sent.
     """
 
     __slots__ = (
@@ -83,6 +84,7 @@ class Endpoint:
         "missed",
         "missing_since",
         "subscriptions",
+        "unreported",
         "unsent",
         "window",
     )
@@ -95,6 +97,7 @@ class Endpoint:
         self.is_closed = False
         self.subscriptions: set[tuple[int, str]] = set()
         self.missed: dict[tuple[int, str, str], int] = {}
+        self.unreported: set[tuple[int, str]] = set()
         self.dropped = 0
         self.missing_since = float("inf")
         self.unsent = 0

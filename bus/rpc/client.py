@@ -47,6 +47,7 @@ from ..messages import (
     RESOLVE,
     SUBSCRIBE,
     SUBSCRIBED,
+    TALLY,
     WELCOME,
     WORKERS_FEATURE,
     Header,
@@ -55,6 +56,8 @@ from ..messages import (
     NodeInfo,
     Resolve,
     Subscribe,
+    Subscribed,
+    Tally,
     Welcome,
     WorkerOptions,
 )
@@ -98,7 +101,6 @@ quota: RateLimit | None = None
 REQUEST, REPLY, ERROR, EVENT, *_ = Kind  # Looking up an enum member costs as much as a function call.
 encode, encode_item = codec.encode, codec.encode_item
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
-_subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
 
 T = TypeVar("T")
 ClientT = TypeVar("ClientT", bound="Client")
@@ -506,6 +508,7 @@ class Client:
             shared=tuple(shared) or msgspec.UNSET,
             workers=shared or msgspec.UNSET,
             cancellable=bool(services) or msgspec.UNSET,
+            accepts=(TALLY,),
         )
         if self.wants_read_only:
             hello = msgspec.structs.replace(hello, read_only=True)
@@ -633,7 +636,9 @@ class Client:
         elif header.topic == RESOLVE:
             self._subscriptions.handle_resolved(msgspec.msgpack.decode(body, type=Resolve))
         elif header.topic == SUBSCRIBED:
-            self._subscriptions.confirm(_subscribe_decoder.decode(body))
+            self._subscriptions.handle_confirmation(msgspec.msgpack.decode(body, type=Subscribed))
+        elif header.topic == TALLY:
+            self._subscriptions.handle_tallies(msgspec.msgpack.decode(body, type=list[Tally]))
         # The broker sends this for every message from a client that it does not know. Only the first one starts a
         # registration, and the others are ignored while a hello is unanswered.
         elif header.topic == HELLO_WANTED and (

@@ -1,8 +1,8 @@
 """Subscriptions as async iterators.
 
 The broker sends the retained event of each source and topic when a subscription starts, and again after a loss.
-Sequence numbers reveal gaps, which are reported as `missed`. Each subscription's queue is bounded in events and bytes;
-on overflow, the last event of each source and topic is kept and delivered after the rest. Events are decoded when read.
+Each subscription's queue is bounded in events and bytes; on overflow, the last event of each source and topic is kept
+and delivered after the rest. Losses are counted when a message arrives, and events are decoded when they are read.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain, repeat
@@ -20,7 +20,19 @@ import msgspec
 
 from ...errors import CoveyError, Malformed, Timeout, UnknownNode, WrongCluster
 from .. import codec, models
-from ..messages import ALL_NODES, RESOLVE, SUBSCRIBE, UNSUBSCRIBE, Header, Resolve, Subscribe, topic_matches
+from ..messages import (
+    ALL_NODES,
+    RESOLVE,
+    SUBSCRIBE,
+    UNSUBSCRIBE,
+    Header,
+    Resolve,
+    Subscribe,
+    Subscribed,
+    Tally,
+    topic_matches,
+)
+from .losses import NodeLosses
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +66,8 @@ _list_decoder = msgspec.msgpack.Decoder(list[Any])
 class Event(msgspec.Struct, frozen=True, gc=False):
     """An event. `missed` counts the events that were lost just before it: of its source, or of others that are gone.
 
+    `Subscription.missed` also counts the losses that no event follows.
+
     `welcome` marks a retained event, published before the subscription started or while its node was unreachable.
     """
 
@@ -85,14 +99,41 @@ def wildcard_hint(pattern: str) -> str:
     return ""
 
 
-RawMessage = tuple[Header, bytes | memoryview]
+class _Message(msgspec.Struct, gc=False):
+    """A queued message. `missed` counts the events of its source and topic that were lost just before it."""
+
+    header: Header
+    body: bytes | memoryview
+    missed: int
+    is_retained: bool
+
+    @property
+    def count(self) -> int:
+        """The number of events to deliver. Of a retained batch, that is only the last."""
+        return 1 if self.header.welcome else self.header.count
 
 
-class _Position(msgspec.Struct, frozen=True, gc=False):
-    """The last event read of a source and topic: its publisher's run, and its number including earlier runs."""
+class _Position(msgspec.Struct, gc=False):
+    """The last event of a source and topic: its publisher's run, its number including earlier runs, and the epoch of
+    the tally when it last arrived."""
 
     run: int
     sequence: int
+    epoch: int
+
+    def gap_before(self, header: Header) -> int | None:
+        """Return the number of events between this one and a message, or None if the message is a repeat."""
+        first_sequence = header.sequence + header.count - 1 if header.welcome else header.sequence
+        gap = header.earlier + first_sequence - self.sequence - 1
+        if header.run != self.run:  # The publisher has started a new run, which counts from 1.
+            # `earlier` gives the exact gap, unless it is below the position: then the broker has forgotten events of
+            # earlier runs, and only a lower bound is known.
+            return max(gap, 0) if header.earlier >= self.sequence else max(header.lost, first_sequence - 1)
+        if gap >= 0:
+            return gap
+        if header.welcome and first_sequence:
+            return None  # It was sent for another subscription of this client, or after a reconnection.
+        return header.lost
 
 
 class Subscription:
@@ -106,21 +147,36 @@ class Subscription:
         self._peers_confirmed = asyncio.Event()
         self._owner = owner
         self._events: Iterator[Event] = iter(())  # The events of the current message, built lazily.
-        # Each message has the number of events that were dropped before it.
-        self._queue: deque[tuple[Header, bytes | memoryview, int]] = deque()
+        self._queue: deque[_Message] = deque()
         # The last message of each source and topic that did not fit into the queue.
-        self._overflow: dict[tuple[str, str], RawMessage] = {}
-        self._dropped: dict[tuple[str, str], int] = {}  # Events dropped before each message in the overflow.
+        self._overflow: dict[tuple[str, str], _Message] = {}
+        # The losses that the next message of a source and topic reports: the next to arrive, and the next to be read.
+        self._dropped: dict[tuple[str, str], int] = {}
+        self._undecodable: dict[tuple[str, str], int] = {}
+        self._discarded = 0  # The total of both kinds.
+        self.losses: defaultdict[str, NodeLosses] = defaultdict(NodeLosses)
+        """The losses before the queue, by the number of the node, which is empty for the local one."""
         self._queued_events = self._queued_bytes = 0
         self._readable = asyncio.Event()
         self._confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        # The run and sequence number last read, by source and topic.
+        # The run and sequence number that arrived last, by source and topic.
         self._positions: dict[tuple[str, str], _Position] = {}
         self._closed = False
         self._error: CoveyError | None = None
         self.started_at = asyncio.get_running_loop().time()
         self.missing_since = float("inf")
         """The time from which events may be missing that no broker has redelivered yet."""
+
+    @property
+    def missed(self) -> int:
+        """The number of events that this subscription has lost so far, on any topic."""
+        # The blocking client reads this from another thread, so the values are copied first.
+        return self._discarded + sum(losses.total for losses in list(self.losses.values()))
+
+    @property
+    def missed_is_exact(self) -> bool:
+        """False once `missed` is only an estimate, as after a restart of the publishers' broker."""
+        return all(losses.is_exact for losses in list(self.losses.values()))
 
     async def ready(self) -> None:
         """Wait until the broker confirms the subscription; raises Timeout or the broker's error."""
@@ -188,42 +244,61 @@ class Subscription:
 
     def deliver(self, header: Header, body: bytes | memoryview) -> None:
         """Queue a message. If the queue is full, keep only the latest message of its source and topic."""
+        message = self._record_arrival(header, body)
+        if message is None:
+            return
         key = (header.source, header.topic)
         superseded = self._overflow.pop(key, None)
         if superseded is not None:
             self._drop(key, superseded)
-        while self._overflow and self._has_capacity(next(iter(self._overflow.values()))[0].count, 0):
-            oldest = next(iter(self._overflow))
-            self._enqueue(oldest, *self._overflow.pop(oldest))
+        if self._dropped and (dropped := self._dropped.pop(key, 0)):
+            message.missed += dropped
+            message.is_retained = False
+        while self._overflow and self._has_capacity(next(iter(self._overflow.values())).header.count, 0):
+            self._enqueue(self._overflow.pop(next(iter(self._overflow))))
         # A message must not overtake one in the overflow.
         if self._overflow or not self._has_capacity(header.count, len(body)):
-            self._overflow[key] = header, body
+            self._overflow[key] = message
             while len(self._overflow) > MAX_QUEUED_EVENTS or (
                 self._queued_bytes + len(body) > 2 * MAX_QUEUED_BYTES and len(self._overflow) > 1
             ):
                 oldest = next(iter(self._overflow))
                 self._drop(oldest, self._overflow.pop(oldest))
         else:
-            self._enqueue(key, header, body)
+            self._enqueue(message)
         self._queued_bytes += len(body)
         self._readable.set()
+
+    def _record_arrival(self, header: Header, body: bytes | memoryview) -> _Message | None:
+        """Advance the position of a message's source and topic, and count the gap. Return None for a repeat."""
+        source = self._owner.canonical_source(header.source)
+        losses = self.losses[source.partition("@")[2]]
+        key = (source, header.topic)
+        position = self._positions.get(key)
+        missed = header.lost if position is None else position.gap_before(header)
+        if missed is None:
+            self._positions[key].epoch = losses.epoch
+            return None
+        losses.record_arrival(header, missed, position.epoch if position else None)
+        if position is None and len(self._positions) >= MAX_SOURCES:
+            del self._positions[next(iter(self._positions))]
+        self._positions[key] = _Position(header.run, header.earlier + header.sequence + header.count - 1, losses.epoch)
+        return _Message(header, body, missed, is_retained=header.welcome and position is None and not missed)
 
     def _has_capacity(self, count: int, size: int) -> bool:
         return not self._queue or (
             self._queued_events + count <= MAX_QUEUED_EVENTS and self._queued_bytes + size <= MAX_QUEUED_BYTES
         )
 
-    def _enqueue(self, key: tuple[str, str], header: Header, body: bytes | memoryview) -> None:
-        self._queue.append((header, body, self._dropped.pop(key, 0) if self._dropped else 0))
-        self._queued_events += header.count
+    def _enqueue(self, message: _Message) -> None:
+        self._queue.append(message)
+        self._queued_events += message.header.count
 
-    def _drop(self, key: tuple[str, str], message: RawMessage) -> None:
-        header, body = message
-        self._queued_bytes -= len(body)
-        self._owner.count_losses(dropped=header.count)
-        if len(self._dropped) >= MAX_SOURCES:
-            del self._dropped[next(iter(self._dropped))]
-        self._dropped[key] = self._dropped.get(key, 0) + header.count + header.lost
+    def _drop(self, key: tuple[str, str], message: _Message) -> None:
+        self._queued_bytes -= len(message.body)
+        self._discarded += message.count
+        self._owner.count_losses(dropped=message.count)
+        _add_bounded(self._dropped, key, message.count + message.missed)
 
     def reset_positions(self) -> None:
         """Reset the sequence numbers after the node has moved to another cluster."""
@@ -254,63 +329,43 @@ class Subscription:
     def _decode_next_message(self) -> None:
         """Decode the next message from the queue, or else from the overflow."""
         if self._queue:
-            header, body, lost = self._queue.popleft()
-            self._queued_events -= header.count
-            last_only = header.welcome  # It is a retained event.
+            message = self._queue.popleft()
+            self._queued_events -= message.header.count
+            count = message.count
         else:
-            key = next(iter(self._overflow))
-            header, body = self._overflow.pop(key)
+            message = self._overflow.pop(next(iter(self._overflow)))
             # Of a batch in the overflow only the last event is delivered, so the others count as lost.
-            last_only, lost = True, self._dropped.pop(key, 0) + header.count - 1
-            self._owner.count_losses(dropped=header.count - 1)
-        self._queued_bytes -= len(body)
+            count = 1
+            self._discarded += message.count - 1
+            self._owner.count_losses(dropped=message.count - 1)
+        self._queued_bytes -= len(message.body)
+        header = message.header
+        missed = message.missed + message.count - count
+        if self._undecodable:
+            missed += self._undecodable.pop((header.source, header.topic), 0)
         try:
-            self._decode(header, body, last_only, lost + header.lost)
+            self._decode(message, count, missed)
         except Malformed as error:
             log.warning("dropped %d events of %s: %s", header.count, header.topic, error)
+            self._discarded += count
             self._owner.count_losses(undecodable=header.count)
-            key = (self._owner.canonical_source(header.source), header.topic)
-            if not last_only and key not in self._positions:
-                # This makes the source's next event report these as missed.
-                self._set_position(key, header.run, header.earlier + header.sequence - 1 - lost - header.lost)
+            _add_bounded(self._undecodable, (header.source, header.topic), missed + count)
 
-    def _decode(self, header: Header, body: bytes | memoryview, last_only: bool, lost: int) -> None:
-        """Make a message's events the next to be read, and advance the position of their source and topic.
-
-        `last_only` skips all but the last event. `lost` counts the events known to be dropped before it, and is used
-        when the sequence numbers cannot show the gap. Raises Malformed.
-        """
-        data, count, first_sequence = codec.unpack_body(body, header.compressed), header.count, header.sequence
+    def _decode(self, message: _Message, wanted: int, missed: int) -> None:
+        """Make the last `wanted` events of a message the next to be read; raises Malformed."""
+        header = message.header
+        data, count = codec.unpack_body(message.body, header.compressed), header.count
         try:
             bodies = [_any_decoder.decode(data)] if count == 1 else _list_decoder.decode(data)
         except codec.DECODE_ERRORS as error:
             raise Malformed(f"a body that does not decode: {error}") from None
         if len(bodies) != count:
             raise Malformed(f"a batch of {len(bodies)} events, its header says {count}")
-        source, topic = header.source, header.topic
-        if last_only:
-            first_sequence += count - 1
-            bodies = bodies[-1:]
-        key = (self._owner.canonical_source(source), topic)
-        position = self._positions.get(key)
-        is_retained = header.welcome and position is None and not lost
-        if position is None:
-            missed = lost
-        elif header.run != position.run:  # The publisher has started a new run, which counts from 1.
-            # `earlier` gives the exact gap, unless it is below the position: then the broker has forgotten events of
-            # earlier runs, and only a lower bound is known.
-            missed = (
-                header.earlier + first_sequence - position.sequence - 1
-                if header.earlier >= position.sequence
-                else max(lost, first_sequence - 1)
-            )
-        elif header.earlier + first_sequence > position.sequence:
-            missed = header.earlier + first_sequence - position.sequence - 1
-        elif last_only and first_sequence:
-            return  # It is a repeat, caused by another subscription of this client or by a reconnection.
-        else:
-            missed = lost
-        self._set_position(key, header.run, header.earlier + first_sequence + len(bodies) - 1)
+        source, topic, skipped = header.source, header.topic, count - wanted
+        first_sequence = header.sequence + skipped
+        if skipped:
+            bodies = bodies[skipped:]
+        is_retained = message.is_retained and not missed
         if missed:
             self._owner.count_losses(missed=missed)
         # In the usual case every optional field has its default, so the events are built lazily without a loop.
@@ -319,7 +374,6 @@ class Subscription:
                 Event, repeat(topic), bodies, repeat(source), range(first_sequence, first_sequence + len(bodies))
             )
             return
-        skipped = count - len(bodies)
         self._events = iter(
             [
                 Event(
@@ -335,11 +389,11 @@ class Subscription:
             ]
         )
 
-    def _set_position(self, key: tuple[str, str], run: int, sequence: int) -> None:
-        """Record how far the events of a source and topic have been read."""
-        if len(self._positions) >= MAX_SOURCES and key not in self._positions:
-            del self._positions[next(iter(self._positions))]
-        self._positions[key] = _Position(run, sequence)
+
+def _add_bounded(counts: dict[tuple[str, str], int], key: tuple[str, str], count: int) -> None:
+    if len(counts) >= MAX_SOURCES:
+        del counts[next(iter(counts))]
+    counts[key] = counts.get(key, 0) + count
 
 
 def _with_gap(spec: Subscribe, missing_since: float) -> Subscribe:
@@ -356,6 +410,7 @@ class Subscriptions:
         self._on_loss = on_loss
         self._by_spec: dict[Subscribe, list[Subscription]] = {}
         self._unresolved: dict[Subscription, str] = {}  # The name of the node that each is waiting for.
+        self._unconfirmed = Counter[Subscribe]()  # The requests of new subscriptions, as opposed to renewals.
         self._local_node = 0
         self._cluster_id = ""
         self.loss_totals = (0, 0, 0)
@@ -420,6 +475,7 @@ class Subscriptions:
         body = codec.encode_item(spec if missing_since is None else _with_gap(spec, missing_since))
         self._by_spec.setdefault(spec, []).append(subscription)
         self._subscriber_cache.clear()
+        self._unconfirmed[spec] += 1
         self._send_control(SUBSCRIBE, body)
 
     def _detach(self, subscription: Subscription, spec: Subscribe) -> None:
@@ -431,6 +487,7 @@ class Subscriptions:
         self._subscriber_cache.clear()
         if not siblings:
             del self._by_spec[spec]
+            del self._unconfirmed[spec]
             local = (0, self._local_node)  # To the broker, these are one subscription.
             if not (spec.node in local and any(Subscribe(spec.topic, node) in self._by_spec for node in local)):
                 self._send_control(UNSUBSCRIBE, msgspec.msgpack.encode(spec))
@@ -444,6 +501,7 @@ class Subscriptions:
     def resubscribe(self, since: float) -> None:
         """Resubscribe on a new connection, `since` seconds after the last message on the previous one."""
         now = asyncio.get_running_loop().time()
+        self._unconfirmed.clear()
         names = set(self._unresolved.values())
         if any(subscription.peers is not None for subscription in self._iterate()):
             names.add(ALL_NODES)
@@ -477,10 +535,33 @@ class Subscriptions:
         self._by_spec.clear()
         self._subscriber_cache.clear()
 
+    def handle_confirmation(self, confirmation: Subscribed) -> None:
+        """Start to count a subscription's losses from the broker's tally, and confirm it."""
+        spec = Subscribe(confirmation.topic, confirmation.node)
+        is_renewal = not self._unconfirmed[spec]
+        if not is_renewal:
+            self._unconfirmed[spec] -= 1
+        now = asyncio.get_running_loop().time()
+        for subscription in self._by_spec.get(spec, ()):
+            is_late = now - subscription.started_at > PEERS_CONFIRM_SECONDS
+            subscription.losses[self._node_key(spec.node)].confirm(confirmation.tally, is_renewal, is_late)
+        self.confirm(spec)
+
+    def handle_tallies(self, tallies: list[Tally]) -> None:
+        """Count the events that the broker has counted, but that have not arrived."""
+        for tally in tallies:
+            for node in {tally.node, tally.node or self._local_node}:
+                for subscription in self._by_spec.get(Subscribe(tally.topic, node), ()):
+                    subscription.losses[self._node_key(node)].compare(tally)
+
+    def _node_key(self, node: int) -> str:
+        return "" if node in (0, self._local_node) else str(node)
+
     def confirm(self, spec: Subscribe, error: CoveyError | None = None) -> None:
         """Handle the broker's confirmation or rejection of a subscription."""
         subscriptions = list(self._by_spec.get(spec, ()))
         if error and self._by_spec.pop(spec, None):
+            del self._unconfirmed[spec]
             self._subscriber_cache.clear()
         for subscription in subscriptions:
             is_peer = spec != subscription.spec

@@ -32,6 +32,7 @@ from ..messages import (
     PEER_TOPIC,
     REFUSED_TOPIC,
     SUBSCRIBE,
+    TALLY,
     TAP_TOPIC,
     Header,
     Hello,
@@ -434,6 +435,8 @@ class Broker:
         if self._outputs:
             outputs, self._outputs = self._outputs, []
             self._send(outputs)
+        if self.router.fanout.tallies_due:  # Only now is it known which of the events could not be sent.
+            self._send(self.router.fanout.report_tallies())
 
     def _send(self, outputs: Iterable[Output]) -> None:
         """Write each output to its connection, then send the router's responses to those that were undeliverable."""
@@ -475,7 +478,7 @@ class Broker:
         self.publish(REFUSED_TOPIC, msgspec.to_builtins(refusal))
 
     def _make_hello(self) -> list[bytes]:
-        body = msgspec.msgpack.encode(Hello(node=self.router.node, accepts=(INVITE,)))
+        body = msgspec.msgpack.encode(Hello(node=self.router.node, accepts=(INVITE, TALLY)))
         return [codec.encode_header(Header(Kind.CONTROL, topic=HELLO)), body]
 
     def _on_link_up(self, key: LinkKey) -> None:
@@ -553,7 +556,8 @@ class Broker:
         now = time.monotonic()
         if self.authorizer:
             self.authorizer.sweep()
-        self._send(self.router.sweep(now))
+        self._outputs += self.router.sweep(now)
+        self._flush()
         self._open_files.shortage(len(self.router.clients))  # This logs a shortage, even one caused by plain sockets.
         self.taps.sweep(now)
         self.recorder.compress_block()

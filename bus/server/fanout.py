@@ -1,7 +1,8 @@
 """Deliver events to subscribers, and track what each has missed.
 
 Subscriptions are indexed by node (0 is this one) and topic. An event that does not fit into a subscriber's window is
-dropped and counted. When there is room again, the subscriber gets the retained event of that source and topic.
+dropped and counted. When there is room again, the subscriber gets the retained event of that source and topic,
+and then the tallies of its subscriptions, which account for the events that are no longer retained.
 """
 
 from __future__ import annotations
@@ -9,16 +10,17 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from ...errors import Overloaded, TooLarge, UsageError
 from .. import codec
-from ..messages import MAX_NAME_LENGTH, Header, Kind, Subscribe, topic_matches
-from ..peers.endpoints import Endpoint, LocalClient, Output
+from ..messages import MAX_NAME_LENGTH, TALLY, Header, Kind, Subscribe, Tally, matching_patterns, topic_matches
+from ..peers.endpoints import Endpoint, LocalClient, Output, broker_message
 from ..peers.session import PEER_TIMEOUT_SECONDS
 from ..transport.compression import compress
 from .retained import Key, RetainedEvent, RetainedEvents
+from .tallies import Tallies
 
 MAX_SUBSCRIPTIONS = 1000
 """Subscriptions per client."""
@@ -61,6 +63,9 @@ class Fanout:
         self._subscribers: dict[tuple[int, str], dict[Endpoint, None]] = {}
         self._wildcard_counts: dict[int, int] = {}  # By node. Without any, no pattern is looked up.
         self._cache: dict[tuple[int, str], tuple[Endpoint, ...]] = {}
+        self.tallies = Tallies(self._subscribers)
+        self.tallies_due: dict[Endpoint, None] = {}
+        """The subscribers for `report_tallies`."""
 
     # --- subscriptions --------------------------------------------------------------------------------------
 
@@ -88,6 +93,7 @@ class Fanout:
         if key not in endpoint.subscriptions:
             return False
         endpoint.subscriptions.discard(key)
+        endpoint.unreported.discard(key)
         subscribers = self._subscribers[key]
         del subscribers[endpoint]
         if key[1].endswith("*"):
@@ -101,6 +107,7 @@ class Fanout:
         self.confirmed.pop(key, None)
         self._gap_starts.pop(key, None)
         if key[0]:
+            self.tallies.remove(key)
             self.remote_retained.drop_unsubscribed(key[0], self.subscribers)
         return True
 
@@ -108,6 +115,7 @@ class Fanout:
         """End all subscriptions of a closed connection, and return those that have no subscriber left."""
         specs = [Subscribe(topic, node) for node, topic in sorted(endpoint.subscriptions)]
         endpoint.missed.clear()
+        self.tallies_due.pop(endpoint, None)
         return [spec for spec in specs if self.unsubscribe(endpoint, spec)]
 
     def unconfirmed(self) -> list[tuple[int, str]]:
@@ -126,6 +134,7 @@ class Fanout:
         for as long as a link may be silent. The gap starts then, but not before the subscription was confirmed.
         """
         for key in subscriptions:
+            self.tallies.suspend(key)
             confirmed_at = self.confirmed.pop(key, None)
             if confirmed_at is not None:
                 started_at = max(last_event_at - PEER_TIMEOUT_SECONDS, confirmed_at - CONFIRMATION_TRANSIT_SECONDS)
@@ -152,10 +161,9 @@ class Fanout:
         if subscribers is None:
             if len(self._cache) >= MAX_CACHED_TOPICS:
                 self._cache.clear()
-            merged = dict(self._subscribers.get(key, {}))
-            if self._wildcard_counts.get(node):
-                for pattern in _wildcard_patterns(topic):
-                    merged |= self._subscribers.get((node, pattern), {})
+            merged: dict[Endpoint, None] = {}
+            for pattern in matching_patterns(topic) if self._wildcard_counts.get(node) else (topic,):
+                merged |= self._subscribers.get((node, pattern), {})
             subscribers = self._cache[key] = tuple(merged)
         return subscribers
 
@@ -179,6 +187,7 @@ class Fanout:
         # The source has published to a previous broker, so subscribers may have missed those events.
         predates_broker = header.sequence > 1 and not node and key not in retained.events
         event = retained.retain(key, header, body, size)
+        self.tallies.count(node, header)
         outputs: list[Output] = []
         if not node:
             self.on_local(header, body)
@@ -221,6 +230,9 @@ class Fanout:
         )
         if len(endpoint.missed) > MAX_MISSED:
             del endpoint.missed[next(iter(endpoint.missed))]
+        if TALLY in endpoint.accepts:
+            patterns = {(node, pattern) for pattern in matching_patterns(header.topic)}
+            endpoint.unreported |= patterns & endpoint.subscriptions
 
     def initial_events(self, endpoint: Endpoint, spec: Subscribe) -> list[Output]:
         """Return the retained events for a new subscription. Those that do not fit are sent later."""
@@ -230,6 +242,7 @@ class Fanout:
         for key, lost in self.retained.initial_events(spec):
             if endpoint.missed or not self._redeliver(endpoint, key, outputs, lost + 1, spec.reader):
                 endpoint.missed.setdefault(key, lost + 1 if lost else 0)
+        self._schedule_tally(endpoint, (0, spec.topic))
         return outputs
 
     def catch_up(self, endpoint: Endpoint) -> list[Output]:
@@ -242,7 +255,32 @@ class Fanout:
             if not self._redeliver(endpoint, key, outputs, endpoint.missed[key]):
                 break
             del endpoint.missed[key]
+        if endpoint.unreported:
+            self.tallies_due[endpoint] = None
         return outputs
+
+    def report_tallies(self) -> list[Output]:
+        """Return the tallies that are due. All events that were routed must have been sent, or recorded as dropped."""
+        outputs: list[Output] = []
+        due, self.tallies_due = self.tallies_due, {}
+        for endpoint in due:
+            reports = [self.tallies.report(key, len(endpoint.missed)) for key in sorted(endpoint.unreported)]
+            if tallies := [tally for tally in reports if tally]:
+                message = broker_message(endpoint, Header(Kind.CONTROL, topic=TALLY), codec.encode(tallies))
+                if not message:
+                    continue
+                outputs += message
+            if not endpoint.missed:
+                endpoint.unreported.clear()
+        return outputs
+
+    def relay_tally(self, node: int, tally: Tally) -> None:
+        """Apply another node's tally, and schedule it for the local subscribers."""
+        key = (node, tally.topic)
+        if key in self.confirmed:
+            self.tallies.update(key, tally)
+            for endpoint in self._subscribers[key]:
+                self._schedule_tally(endpoint, key)
 
     def check_invariants(self, endpoints: Iterable[Endpoint]) -> None:
         """Raise AssertionError when a numbered invariant of the class does not hold."""
@@ -264,6 +302,11 @@ class Fanout:
 
     # --- helpers --------------------------------------------------------------------------------------------
 
+    def _schedule_tally(self, endpoint: Endpoint, key: tuple[int, str]) -> None:
+        if TALLY in endpoint.accepts:
+            endpoint.unreported.add(key)
+            self.tallies_due[endpoint] = None
+
     def _retained_event(self, key: Key) -> RetainedEvent | None:
         return (self.remote_retained if key[0] else self.retained).events.get(key)
 
@@ -279,7 +322,7 @@ class Fanout:
         """Redeliver a retained event, the last of `lost` missed ones. Return False if it does not fit."""
         event = self._retained_event(key)
         if event is None:
-            return True  # It was evicted. The next event's sequence number reveals the gap.
+            return True  # It was evicted. The tally reveals the gap.
         header = copy_event_header(event.header, welcome=True, lost=max(lost - 1, 0), destination=reader)
         output = self._make_output(endpoint, header, event.body)
         if output is None:
@@ -311,9 +354,7 @@ class Fanout:
 
     @staticmethod
     def _is_subscribed(endpoint: Endpoint, node: int, topic: str) -> bool:
-        return (node, topic) in endpoint.subscriptions or any(
-            (node, pattern) in endpoint.subscriptions for pattern in _wildcard_patterns(topic)
-        )
+        return any((node, pattern) in endpoint.subscriptions for pattern in matching_patterns(topic))
 
 
 def _compress_for_peer(header: Header, frame: bytes, body: Any) -> tuple[bytes, Any]:
@@ -358,13 +399,5 @@ def copy_event_header(
         lost,
         run=header.run,
         earlier=header.earlier,
+        at=header.at,
     )
-
-
-def _wildcard_patterns(topic: str) -> Iterator[str]:
-    """Yield the wildcard patterns that match a topic."""
-    yield "*"
-    dot = topic.find(".")
-    while dot >= 0:
-        yield f"{topic[:dot]}.*"
-        dot = topic.find(".", dot + 1)

@@ -80,6 +80,7 @@ class RetainedEvents:
         # The events of disconnected sources that can no longer be delivered, by topic and Unix time, rounded up.
         self._evicted: Counter[tuple[str, int]] = Counter()
         self._last_evicted_at = 0.0  # When the newest of them was published.
+        self._forgotten_until = 0.0  # The same for the evicted events of all sources.
         self._sources: dict[tuple[int, str], set[str]] = {}  # By node and topic.
 
     def retain(self, key: Key, header: Header, body: Any, size: int) -> RetainedEvent:
@@ -151,6 +152,17 @@ class RetainedEvents:
         initial.sort(key=lambda entry: self._published_at(entry[0]))
         return self._add_evicted(initial, topic, since) if initial and self._last_evicted_at > since else initial
 
+    def has_gap(self, spec: Subscribe) -> bool:
+        """Whether a subscription may have missed events that its initial events do not account for."""
+        if not spec.since:
+            return False
+        since = spec.gap_start(time.time())
+        if self._forgotten_until > since:
+            return True
+        # The events of a run that began before the gap cannot be told from those within it.
+        events = (self.events[key] for key, _ in self.initial_events(spec))
+        return any(event.header.run / 1e6 <= since < event.at and event.last_sequence > 1 for event in events)
+
     def _add_evicted(self, initial: list[tuple[Key, int]], pattern: str, since: float) -> list[tuple[Key, int]]:
         """Add the evicted events since a time to the missed counts of some initial events, if possible of their topic.
 
@@ -209,8 +221,9 @@ class RetainedEvents:
 
     def _evict(self, key: Key) -> None:
         """Drop an event for lack of space. If no later event of its source can reveal the gap, count it."""
+        event = self.events[key]
+        self._forgotten_until = max(self._forgotten_until, event.at)
         if key in self._disconnected:
-            event = self.events[key]
             self._last_evicted_at = max(self._last_evicted_at, event.at)
             self._evicted[key[2], math.ceil(event.at)] += 1
             if event.last_sequence > 1:  # As in `missed_since`, they count if the run began after the gap did.

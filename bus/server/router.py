@@ -34,6 +34,7 @@ from ..messages import (
     RESOLVE,
     SUBSCRIBE,
     SUBSCRIBED,
+    TALLY,
     UNSUBSCRIBE,
     WELCOME,
     Header,
@@ -44,6 +45,8 @@ from ..messages import (
     Resolve,
     Role,
     Subscribe,
+    Subscribed,
+    Tally,
     Welcome,
 )
 from ..peers.endpoints import (
@@ -68,7 +71,8 @@ TRAFFIC_COUNTERS = frozenset({"requests", "replies", "events", "events_delivered
 """Counters of normal traffic, in items."""
 
 REQUEST, REPLY, ERROR, EVENT, CONTROL = Kind  # Looking up an enum member costs as much as a function call.
-_subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
+_subscribe_decoder = msgspec.msgpack.Decoder(Subscribed)
+_tallies_decoder = msgspec.msgpack.Decoder(list[Tally])
 
 
 class _SubscriptionRequest(msgspec.Struct):
@@ -145,7 +149,7 @@ class Router:
             name = "" if any(other.name == hello.before for other in self.clients.values()) else hello.before
         name = name or self.names.assign()
         client = self.clients[key] = LocalClient(Connection("local", key), name, role, uid, pid, self.node.number)
-        client.channel = channel
+        client.channel, client.accepts = channel, hello.accepts or ()
         client.read_only = bool(hello.read_only)
         self.exchange.register_client(client)
         outputs += self._make_welcome(client) + self._set_services(client, hello)
@@ -368,6 +372,8 @@ class Router:
                 self.counters["forged_source"] += 1
         elif node is not None and header.kind is Kind.CONTROL and header.topic == SUBSCRIBED:
             return self._handle_remote_confirmation(node, body)
+        elif node is not None and header.kind is Kind.CONTROL and header.topic == TALLY:
+            self._handle_remote_tallies(node, body)
         elif node is not None and header.kind is Kind.CONTROL and header.topic == INVITE:
             return self.exchange.pools.handle_invitation(header.destination, node, Connection("link", key), now)
         elif node is not None and header.kind is Kind.ERROR and header.topic == SUBSCRIBE:
@@ -398,6 +404,8 @@ class Router:
             # It was counted as delivered when it was routed.
             self.counters["events_delivered"] -= header.count
             self.fanout.record_drop(endpoint, 0 if number == self.node.number else number, header)
+        elif output.kind is CONTROL and header.topic == TALLY and endpoint:
+            endpoint.unreported |= endpoint.subscriptions  # The next sweep tries again.
         elif output.kind is Kind.REPLY and endpoint:
             return self.exchange.replace_dropped_reply(endpoint, header)
         else:
@@ -416,7 +424,8 @@ class Router:
         self._sequences[name, topic] = run, last + 1
         self.counters["events"] += 1
         source, causes = f"{name}@{self.node.number}", (cause,) if cause else ()
-        return Header(EVENT, source=source, topic=topic, sequence=last + 1, causes=causes, run=run)
+        at = self.fanout.tallies.stamp()
+        return Header(EVENT, source=source, topic=topic, sequence=last + 1, causes=causes, run=run, at=at)
 
     def reserve(self, names: Iterable[str]) -> None:
         """Reserve more names, and the topics below them, for components."""
@@ -537,7 +546,7 @@ class Router:
             add_to_counter(self.counters, "events_missed", missed)
             if undecodable:
                 count_malformed(self.counters, "content", undecodable)
-        return self.fanout.catch_up(client) if client.missed else []
+        return self.fanout.catch_up(client) if client.missed or client.unreported else []
 
     def _publish(self, client: LocalClient, header: Header, body: Any) -> list[Output]:
         """Publish a client's event if its role allows it."""
@@ -570,7 +579,7 @@ class Router:
                     header.causes,
                     run=header.run,
                     earlier=self.fanout.retained.count_earlier_runs((0, client.source, topic), header.run),
-                    at=header.at,
+                    at=header.at or self.fanout.tallies.stamp(),
                 ),
                 body,
             )
@@ -628,9 +637,9 @@ class Router:
             rejection.details = {"topic": spec.topic[: 2 * MAX_NAME_LENGTH], "node": spec.node}
             return self._reject_subscription(endpoint, header, rejection)
         if not node:
-            return self._make_confirmation(endpoint, spec) + self.fanout.initial_events(
-                endpoint, msgspec.structs.replace(spec, node=0)
-            )
+            local_spec = msgspec.structs.replace(spec, node=0)
+            confirmation = self._make_confirmation(endpoint, spec, self.fanout.retained.has_gap(local_spec))
+            return confirmation + self.fanout.initial_events(endpoint, local_spec)
         return self._subscribe_remotely(endpoint, spec, is_first)
 
     def _decode_subscription(self, body: Any) -> Subscribe:
@@ -668,22 +677,34 @@ class Router:
         request = Subscribe(
             spec.topic, since=since, reader=endpoint.source if isinstance(endpoint, LocalClient) else ""
         )
+        self.fanout.tallies.suspend((node, spec.topic), requests=1)
         return self._make_confirmation(endpoint, spec) + self._send_to_link(SUBSCRIBE, node, request)
 
     def _handle_remote_confirmation(self, node: int, body: Any) -> list[Output]:
         """Pass another node's confirmation of a subscription to the local subscribers."""
         try:
-            topic = _subscribe_decoder.decode(bytes(body)).topic
+            confirmation = _subscribe_decoder.decode(bytes(body))
         except codec.DECODE_ERRORS:
             count_malformed(self.counters, "body")
             return []
+        topic, tally = confirmation.topic, confirmation.tally or None
         subscribers = self.fanout.exact_subscribers(node, topic)
         if not subscribers or (node, topic) in self.fanout.confirmed:
+            self.fanout.tallies.handle_confirmation((node, topic))
             return []
         self.fanout.confirm(node, topic)
-        return [
-            output for endpoint in subscribers for output in self._make_confirmation(endpoint, Subscribe(topic, node))
-        ]
+        self.fanout.tallies.follow((node, topic), tally)
+        spec, has_gap = Subscribe(topic, node), tally is not None and tally.has_gap
+        return [output for endpoint in subscribers for output in self._make_confirmation(endpoint, spec, has_gap)]
+
+    def _handle_remote_tallies(self, node: int, body: Any) -> None:
+        try:
+            tallies = _tallies_decoder.decode(body)
+        except codec.DECODE_ERRORS:
+            count_malformed(self.counters, "body")
+            return
+        for tally in tallies:
+            self.fanout.relay_tally(node, tally)
 
     def _reject_foreign_subscription(self, peer: InboundPeer, header: Header, body: Any) -> list[Output]:
         """Reject a subscription from a node of another cluster."""
@@ -711,8 +732,11 @@ class Router:
             outputs += broker_message(endpoint, Header(ERROR, topic=SUBSCRIBE), codec.encode_error(error))
         return outputs
 
-    def _make_confirmation(self, endpoint: Endpoint, spec: Subscribe) -> list[Output]:
-        confirmed = Subscribe(spec.topic, spec.node)
+    def _make_confirmation(self, endpoint: Endpoint, spec: Subscribe, has_gap: bool = False) -> list[Output]:
+        confirmed = Subscribed(spec.topic, spec.node)
+        is_local = spec.node == self.node.number or isinstance(endpoint, InboundPeer)
+        if TALLY in endpoint.accepts and (tally := self.fanout.tallies.begin(0 if is_local else spec.node, spec.topic)):
+            confirmed = Subscribed(spec.topic, spec.node, tally=msgspec.structs.replace(tally, has_gap=has_gap))
         return broker_message(endpoint, Header(Kind.CONTROL, topic=SUBSCRIBED), msgspec.msgpack.encode(confirmed))
 
 

@@ -112,7 +112,12 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
         try:
             async with asyncio.timeout(timeout), session.bus.subscribe(pattern, node=node) as events:
                 stream.print_status(f"subscribed to {pattern}; press Ctrl-C to stop")
+                reported = 0
                 async for event in events:
+                    if events.missed > reported:
+                        reported = events.missed
+                        estimate = "" if events.missed_is_exact else " (estimated)"
+                        stream.print_status(f"-- events missed so far: {reported}{estimate} --")
                     remark = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
                     source = labels.address(event.source)
                     text = f"{event.topic}  {source}  {to_json(to_plain(event.body))}{remark}"

@@ -27,7 +27,6 @@ REPRODUCTIONS = {
         abandon_watches node=n2 count=1500
         """,
         {
-            "events-lost/many-topics": "with a topic for each event, losses are not counted",
             "wrong-error": "one subclass of CoveyError arrives as another",
             "leak/dropped-connections": "a blocking client that is dropped keeps its thread and descriptors",
             "sends-lost": "the last worker's drain drops queued requests",

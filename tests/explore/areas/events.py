@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 import covey
+from covey.bus.rpc.subscription import Subscription
 
 from ..sites import NODES
 from ..steps import step
@@ -27,8 +28,8 @@ class Subscriber:
     source: str
     first: int
     source_restarts: int
+    subscription: Subscription
     received: set[int] = field(default_factory=set)
-    missed: int = 0
     paused_until: float = 0.0
 
 
@@ -46,7 +47,8 @@ class Events(Area):
     async def _subscribe(self, node: str, source: str) -> None:
         subscription = self.world.buses[node].subscribe("job.*", node=source)
         await self.world.stack.enter_async_context(subscription)
-        subscriber = Subscriber(node, source, self._published[source], self.world.area(Faults).restarts[source])
+        restarts = self.world.area(Faults).restarts[source]
+        subscriber = Subscriber(node, source, self._published[source], restarts, subscription)
         self._subscribers.append(subscriber)
         self.world.spawn(self._read(subscriber, subscription))
 
@@ -56,7 +58,6 @@ class Events(Area):
                 if event.body[0] in subscriber.received and not event.welcome:
                     self.world.report("event-repeated", f"{subscriber.node} got {event.topic} twice")
                 subscriber.received.add(event.body[0])
-                subscriber.missed += event.missed
                 while subscriber.paused_until > self.world.now():  # noqa: ASYNC110
                     await asyncio.sleep(1)
         except covey.CoveyError:
@@ -65,8 +66,6 @@ class Events(Area):
     @step("events", weight=6, node=("n1", "n2"), count=(1, 50, 1000), topics=("one", "each"), size=(0, 0, 50_000))
     async def publish_events(self, node: str, count: int, topics: str, size: int) -> None:
         bus = self.world.buses[node]
-        if topics == "each":
-            self.world.tags.add("many-topics")
         with suppress(covey.CoveyError):
             for index in range(count):
                 number = next(self._numbers)
@@ -96,14 +95,17 @@ class Events(Area):
         restarts = self.world.area(Faults).restarts
         for subscriber in self._subscribers:
             published = self._published[subscriber.source] - subscriber.first
-            accounted = len(subscriber.received) + subscriber.missed
+            missed = subscriber.subscription.missed
+            accounted = len(subscriber.received) + missed
             detail = (
                 f"{subscriber.source} published {published}; {subscriber.node} received {len(subscriber.received)}"
-                f" and missed {subscriber.missed}"
+                f" and missed {missed}"
             )
             if restarts[subscriber.source] != subscriber.source_restarts:
-                continue  # A broker that restarts forgets what it has not delivered.
-            if accounted < published:
-                yield Unsettled(f"events-lost{self.world.circumstances('many-topics')}", detail, 30)
+                # A broker that restarts forgets its count, but the loss must not go unnoticed.
+                if accounted < published and (not missed or subscriber.subscription.missed_is_exact):
+                    yield Unsettled("events-lost", detail, 30)
+            elif accounted < published:
+                yield Unsettled("events-lost", detail, 30)
             elif accounted > published:
                 yield Unsettled("events-overcounted", detail, 0)

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from covey import errors
 from covey.bus import codec
-from covey.bus.messages import SUBSCRIBE, UNSUBSCRIBE, Header, Kind, Subscribe
+from covey.bus.messages import SUBSCRIBE, UNSUBSCRIBE, Header, Kind, Subscribe, Subscribed, Tally
 from covey.bus.rpc import subscription
 from covey.bus.rpc.subscription import Event, Subscription, Subscriptions
 
@@ -200,6 +200,29 @@ async def test_events_that_do_not_decode_are_dropped_and_stop_nothing(
     broker.subscriptions.deliver(Header(Kind.EVENT, source="x@1", topic="app.x", count=count, sequence=1), body)
     broker.publish("app.x", 9, "good")
     assert await anext(events) == Event("app.x", "good", "x@1", 9, missed=8)
+
+
+async def test_a_loss_that_both_a_tally_and_a_sequence_number_reveal_counts_once(broker: FakeBroker) -> None:
+    events = broker.subscriptions.add("app.*")
+    broker.subscriptions.handle_confirmation(Subscribed("app.*", tally=Tally("app.*", 0, 7, 100, 50)))
+    broker.publish("app.x", 1, "a")
+    broker.subscriptions.handle_tallies([Tally("app.*", 0, 7, 106, 60)])
+    assert events.missed == 5
+    broker.publish("app.x", 5, "b")
+    assert await read(events, 2) == [("a", 1, 0, False), ("b", 5, 3, False)]
+    assert (events.missed, events.missed_is_exact) == (5, True)
+
+
+async def test_with_an_older_broker_gaps_and_outages_are_reported_as_an_estimate(broker: FakeBroker) -> None:
+    events, sibling = broker.subscriptions.add("app.x"), broker.subscriptions.add("app.x")
+    for _ in (events, sibling):
+        broker.subscriptions.handle_confirmation(Subscribed("app.x"))
+    broker.publish("app.x", 1, "a")
+    assert (events.missed, events.missed_is_exact) == (0, False)
+    broker.subscriptions.handle_confirmation(Subscribed("app.x"))
+    assert events.missed == 1
+    broker.publish("app.x", 5, "b", welcome=True)
+    assert events.missed == 3
 
 
 async def test_each_event_has_its_trace_id(broker: FakeBroker) -> None:

@@ -1,0 +1,152 @@
+"""A subscription counts every lost event, also with one topic for each and when no further event follows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import covey
+import pytest
+from covey.bus.messages import Kind
+from covey.bus.rpc import batching, subscription
+from covey.bus.rpc.subscription import Subscription
+from covey.bus.server import retained, tallies
+from covey.bus.transport import flow_control
+from support.bus.brokers import Brokers
+from support.bus.local_broker import break_connection, hold_reconnect
+from support.waiting import wait_until
+
+RETAINED = 20
+
+
+@pytest.fixture
+async def brokers(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Brokers]:
+    monkeypatch.setattr(retained, "MAX_RETAINED_EVENTS", RETAINED)
+    monkeypatch.setattr(batching, "MAX_RETAINED_EVENTS", RETAINED)
+    brokers = Brokers(folder)
+    try:
+        for number in (1, 2):
+            await brokers.start(number)
+        yield brokers
+    finally:
+        for number in list(brokers.running):
+            await brokers.stop(number)
+
+
+@pytest.fixture
+async def reader(brokers: Brokers) -> AsyncIterator[covey.Connection]:
+    async with covey.connect(brokers.folder / "1") as bus:
+        yield bus
+
+
+async def publish_jobs(folder: Path, numbers: range) -> None:
+    async with covey.connect(folder) as bus:
+        for number in numbers:
+            await bus.publish(f"job.{number}.done", number)
+        await bus.call("bus", "ping")
+
+
+async def read_all(events: Subscription, published: int) -> list[int]:
+    """Read until that many events have been received or missed, and check that no more were counted."""
+    received: list[int] = []
+    while len(received) + events.missed < published:
+        await wait_until(lambda: events._queue or events._overflow or len(received) + events.missed >= published)
+        if events._queue or events._overflow:
+            received.append((await anext(events)).body)
+    assert len(set(received)) + events.missed == published and not events._queue
+    return received
+
+
+async def test_a_full_queue_is_counted_before_anything_is_read(
+    brokers: Brokers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(subscription, "MAX_QUEUED_EVENTS", 10)
+    with await asyncio.to_thread(covey.connect_sync, brokers.folder / "1") as bus:
+        events = await asyncio.to_thread(bus.subscribe, "job.*")
+        await asyncio.to_thread(events.ready)
+        await publish_jobs(brokers.folder / "1", range(100))
+        await asyncio.to_thread(bus.call, "bus", "ping")
+        assert (events.missed, events.missed_is_exact) == (80, True)
+        await asyncio.to_thread(bus.close)
+
+
+@pytest.mark.parametrize("node", [1, 2])
+async def test_events_that_the_subscribers_broker_drops_are_counted(
+    brokers: Brokers, reader: covey.Connection, monkeypatch: pytest.MonkeyPatch, node: int
+) -> None:
+    state, router = brokers.folder / str(node), brokers.running[1][0].router
+    await publish_jobs(state, range(-3, 0))
+    async with reader.subscribe("job.*", node=node) as events, reader.subscribe("job.5.*", node=node) as narrow:
+        assert [(await anext(events)).body for _ in range(3)] == [-3, -2, -1]
+        window = next(client.window for client in router.clients.values() if client.name == reader.name)
+        try_add = flow_control.Window.try_add
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                flow_control.Window,
+                "try_add",
+                lambda self, kind, size: (self is not window or kind is not Kind.EVENT) and try_add(self, kind, size),
+            )
+            await publish_jobs(state, range(100))
+            await reader.call("bus", "ping", node=node)
+        reader._send_ack()
+        assert 0 < len(await read_all(events, 100)) <= RETAINED
+        assert await read_all(narrow, 1) == [] and events.missed_is_exact
+
+
+@pytest.mark.parametrize("fault", ["partition", "restart", "reconnection"])
+async def test_an_outage_on_the_subscribers_side_is_counted_exactly(
+    brokers: Brokers, reader: covey.Connection, fault: str
+) -> None:
+    async with (
+        covey.connect(brokers.folder / "1") as other,
+        reader.subscribe("job.*", node="all") as events,
+        other.subscribe("job.*", node=2) as second,
+    ):
+        await publish_jobs(brokers.folder / "2", range(5))
+        for each in (events, second):
+            assert await read_all(each, 5) == list(range(5))
+        if fault == "partition":
+            await reader.call("bus", "cut", out=["127.1.0.2"], into=["127.1.0.2"])
+            await publish_jobs(brokers.folder / "2", range(5, 105))
+            await wait_until(lambda: not brokers.running[1][0].router.fanout.confirmed)
+            await reader.call("bus", "heal")
+        elif fault == "restart":
+            await brokers.stop(1)
+            await publish_jobs(brokers.folder / "2", range(5, 105))
+            await brokers.start(1)
+        else:
+            reconnection = hold_reconnect(reader)
+            break_connection(reader)
+            await publish_jobs(brokers.folder / "2", range(5, 105))
+            reconnection.set()
+        assert len(await read_all(second, 100)) > 0 and second.missed_is_exact
+        covers_restarted_node = fault == "restart"
+        assert 0 < len(await read_all(events, 100 + covers_restarted_node)) <= RETAINED
+        assert events.missed_is_exact is not covers_restarted_node
+
+
+@pytest.mark.parametrize("node", [1, 2])
+async def test_a_restart_of_the_publishers_broker_never_looks_like_no_loss(
+    brokers: Brokers, reader: covey.Connection, node: int
+) -> None:
+    async with reader.subscribe("job.*", node=node) as events:
+        assert (events.missed, events.missed_is_exact) == (0, True)
+        await brokers.stop(node)
+        await brokers.start(node)
+        await wait_until(lambda: events.missed)
+        assert (events.missed, events.missed_is_exact) == (1, False)
+
+
+async def test_a_tally_that_was_dropped_in_an_outage_makes_the_total_an_estimate(
+    brokers: Brokers, reader: covey.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tallies, "MAX_TALLIES", 1)
+    async with reader.subscribe("job.*") as events, covey.connect(brokers.folder / "1") as other:
+        reconnection = hold_reconnect(reader)
+        break_connection(reader)
+        await wait_until(lambda: not brokers.running[1][0].router.fanout.exact_subscribers(0, "job.*"))
+        await other.subscribe("other").ready()
+        reconnection.set()
+        await wait_until(lambda: events.missed)
+        assert not events.missed_is_exact
