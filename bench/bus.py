@@ -20,6 +20,7 @@ from typing import Any
 from lib.bus_common import PAYLOAD_SIZE_VARIABLE
 from lib.bus_systems import COMPARED_ROWS, SYSTEMS, WorkerError, measure_events, measure_requests, running_system
 from lib.bus_taps import measure_taps
+from lib.costs import COST_HEADER, format_costs
 from lib.rounds import (
     Log,
     background_load,
@@ -104,13 +105,13 @@ def format_report(report: dict[str, Any], options: argparse.Namespace) -> str:
         lines += ["", ROW_TITLES[row].format(in_flight=options.in_flight)]
         figures = ("p50", "p99") if row == "round_trip" else ("rate",)
         lines.append(
-            f"  {'':<26}{''.join(f'{figure:>11}' for figure in figures)}{'spread':>20}"
+            f"  {'':<26}{''.join(f'{figure:>11}' for figure in figures)}{'spread':>20}{COST_HEADER}"
             + "".join(f"{'/ ' + name:>13}" for name in baselines)
         )
         for name, values in result["systems"].items():
             figure_range = values[figures[0]]
             line = f"  {SYSTEMS[name].title:<26}" + "".join(f"{values[figure]['median']:>11,.0f}" for figure in figures)
-            line += f"{figure_range['min']:>11,.0f}-{figure_range['max']:<8,.0f}"
+            line += f"{figure_range['min']:>11,.0f}-{figure_range['max']:<8,.0f}" + format_costs(values)
             for baseline in baselines:
                 ratio = result["ratios"][baseline].get(name)
                 line += f"{ratio['median']:>13.2f}" if ratio else f"{'':>13}"

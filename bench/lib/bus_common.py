@@ -168,16 +168,17 @@ def latency_percentiles(latencies: list[float]) -> dict[str, float]:
 
 
 async def measure_round_trips(request: Callable[[], Awaitable[Any]], seconds: float) -> dict[str, float]:
-    """Measure the latency of one request at a time."""
-    warm_up_end = clock() + seconds * WARM_UP_FRACTION
+    """Measure the latency of one request at a time. `total` is the number of requests, including the warm-up."""
+    warm_up_end, warm_up_count = clock() + seconds * WARM_UP_FRACTION, 0
     while clock() < warm_up_end:
         await request()
+        warm_up_count += 1
     latencies: list[float] = []
     end_time = clock() + seconds
     while (start_time := clock()) < end_time or not latencies:
         await request()
         latencies.append(clock() - start_time)
-    return latency_percentiles(latencies)
+    return {**latency_percentiles(latencies), "total": warm_up_count + len(latencies)}
 
 
 async def measure_pipelined(request: Callable[[], Awaitable[Any]], seconds: float, in_flight: int) -> dict[str, float]:
@@ -201,7 +202,7 @@ async def measure_pipelined(request: Callable[[], Awaitable[Any]], seconds: floa
     rate = (responses - before) / (clock() - start_time)
     stopping = True
     await asyncio.gather(*tasks)
-    return {"rate": rate}
+    return {"rate": rate, "total": responses}
 
 
 async def run_client(request: Callable[[], Awaitable[Any]]) -> None:

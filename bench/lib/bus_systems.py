@@ -20,9 +20,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import psutil
 from covey.testing import Cluster
 
 from lib.bus_common import SharedProgress
+from lib.costs import CostMeter
 
 BENCH = Path(__file__).resolve().parents[1]
 COMPARED_ROWS = ("round_trip", "pipelined", "events")
@@ -252,6 +254,11 @@ def running_system(name: str, directory: Path, uvloop: bool) -> Iterator[tuple[E
     shutil.rmtree(directory)
 
 
+def start_cost_meter() -> CostMeter:
+    """Count what the running system uses: its servers, or every process of its nodes, and its clients."""
+    return CostMeter(process.pid for process in psutil.Process().children(recursive=True))
+
+
 def measure_requests(
     system: RunningSystem, rows: list[str], seconds: float, in_flight: int
 ) -> dict[str, dict[str, float]]:
@@ -261,7 +268,13 @@ def measure_requests(
             stack, system.module, "service", system.options_for("service"), kill="service" in system.killed_roles
         )
         client = start_worker(stack, system.module, "client", system.options_for("client"))
-        return {row: client.request(do=row, seconds=seconds, in_flight=in_flight) for row in rows}
+        results = {}
+        for row in rows:
+            meter = start_cost_meter()
+            result = results[row] = client.request(do=row, seconds=seconds, in_flight=in_flight)
+            if "total" in result:
+                result |= meter.read().per_request(result["total"])
+        return results
 
 
 def measure_events(system: RunningSystem, seconds: float) -> dict[str, float]:
@@ -270,8 +283,9 @@ def measure_events(system: RunningSystem, seconds: float) -> dict[str, float]:
         SharedProgress(system.options_for("subscriber")["shared"])
         subscriber = start_worker(stack, system.module, "subscriber", system.options_for("subscriber"))
         publisher = start_worker(stack, system.module, "publisher", system.options_for("publisher"))
+        meter = start_cost_meter()
         subscriber.send(seconds=seconds)
         publisher.send()
         result = subscriber.receive()
-        publisher.receive()
-        return result
+        published = publisher.receive()["published"]
+        return result | meter.read().per_request(published)

@@ -62,7 +62,7 @@ async def run_store_client(store: Store) -> None:
     counter = itertools.count()  # It continues across measurements, so that no key is hot.
     async with store.connect():
         async for command in read_commands():
-            row, first = command["do"], next(counter)
+            row = command["do"]
             if row == "fill":
                 store.keys = command.get("modulo", KEY_COUNT)
                 await fill_store(store, command.get("first", 0), command.get("keys", KEY_COUNT))
@@ -82,7 +82,7 @@ async def run_store_client(store: Store) -> None:
                 result = await measure_round_trips(request, command["seconds"])
             else:
                 result = await measure_pipelined(request, command["seconds"], command["clients"])
-            respond(**result, total=next(counter) - first - 1)
+            respond(**result)
 
 
 def serve_client(create_store: Callable[[dict[str, Any]], Store]) -> None:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from covey import connect
@@ -23,15 +21,6 @@ from lib.bus_common import (
 )
 
 TOPIC = "bench.events"
-
-
-def cpu_seconds(pid: int) -> float:
-    """Return the CPU seconds that all threads of a process have used, as the scheduler counts them."""
-    nanoseconds = 0
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        with suppress(FileNotFoundError, ProcessLookupError):  # A thread may exit meanwhile.
-            nanoseconds += int((task / "schedstat").read_text().split()[0])
-    return nanoseconds / 1e9
 
 
 async def broker(options: dict[str, Any]) -> None:

@@ -52,6 +52,7 @@ def test_bus_benchmark_measures_covey_and_the_baselines(run: Bench, forked: None
         assert set(systems) - {"bare"} == {"covey", "limit"} | (set() if row == "events" else {"covey-async"})
         assert all(values[figure]["median"] > 0 for values in systems.values())
         assert "covey" in report["rows"][row]["ratios"]["limit"]
+        assert systems["covey"]["cpu"]["median"] > 0 and systems["covey"]["switches"]["median"] > 0
     assert all(values["lost"]["max"] == 0 for values in report["rows"]["events"]["systems"].values())
     assert "bare" in report["rows"]["round_trip"]["systems"]
     assert report["rows"]["taps"]["exact"]
