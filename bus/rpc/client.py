@@ -25,6 +25,7 @@ import msgspec
 from ...errors import (
     ConnectionLost,
     CoveyError,
+    Denied,
     Malformed,
     NameTaken,
     NoDaemon,
@@ -665,11 +666,11 @@ class Client:
     def _complete_hello(self, error: CoveyError | None) -> None:
         """Pass the broker's response to the waiter of the oldest hello, or handle a rejection if there is none.
 
-        If a name is taken on reconnection, the client registers without its services: see `Registrar`.
+        If a name is taken or denied on reconnection, the client registers without its services: see `Registrar`.
         """
         waiter = self._pending_hellos.popleft() if self._pending_hellos else None
         if waiter is None or waiter.done():
-            if self._is_reregistering and isinstance(error, NameTaken) and self._registrar.suspend_all(error):
+            if self._is_reregistering and isinstance(error, NameTaken | Denied) and self._registrar.suspend_all(error):
                 self._calls.fail_all("the broker refused the reconnection")
                 self._send_hello()
                 self._outbox.flush()  # Later calls must not join a batch that precedes this hello.

@@ -118,7 +118,7 @@ class RequestDispatcher:
         try:
             if service is None:
                 raise NoService(f"service '{name}' has stopped")
-            verb = service.find(header, self.cluster_id)
+            verb = service.find(header, self.cluster_id, self._is_component)
             if (
                 header.role <= LOOK
                 and (size := codec.uncompressed_size(body, header.compressed)) > MAX_READ_ONLY_REQUEST_BYTES

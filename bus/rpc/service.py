@@ -355,6 +355,8 @@ class Service:
         """The cluster that the service belongs to, if it can differ from the node's."""
         self.on_denied: Callable[[Header, str], None] | None = None
         """Called with the header and method name of each denied request."""
+        self.checks_callers_of: Container[str] = ()
+        """The methods that admit callers below their role, because their handlers decide what those may do."""
         self.max_concurrent = MAX_CONCURRENT_REQUESTS
         source, offload = (verbs.verbs, verbs.run) if isinstance(verbs, Offloaded) else (verbs, None)
         handlers = _collect_handlers(source)
@@ -394,7 +396,7 @@ class Service:
             self._description = [method.describe() for method in self.verbs.values()]
         return self._description
 
-    def find(self, header: Header, cluster_id: str = "") -> Verb:
+    def find(self, header: Header, cluster_id: str = "", is_component: bool = False) -> Verb:
         """Return the requested method; raises NoVerb, Denied, WrongCluster. `cluster_id` is the local node's."""
         method = self._verbs_by_topic.get(header.topic)
         if method is None:
@@ -402,11 +404,14 @@ class Service:
             method = self.verbs.get(name)
             if method is None:
                 raise NoVerb(f"'{self.name}' has no verb '{name}'", f"available verbs: {', '.join(self.verbs)}")
-        if header.role < method.role:
+        if header.role < method.role and method.name not in self.checks_callers_of:
             if self.on_denied:
                 self.on_denied(header, method.name)
             required, actual = method.role.name.lower(), role_of(header).name.lower()
-            raise Denied(f"'{self.name}.{method.name}' needs the role {required}, you have {actual}")
+            hint = ""
+            if method.role is Role.OPERATOR and not is_component:
+                hint = f"add '{self.name}' to `calls` in the caller's entry of `applications` in the cluster file"
+            raise Denied(f"'{self.name}.{method.name}' needs the role {required}, you have {actual}", hint)
         own_cluster = self.cluster_id or cluster_id
         if own_cluster and header.cluster not in ("", own_cluster) and not method.anywhere:
             raise WrongCluster(f"this node is in cluster {own_cluster}, the request is for {header.cluster}")

@@ -51,6 +51,7 @@ from ..transport.inproc import listeners
 from ..transport.keys import Keys, is_key
 from ..transport.traffic import Traffic, service_of
 from ..transport.trust import Refusal
+from .grants import Grant
 from .interface import Security
 from .local_sockets import LocalSockets
 from .names import read_names
@@ -75,7 +76,8 @@ _inproc_names = itertools.count(1)
 class BrokerSettings(msgspec.Struct, frozen=True):
     """A broker's run directory, adapters (`address/prefix`), peer port and permissions.
 
-    `roles` maps uids to roles; root and the daemon's user are always admins. `reserved` names belong to components.
+    `roles` maps uids to roles; root and the daemon's user are always admins. `grants` has the permissions of
+    applications, or is None until the DCM sends them. `reserved` names belong to components.
     `keys` selects curve mode, with a join port for `join_topics`. `lab` allows simulated partitions. Taps redact
     matches of the pattern `secret`, and the bodies of `hidden` topics.
     """
@@ -84,6 +86,7 @@ class BrokerSettings(msgspec.Struct, frozen=True):
     adapters: tuple[str, ...] = ()
     port: int = 0
     roles: dict[int, Role] = {}
+    grants: dict[int, Grant] | None = {}
     reserved: tuple[str, ...] = ()
     keys: Keys | None = None
     join_topics: tuple[str, ...] = ()
@@ -99,6 +102,7 @@ class Broker:
         self.settings = settings
         self._roles: Mapping[int, Role] = settings.roles
         self.router = Router(settings.reserved)
+        self.router.grants.by_uid = settings.grants
         self.router.exchange.clock = time.monotonic
         self.router.exchange.on_error = self._capture_error
         self.router.on_own_event = partial(self.show_to_taps, "out")
@@ -406,8 +410,14 @@ class Broker:
         for key, client in list(self.router.clients.items()):
             if client.role != Role.COMPONENT and not client.read_only:
                 client.role = self._role_of(client.uid)
-                if client.services and client.role < Role.OPERATOR and isinstance(key, int):
+                may_serve = client.role >= Role.OPERATOR or self.router.grants.may_keep_serving(client)
+                if not may_serve and isinstance(key, int):
                     self._local.end(key)
+
+    def set_grants(self, grants: Mapping[int, Grant] | None) -> None:
+        """Apply new permissions of applications, like `set_roles`."""
+        self.router.grants.by_uid = grants
+        self.set_roles(self._roles)
 
     def _role_of(self, uid: int) -> Role:
         return Role.ADMIN if uid in (0, os.getuid()) else self._roles.get(uid, Role.LOOK)

@@ -22,6 +22,7 @@ from ..rpc.deadlines import clamp_wait
 from ..rpc.service import Request, Seconds, verb
 from .broker import Broker, BrokerSettings
 from .fanout import check_topic
+from .grants import Grant
 from .interface import BrokerStatus, ClientStatus, LatencyHistogram, Side, TapAttached, TapBatch
 from .router import is_loss
 
@@ -139,6 +140,19 @@ class BrokerService:
     def know_roles(self, *, roles: dict[int, Role]) -> None:
         """Set the role of each uid, including for connected clients."""
         self._broker.set_roles(roles)
+
+    @verb(Role.COMPONENT)
+    def know_grants(self, *, grants: dict[int, Grant] | None) -> None:
+        """Set what the users of applications may do, including for connected clients. None means unknown."""
+        self._broker.set_grants(grants)
+
+    @verb(Role.COMPONENT)
+    def grant_of(self, *, uid: int, source: str) -> Grant | None:
+        """Return what a local caller may do as an application, or None if that is unknown. Called by registries."""
+        router = self._broker.router
+        if router.grants.by_uid is None:
+            return None
+        return router.grants.of(uid, router.exchange.is_read_only(source))
 
     @verb(Role.COMPONENT)
     def reserve(self, *, names: list[str]) -> None:

@@ -15,6 +15,7 @@ from ...config.atomic_files import write_atomic
 from ...errors import Denied, NameTaken, Overloaded, UsageError
 from ..messages import ROLE_SHARES, Hello, Role
 from ..peers.endpoints import LocalClient
+from .grants import Grants
 
 SERVICE_NAME = re.compile(r"[a-z][a-z0-9_.:-]{0,62}\Z")
 
@@ -28,7 +29,13 @@ MAX_SERVICES = 100
 
 
 def check_names(
-    clients: Iterable[LocalClient], reserved: Collection[str], client: LocalClient | None, hello: Hello, role: Role
+    clients: Iterable[LocalClient],
+    reserved: Collection[str],
+    client: LocalClient | None,
+    hello: Hello,
+    role: Role,
+    grants: Grants,
+    uid: int,
 ) -> None:
     """Validate the names in a hello from `client` (None: new); raises NameTaken, Denied, UsageError, Overloaded."""
     clients = list(clients)
@@ -45,10 +52,10 @@ def check_names(
                 f"'{name}' is not a valid bus name",
                 "use lowercase letters, digits and - _ . : and start with a letter",
             )
-        if role < Role.OPERATOR:
-            raise Denied(f"serving '{name}' needs the role operator", "see security.roles in the node's YAML")
         if role < Role.COMPONENT and (name in reserved or name.startswith(RESERVED_PREFIXES)):
             raise Denied(f"the name '{name}' is reserved for covey's own components")
+        if role < Role.OPERATOR:
+            grants.check_service(uid, bool(hello.read_only), name)
         shared = name != hello.name and name in (hello.shared or ())
         for holder in clients:
             if shared and name in holder.shared:

@@ -61,6 +61,7 @@ from ..peers.endpoints import (
 )
 from ..transport.compression import compress
 from ..transport.traffic import BULK, service_of
+from .grants import Grants
 from .jobs import Job, JobKey, clamp_timeout, expiry_of, split_into_jobs, with_remaining_timeout
 from .latencies import Latencies
 from .locator import Locator, Unrouted
@@ -99,6 +100,7 @@ class Exchange:
         self,
         counters: Counter[str],
         find_client: Callable[[Hashable], LocalClient | None],
+        grants: Grants,
     ) -> None:
         """`find_client` takes a connection's key."""
         self.node = NodeInfo()
@@ -111,6 +113,7 @@ class Exchange:
         self._find_client = find_client
         self.node_numbers: dict[str, int] = {}  # By node name.
         self.labels = NodeLabels()
+        self._grants = grants
         self.pending: dict[str, dict[int, Pending]] = {}
         self.counters = counters
         self._error_codes: set[str] = set()  # The codes that have their own counter.
@@ -238,6 +241,10 @@ class Exchange:
         )
         return outputs + self.pools.dispatch_all(self.clock())
 
+    def is_read_only(self, source: str) -> bool:
+        """Whether a local client has given up the permissions of its user."""
+        return source in self._local_sources and self._local_sources[source].read_only
+
     def waiting_client(self, response: Header) -> LocalClient | None:
         """Return the local client that waits for a response, if there is one."""
         client = self._local_sources.get(response.destination)
@@ -292,6 +299,7 @@ class Exchange:
         header claims. A pool passes the target that it has `assigned`, and the `receipt` id of a one-way request.
         """
         ids, destination, count = header.ids, header.destination, header.count
+        role = role or self._grants.role_of_call(origin, destination)  # The read-only role is 0.
         if header.abouts:  # In a mixed batch, id 0 marks a one-way request, which is not tracked.
             ids = tuple(filter(None, ids))
         table = self.pending.get(source)

@@ -63,6 +63,7 @@ from ..peers.endpoints import (
 )
 from ..transport.traffic import service_of
 from .fanout import MAX_PEER_SUBSCRIPTIONS, MAX_SUBSCRIPTIONS, Fanout
+from .grants import Grants
 from .locator import SEARCH_SECONDS
 from .names import Names, check_names
 from .requests import MAX_IN_FLIGHT, Exchange
@@ -100,7 +101,8 @@ class Router:
         self.inbound_peers: dict[Hashable, InboundPeer] = {}  # Brokers that have connected to the peer port.
         self.join_peers: dict[Hashable, InboundPeer] = {}  # Callers on the join port.
         self.counters: Counter[str] = Counter()
-        self.exchange = Exchange(self.counters, self.clients.get)
+        self.grants = Grants(self.is_reserved_topic)
+        self.exchange = Exchange(self.counters, self.clients.get, self.grants)
         self.fanout = Fanout(self.counters, self.is_reserved_topic)
         self._reserved = frozenset(reserved)
         self._open_links: set[LinkKey] = set()
@@ -138,7 +140,7 @@ class Router:
         ]
         outputs = self.remove_client(previous[0], "its connection ended") if previous else []
         try:
-            check_names(self.clients.values(), self._reserved, client, hello, role)
+            check_names(self.clients.values(), self._reserved, client, hello, role, self.grants, uid)
         except CoveyError as error:
             return outputs + self.reject_hello(key, error)
         if client is not None:
@@ -553,11 +555,12 @@ class Router:
         topic = header.topic
         required = Role.COMPONENT if self.is_reserved_topic(topic) else Role.OPERATOR
         try:
-            if client.role < required:
-                actual = client.role.name.lower()
-                raise Denied(f"publishing '{topic}' needs the role {required.name.lower()}, you have {actual}")
             if not 0 < len(topic) <= MAX_NAME_LENGTH:
                 raise UsageError(f"an event topic must have 1 to {MAX_NAME_LENGTH} characters")
+            if client.role < required:
+                if required is Role.COMPONENT:
+                    raise Denied(f"publishing '{topic}' needs the role component, you have {client.role.name.lower()}")
+                self.grants.check_topic(client, topic)
             self.counters["events"] += header.count
             client.published = True
             return self.fanout.publish(

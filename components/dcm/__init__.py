@@ -14,5 +14,5 @@ def covey_component() -> Component:
         main="covey.components.dcm.service:main",
         offers={"dcm.local": (), "dcm.join": ("registry.reads",)},
         data=("registry",),
-        features=("controllers",),
+        features=("controllers", "applications"),
     )

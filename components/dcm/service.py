@@ -14,6 +14,7 @@ from ...bus.rpc.client import Client
 from ...plugins.discovery import CORE
 from ...plugins.hookspecs import Component
 from ...plugins.manager import PluginManager
+from .cluster_file.application_section import ApplicationOwner
 from .cluster_file.apply import ClusterFileHandlers
 from .cluster_file.controller_section import ControllerSection
 from .cluster_file.controller_settings import ControllerSettingsHandlers
@@ -112,13 +113,16 @@ async def main(context: DcmContext) -> None:
     features = FeatureHandlers(rpc, host)
     drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins))
     shared = ControllerSettingsHandlers(rpc, plugins, reload)
+    applications = ApplicationOwner(local_node, plugins, watcher)
     owners: SectionOwners = SectionOwners(
         rpc,
         host,
         ControllerSection(local_node, plugins, shared),
         NetworkSections(local_node, watcher, networks.services),
+        applications,
     )
     methods = rpc_methods(
+        applications,
         shared,
         drift,
         features,

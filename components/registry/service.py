@@ -44,8 +44,9 @@ from ..interfaces.registry import (
 )
 from . import messages
 from .admin.backup_download import BackupDownload
-from .keys import USER_PREFIX, check_key, check_user_keys, pack_value
+from .keys import check_key, check_user_keys, pack_value
 from .messages import SERVICE, Caller, Change
+from .permissions import APPLICATION_METHODS, Permissions, may_write_unchecked, needs_check
 from .runtime.engine_choice import usable_engines
 from .runtime.forwarding import RequestRouter
 from .runtime.lifecycle import GROUP, ReplicaLifecycle
@@ -96,7 +97,8 @@ async def _gather_results(calls: Sequence[Awaitable[Any]]) -> list[Any]:
 class RegistryService:
     """The cluster's replicated key-value store."""
 
-    def __init__(self, engine: RequestRouter, node: int = 0, engines: Sequence[str] = ("embedded",)) -> None:
+    def __init__(self, engine: RequestRouter, permissions: Permissions, node: int, engines: Sequence[str]) -> None:
+        self._permissions = permissions
         self._engines = list(engines)
         self._engine = engine
         self._node = node
@@ -165,6 +167,8 @@ class RegistryService:
         if put.lease is not None:
             raise BadArguments("a put cannot have both a lease and a time to live")
         # Validate first, so that no lease is granted for a put that must fail.
+        if needs_check(request.role, (put.key,)):
+            await self._permissions.check_keys(request, (put.key,))
         pack_value(check_key(put.key), put.value)
         if request.role < Role.COMPONENT:
             check_user_keys([put.key])
@@ -229,7 +233,7 @@ class RegistryService:
             )
             for request_id, argument, operation in zip(ids, arguments, operations, strict=True)
         ]
-        if requests.role >= Role.COMPONENT or all(operation.key.startswith(USER_PREFIX) for operation in operations):
+        if may_write_unchecked(requests.role, operations):
             results = self._engine.write_batch(transactions, requests.request)
             if results is not None:
                 return results
@@ -248,9 +252,24 @@ class RegistryService:
         )
 
     def _transact(self, request: Request, transaction: messages.Transact, keys: list[str]) -> Awaitable[WriteResult]:
+        if needs_check(request.role, keys):
+            return self._transact_if_allowed(request, transaction, keys)
         if request.role < Role.COMPONENT:
             check_user_keys(keys)
         return self._engine.execute(transaction, request)
+
+    async def _transact_if_allowed(self, request: Request, transaction: messages.Transact, keys: list[str]) -> Any:
+        await self._permissions.check_keys(request, keys)
+        check_user_keys(keys)
+        return await self._engine.execute(transaction, request)
+
+    def _execute_on_lease(self, request: Request, message: messages.RegistryRequest[Any]) -> Awaitable[Any]:
+        async def execute_if_allowed() -> Any:
+            revoked = message.lease if isinstance(message, messages.RevokeLease) else ""
+            await self._permissions.check_lease(request, revoked)
+            return await self._engine.execute(message, request)
+
+        return execute_if_allowed() if needs_check(request.role) else self._engine.execute(message, request)
 
     @verb(Role.OPERATOR)
     async def backup(self, request: Request, *, consistency: Consistency = "linear") -> BackupTransfer:
@@ -286,7 +305,7 @@ class RegistryService:
         A `single_use` lease also ends when its last key is deleted or overwritten.
         """
         registry_request = messages.GrantLease(request.request_id, ttl, _resolve_caller(request, caller), single_use)
-        return self._engine.execute(registry_request, request)
+        return self._execute_on_lease(request, registry_request)
 
     @verb(Role.COMPONENT)
     async def lease_check(self, request: Request) -> None:
@@ -296,13 +315,13 @@ class RegistryService:
     @verb(Role.OPERATOR)
     def lease_renew(self, request: Request, *, lease: str, caller: Caller | None = None) -> Awaitable[LeaseResult]:
         """Restart a lease's time to live. Only its owner and administrators may."""
-        return self._engine.execute(messages.RenewLease(lease, _resolve_caller(request, caller)), request)
+        return self._execute_on_lease(request, messages.RenewLease(lease, _resolve_caller(request, caller)))
 
     @verb(Role.OPERATOR)
     def lease_revoke(self, request: Request, *, lease: str, caller: Caller | None = None) -> Awaitable[RevokeResult]:
         """End a lease and delete its keys in one revision. Only its owner and administrators may."""
-        return self._engine.execute(
-            messages.RevokeLease(request.request_id, lease, _resolve_caller(request, caller)), request
+        return self._execute_on_lease(
+            request, messages.RevokeLease(request.request_id, lease, _resolve_caller(request, caller))
         )
 
     @verb()
@@ -387,14 +406,16 @@ async def main(context: ComponentContext) -> None:
     engine = RequestRouter(context.bus, local.node, local.registry_servers, local.cluster_id)
     engines = usable_engines(local)
     engine.engine_name = engines[-1]
+    permissions = Permissions(context.bus, engine)
     lifecycle = ReplicaLifecycle(context, engine)
     await lifecycle.start()
     try:
         async with (
-            context.bus.serve(SERVICE, RegistryService(engine, local.node, engines)) as service,
+            context.bus.serve(SERVICE, RegistryService(engine, permissions, local.node, engines)) as service,
             asyncio.TaskGroup() as tasks,
         ):
             service.cluster_id = local.cluster_id
+            service.checks_callers_of = APPLICATION_METHODS
             tasks.create_task(engine.run())
             tasks.create_task(lifecycle.run())
             tasks.create_task(_report_boot_steps(context, engine, lifecycle))

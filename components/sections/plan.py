@@ -22,6 +22,9 @@ SERVICE = "dcm.section."
 BUILT_IN_SECTIONS = ("controllers", "networks", "subnets", "conditions", "responses", "resources")
 """The sections of core components. A plugin that was written before one of them existed may use its name."""
 
+APPLICATIONS_SECTION = "applications"
+"""A section of the DCM that gives way to a plugin's section of the same name."""
+
 GUARDS = "/guards/"
 """A comparison cannot cover keys that do not exist yet, so writers of a section compare and rewrite a guard key."""
 

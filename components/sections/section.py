@@ -116,18 +116,18 @@ class Section:
         async with AsyncExitStack() as stack:
             # The DCM reports a name that is taken. The rest of the component keeps working.
             if self.name not in BUILT_IN_SECTIONS:
-                owner = OwnerService(_SectionOwner(self, context))
+                owner = OwnerService(SectionOwner(self, context.bus))
                 await stack.enter_async_context(context.bus.serve(SERVICE + self.name, owner))
             await context.ready(FUNCTION + self.name)
             yield
 
 
-class _SectionOwner:
+class SectionOwner:
     """The `Owner` of a `Section`."""
 
-    def __init__(self, section: Section, context: ComponentContext) -> None:
+    def __init__(self, section: Section, bus: Client) -> None:
         self._section = section
-        self._bus = context.bus
+        self._bus = bus
         self.sections = (section.name,)
 
     async def plan(self, file: ClusterFile) -> Plan:
@@ -151,8 +151,9 @@ class _SectionOwner:
         # A plugin's values may be dates or bytes, which the registry stores as text.
         return msgspec.convert(msgspec.to_builtins(plan), Plan)
 
-    async def applied(self, changes: list[Change]) -> None:
+    async def applied(self, changes: list[Change]) -> list[str] | None:
         """Do nothing: the component's instances on all nodes learn of changes by watching the registry."""
+        return None
 
     async def dump(self) -> dict[str, dict[str, Any]]:
         stored = await read_stored(self._bus, self._section.prefix)

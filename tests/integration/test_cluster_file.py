@@ -12,6 +12,7 @@ import pytest
 import yaml
 from covey.bus.messages import Hello, Role
 from covey.bus.rpc import service
+from covey.bus.server.grants import Grants
 from covey.bus.server.names import check_names
 from covey.cli.cluster.settings_file import as_yaml
 from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
@@ -291,9 +292,9 @@ def test_the_section_of_a_blocked_plugin_is_refused(node: HostedNode) -> None:
 
 def test_only_a_component_can_serve_a_section() -> None:
     hello = Hello(services=("dcm.section.greetings",))
-    check_names((), (), None, hello, Role.COMPONENT)
+    check_names((), (), None, hello, Role.COMPONENT, Grants(bool), 0)
     with pytest.raises(Denied, match="reserved"):
-        check_names((), (), None, hello, Role.ADMIN)
+        check_names((), (), None, hello, Role.ADMIN, Grants(bool), 0)
 
 
 @pytest.mark.parametrize("name", ["controllers", "resources"])

@@ -39,6 +39,8 @@ from covey.bus.messages import (
 from covey.bus.rpc.client import Client
 from covey.bus.server import broker_service
 from covey.bus.server.broker import Broker
+from covey.components.registry.permissions import APPLICATION_METHODS
+from covey.errors import ReservedKey
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.nodes.in_process import define_cluster, retry_until, running
@@ -282,7 +284,12 @@ def test_every_request_is_answered_and_unprivileged_ones_change_nothing(
             tried.add(topic)
             assert code != "core.internal", topic
             needed = Role[target.verbs[topic]["role"].upper()]
-            assert needed <= role or code == "bus.denied", (topic, code)
+            refusals = {"bus.denied"}
+            if (
+                topic.removeprefix("registry.") in APPLICATION_METHODS
+            ):  # Their arguments decide, so they are read first.
+                refusals |= {"bus.bad_arguments", "bus.malformed", ReservedKey.code}
+            assert needed <= role or code in refusals, (topic, code)
         assert not error_messages(caplog.records)
         loop.run(target.bus.call("dcm", "ping"))
 

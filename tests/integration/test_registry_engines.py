@@ -11,7 +11,10 @@ from typing import Any
 
 import pytest
 from covey import errors
+from covey.bus.rpc.client import connect
+from covey.bus.server.grants import Grant
 from covey.components.registry import administration
+from support.bus.other_users import AS_USER, UID, other_users
 from support.registry.etcd import Etcd, needs_etcd, running_etcd
 from support.registry.real_nodes import Servers, three_nodes
 
@@ -321,3 +324,19 @@ async def test_a_primary_without_a_quorum_serves_no_linearizable_request(
         stale = await registry.backup(consistency="stale")
         administration.write(folder / "stale", await registry.backup_part(token=stale["token"], part=0), "now", "stale")
         assert administration.read(folder / "stale").store.get("/app/a")
+
+
+@on_both_engines(1)
+async def test_an_application_writes_only_its_own_keys_and_locks(registry: Registry) -> None:
+    broker = registry.servers[2].broker
+    broker.set_grants({UID: Grant(("shop",), keys=("/app/shop/",), locks=("shop.*",))})
+    with other_users():
+        async with connect(endpoint=broker.endpoint, name=AS_USER) as app:
+            call = functools.partial(app.call, "registry", timeout=30.0)
+            lease = (await call("lease_grant", ttl=60))["lease"]
+            await call("txn", then=[put("/app/shop/a", 1), put(f"/app/locks/shop.x/{lease}", 1, lease=lease)])
+            for key in ("/app/bank/a", f"/app/locks/bank/{lease}"):
+                with pytest.raises(errors.Denied, match="application shop"):
+                    await call("put", key=key, value=1, lease=lease)
+            await call("lease_revoke", lease=lease)
+    assert await registry.keys() == {"/app/shop/a": 1}

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from ....errors import CoveyError, NotOnline
-from ...sections.plan import FUNCTION, Owner, hidden_sections
+from ...sections.plan import APPLICATIONS_SECTION, FUNCTION, Owner, hidden_sections
 from ...sections.service import RemoteOwner
 from ..hosting.host import ComponentHost
 from ..rpc.context import RpcContext
@@ -23,12 +23,15 @@ DUMP_TIMEOUT_SECONDS = 5.0
 class SectionOwners:
     """The owners of the DCM's own sections, and those that other components serve."""
 
-    def __init__(self, rpc: RpcContext, host: ComponentHost, controllers: Owner, networks: Owner) -> None:
+    def __init__(
+        self, rpc: RpcContext, host: ComponentHost, controllers: Owner, networks: Owner, applications: Owner
+    ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._host = host
         self._controllers = controllers
         self._networks = networks
+        self._applications = applications
 
     async def read_settings(self, plugin_wait: float) -> Settings:
         """Return the sections that this node knows, after waiting up to `plugin_wait` seconds for starting plugins."""
@@ -84,6 +87,8 @@ class SectionOwners:
             RemoteOwner(bus, node, "conditions", "responses"),
             RemoteOwner(bus, node, "resources"),
         ]
+        if not self._host.plugin_offering(FUNCTION + APPLICATIONS_SECTION):
+            owners.append(self._applications)
         taken = {"covey", *(name for owner in owners for name in owner.sections)}
         offered = {
             function.removeprefix(FUNCTION)

@@ -145,6 +145,14 @@ class ComponentHost:
             [*self._core, *(declaration.to_component() for declaration in self.machine.admitted())]
         )
 
+    def plugin_offering(self, function: str) -> str:
+        """Return the plugin that declares a function, whether or not it runs, or ""."""
+        for plugin, hosted in self.machine.plugins.items():
+            declaration = hosted.inspection.declaration
+            if declaration and function in declaration.offers:
+                return plugin
+        return ""
+
     def running(self) -> list[str]:
         """Return the components that have a process, in start order."""
         active = [hosted for hosted in self.machine.plugins.values() if hosted.active]

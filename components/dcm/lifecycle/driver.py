@@ -328,6 +328,7 @@ class Daemon:
         self.waits = {}
         self.crashed.clear()
         self.local_node.boot_log.begin(effect.boot_id, self.started_at)
+        await self.local_node.applications.adopt(None)
         await self.local_node.load_target()
         await self.local_node.report_repairs()
         await self.local_node.configure_broker()
@@ -475,6 +476,8 @@ class Daemon:
             entry = config.entry(node.number)
             if entry is None or entry.definition.definition_id != node.definition_id:
                 await self._require_tombstone(cluster.id, node.definition_id)
+            elif self.machine.state == "checking":  # Later, the watcher may have a newer section.
+                await local_node.applications.adopt(config.applications)
         except CoveyError as error:
             if isinstance(error, Timeout | Overloaded):
                 await self._slow_registry.wait()

@@ -23,6 +23,8 @@ from .driver import JOINED_STATES, Daemon
 
 log = logging.getLogger(__name__)
 
+USER_LOOKUP_SECONDS = 10.0
+
 
 class Watcher:
     """Watches the registry, Liveness and the broker."""
@@ -38,6 +40,7 @@ class Watcher:
             tasks.create_task(self._watch_registry())
             tasks.create_task(self._watch_own_membership())
             tasks.create_task(self._watch_broker())
+            tasks.create_task(self._follow_local_users())
             tasks.create_task(self._audit_refused_connections())
             tasks.create_task(self._audit_votes())
             tasks.create_task(self._audit_taps())
@@ -77,7 +80,7 @@ class Watcher:
         mirror = self._mirror
         if mirror is None or mirror.cluster_id != cluster_id:
             mirror = GlobalMirror(cluster_id)
-        # A listing must not undo a newer revision that `_reread` has read, and changes need a copy to apply to.
+        # A listing must not undo a newer revision that `reread` has read, and changes need a copy to apply to.
         is_usable = batch.revision >= mirror.revision if batch.is_listing else mirror.revision > 0
         if not is_usable:
             mirror = await read_mirror(self._local_node.bus, cluster_id)
@@ -91,7 +94,7 @@ class Watcher:
             await self._apply_config(mirror.config())
             reach_step("c4", self._local_node)
 
-    async def _reread(self) -> None:
+    async def reread(self) -> None:
         """Read the whole configuration from the registry and update the local one."""
         async with self._update_lock:
             self._mirror = await read_mirror(self._local_node.bus, self._local_node.require_replica().cluster.id)
@@ -106,13 +109,14 @@ class Watcher:
             if config.controllers != self._local_node.newest_controllers:
                 self._local_node.newest_controllers = config.controllers
                 self._daemon.wake()
+            await self._local_node.applications.adopt(config.applications)
             await self._local_node.refresh(config.updated_replica)
 
     async def catch_up(self) -> None:
         """Update now, so that a caller who changed the cluster through this node reads its own write."""
         # The change has been made, so this node will learn it from its watch.
         with suppress(CoveyError):
-            await self._reread()
+            await self.reread()
 
     # --- the view ---------------------------------------------------------------------------------------------
 
@@ -153,6 +157,15 @@ class Watcher:
                 async with asyncio.timeout(delay):
                     # This is set whenever the client connects to the broker again.
                     await bus.welcomed.wait()
+
+    async def _follow_local_users(self) -> None:
+        """Look up the users of applications periodically, because accounts and groups change without an event."""
+        while True:
+            await asyncio.sleep(USER_LOOKUP_SECONDS)
+            try:
+                await self._local_node.applications.configure_broker()
+            except CoveyError as error:
+                log.debug("cannot send the permissions of applications to the broker: %s", error)
 
     async def _audit_refused_connections(self) -> None:
         """Audit the connections that the broker refused. It reports each kind at a limited rate, with a count."""

@@ -28,6 +28,7 @@ from ..model.endpoints import is_join_port, peer_endpoints
 from ..model.node_transactions import NODES_PREFIX, REVOKED_PREFIX, NodeEntry, Transaction, parse_entry
 from ..network.transactions import NETWORKS_PREFIX, SUBNETS_PREFIX, parse_table
 from ..settings import PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
+from .applications import APPLICATIONS_PREFIX, ApplicationEntries
 from .cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries
 from .state import parse_server_list
 
@@ -50,6 +51,7 @@ class GlobalConfig(msgspec.Struct, frozen=True):
     networks: NetworkTable = NetworkTable()
     revoked: tuple[str, ...] = ()
     controllers: ControllerEntries = {}
+    applications: ApplicationEntries = {}
 
     def node_table(self) -> NodeTable:
         nodes = {entry.definition.number: entry.definition for entry in self.entries}
@@ -114,12 +116,11 @@ class GlobalMirror:
             revoked = tuple(key.removeprefix(REVOKED_PREFIX) for _, key in revocations[-MAX_REVOKED_KEYS:])
             servers = parse_server_list(others["/cluster/servers"].value, revision)
             networks = parse_table([msgspec.structs.asdict(others[key]) for key in sorted(others)], revision)
-            controllers = {
-                key.removeprefix(CONTROLLERS_PREFIX): item.value
-                for key, item in others.items()
-                if key.startswith(CONTROLLERS_PREFIX)
-            }
-            return GlobalConfig(cluster, servers, tuple(entries), revision, networks, revoked, controllers)
+            sections = self._section(CONTROLLERS_PREFIX), self._section(APPLICATIONS_PREFIX)
+            return GlobalConfig(cluster, servers, tuple(entries), revision, networks, revoked, *sections)
+
+    def _section(self, prefix: str) -> dict[str, dict[str, Any]]:
+        return {key.removeprefix(prefix): item.value for key, item in self._others.items() if key.startswith(prefix)}
 
     def _put(self, item: RegistryEntry) -> None:
         with _malformed_on_error():

@@ -45,6 +45,7 @@ from ..storage.audit_log import AuditLog
 from ..storage.boot_log import BootLog
 from ..storage.layout import ClusterLayout, Layout
 from ..storage.store import Store
+from .applications import LocalApplications
 from .cluster_controllers import ControllerEntries, read_copy, with_cluster_controllers, write_copy
 from .config_file import flatten_settings, roles_by_uid
 from .node_changes import NodeChanges
@@ -89,6 +90,7 @@ class LocalNode:
         """The cluster's `controllers` section, as this node runs it."""
         self.newest_controllers: ControllerEntries = {}
         """That section as the registry last reported it."""
+        self.applications = LocalApplications(bus)
         self.log_levels: dict[str, str] = {}
         """The levels that an operator has set since the DCM started, by controller."""
         self.on_configured: Callable[[], None] = lambda: None
@@ -453,8 +455,11 @@ class LocalNode:
             info = NodeInfo(node.number, node.name, node.id, cluster.id, cluster.name, self.boot_id)
             routes = self.routes
             revoked = self.replica.nodes.revoked
-        # `force` is for a broker that may have restarted, which also loses the roles and the reserved names.
+        if not self.boot_id:
+            await self.applications.adopt(None)
+        # `force` is for a broker that may have restarted, which also loses the permissions and the reserved names.
         if force:
+            await self.applications.configure_broker(force=True)
             await self.configure_roles()
             await self.reserve_names()
         settings = (info, routes.paths, revoked)

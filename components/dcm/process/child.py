@@ -285,6 +285,7 @@ def broker_settings(config: Any, plugins: PluginManager) -> BrokerSettings:
         adapters=usable_addresses(config.node.adapters, loopback_only=not curve or config.lab).present,
         port=config.node.port,
         roles=roles_by_uid(config),
+        grants=None,
         reserved=(*reserved, "bus", "controllers"),
         keys=load_keys(config.security.key.file) if curve else None,
         join_topics=JOIN_TOPICS if curve else (),

@@ -18,7 +18,7 @@ from ....errors import CoveyError, Timeout
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport, call_finding_source
 from ...interfaces.networks import Distance
-from ...sections.plan import hidden_sections
+from ...sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
 from ..health import checks, probes, systemd_unit, udp_paths
 from ..health.confirmation import confirm_failures
 from ..hosting.host import ComponentHost
@@ -84,6 +84,9 @@ class DoctorHandlers:
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
             for message in hidden_sections(self._host.graphs().offered_by).values()
         ]
+        if plugin := self._host.plugin_offering(FUNCTION + APPLICATIONS_SECTION):
+            message = f"the plugin {plugin} has the section '{APPLICATIONS_SECTION}', so covey's own is unavailable"
+            findings.append(Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section"))
         errors = [finding for finding in plugin_findings if finding.severity == "error"]
         findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
         findings.sort(key=lambda finding: finding.severity != "error")

@@ -27,7 +27,7 @@ Definitions = Mapping[str, Mapping[str, Any]]
 
 def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> bool:
     """Whether a change of a response needs the admin role. Commands and webhooks have the daemon's rights."""
-    return "command" in (after or ()) or "webhook" in (after or ()) or "webhook" in (before or ())
+    return any("command" in response or "webhook" in response for response in (before or {}, after or {}))
 
 
 async def require_support(bus: Client, responses: Definitions) -> None:

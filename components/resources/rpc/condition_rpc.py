@@ -125,7 +125,7 @@ class ConditionHandlers:
         then = [Operation("put", key, value) for key, value in new.items()]
         names = {"conditions": sorted(parsed.conditions), "responses": sorted(parsed.responses)}
         checked = {name for condition in parsed.conditions.values() for name in condition.responses} - responses.keys()
-        if request.role < Role.ADMIN:  # An admin may have made one of them a webhook since it was read.
+        if request.role < Role.ADMIN:  # An admin may have given one of them a command or a webhook since it was read.
             checked |= responses.keys()
         compare = [Comparison(RESPONSES_PREFIX + name, stored.revisions.get(name, 0)) for name in sorted(checked)]
         await self._commit(
@@ -417,7 +417,7 @@ class ConditionHandlers:
 def _require_role(request: Request, before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> None:
     if request.role < Role.ADMIN and needs_admin(before, after):
         message = "a response with a command or a webhook runs as the daemon's user"
-        raise Denied(message, "defining or changing it requires the admin role")
+        raise Denied(message, "defining, changing or removing it requires the admin role")
 
 
 def _require_named(kind: str, known: Mapping[str, dict[str, Any]], name: str) -> dict[str, Any]:

@@ -1,0 +1,96 @@
+"""What the users of applications may do without the operator role. Pure: no I/O.
+
+Only the broker of a user's own node knows its grant, because a uid has no meaning elsewhere. Such a user keeps the
+read-only role, so whatever does not know about grants refuses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Literal
+
+import msgspec
+
+from ...errors import Denied
+from ..messages import Role, topic_matches
+from ..peers.endpoints import Endpoint, LocalClient
+
+Field = Literal["keys", "locks", "services", "topics"]
+
+UNKNOWN_GRANTS_HINT = "applications have no permissions until the node has joined; see `covey node show`"
+
+
+class Grant(msgspec.Struct, frozen=True):
+    """The union of the entries of `applications` that list a user.
+
+    `keys` has prefixes. The other permissions are patterns: a name, or the start of one followed by `*`.
+    """
+
+    applications: tuple[str, ...] = ()
+    keys: tuple[str, ...] = ()
+    locks: tuple[str, ...] = ()
+    services: tuple[str, ...] = ()
+    calls: tuple[str, ...] = ()
+    topics: tuple[str, ...] = ()
+
+    def refusal(self, action: str, field: Field, missing: str) -> Denied:
+        """Return the error for an action that would be allowed with the value `missing` in a field of an entry."""
+        if not self.applications:
+            hint = (
+                f"list the user in an entry of `applications` in the cluster file, with `{field}: [{missing!r}]`, "
+                "or in security.roles of the node file"
+            )
+            return Denied(f"{action} needs the role operator, you have look", hint)
+        message = f"{action} is not allowed for the application {', '.join(self.applications)}"
+        return Denied(message, f"add {missing!r} to `applications.{self.applications[0]}.{field}` in the cluster file")
+
+
+NO_GRANT = Grant()
+
+
+def matches_any(patterns: Iterable[str], name: str) -> bool:
+    """Whether one of a grant's patterns covers a name."""
+    return any(topic_matches(pattern, name) for pattern in patterns)
+
+
+class Grants:
+    """Checks the clients that have the read-only role. `by_uid` is None while the node does not know the section."""
+
+    def __init__(self, is_reserved: Callable[[str], bool]) -> None:
+        self.by_uid: Mapping[int, Grant] | None = {}
+        self._is_reserved = is_reserved
+
+    def of(self, uid: int, read_only: bool) -> Grant:
+        """Return the grant of a client, which has none if it has asked to be `read_only`."""
+        if read_only or not self.by_uid:
+            return NO_GRANT
+        return self.by_uid.get(uid, NO_GRANT)
+
+    def role_of_call(self, origin: Endpoint, destination: str) -> Role:
+        """Return the role of a request: operator if a grant covers its service, since methods need that by default."""
+        if not self.by_uid or not isinstance(origin, LocalClient):
+            return Role.LOOK
+        grant, service = self.of(origin.uid, origin.read_only), destination.partition("@")[0]
+        is_covered = matches_any((*grant.services, *grant.calls), service)
+        return Role.OPERATOR if is_covered and not self._is_reserved(service) else Role.LOOK
+
+    def may_keep_serving(self, client: LocalClient) -> bool:
+        """Whether a client's grant covers all of its services."""
+        patterns = self.of(client.uid, client.read_only).services
+        return all(matches_any(patterns, service) for service in client.services)
+
+    def check_service(self, uid: int, read_only: bool, name: str) -> None:
+        """Raise Denied unless a client may have this name, for itself or for a service."""
+        grant = self.of(uid, read_only)
+        if not matches_any(grant.services, name):
+            raise self._refusal(grant, f"serving '{name}'", "services", name)
+
+    def check_topic(self, client: LocalClient, topic: str) -> None:
+        """Raise Denied unless a client may publish a topic that is not reserved."""
+        grant = self.of(client.uid, client.read_only)
+        if not matches_any(grant.topics, topic):
+            raise self._refusal(grant, f"publishing '{topic}'", "topics", topic)
+
+    def _refusal(self, grant: Grant, action: str, field: Field, missing: str) -> Denied:
+        error = grant.refusal(action, field, missing)
+        return Denied(error.message, UNKNOWN_GRANTS_HINT) if self.by_uid is None else error

@@ -1,0 +1,124 @@
+"""Checks the writes that a role alone does not decide: those of applications, and those under failover's locks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from urllib.parse import unquote
+
+from ...bus.messages import Role
+from ...bus.rpc.client import Client
+from ...bus.rpc.service import Request
+from ...bus.server.grants import NO_GRANT, UNKNOWN_GRANTS_HINT, Grant, matches_any
+from ...bus.server.interface import call_broker
+from ...errors import BadKey, Denied, KeyNotFound, LeaseNotFound, NoService, NoVerb
+from ..interfaces.registry import LeaseDetails, Operation
+from . import messages
+from .keys import USER_PREFIX
+from .locks.queue import LOCKS_PREFIX
+from .runtime.forwarding import RequestRouter
+
+APPLICATION_METHODS = frozenset({"put", "delete", "txn", "lease_grant", "lease_renew", "lease_revoke"})
+"""The methods for operators that also admit the read-only role. Each must check such a caller with `Permissions`."""
+
+FAILOVER_LOCKS = "failover."
+FAILOVER_DEFINITIONS_PREFIX = "/failover/services/"
+_FAILOVER_LOCKS_PREFIX = LOCKS_PREFIX + FAILOVER_LOCKS
+
+_, _OPERATOR, _ADMIN, _COMPONENT = Role  # Looking up an enum member costs as much as a function call.
+
+
+def needs_check(role: Role, keys: Iterable[str] = ()) -> bool:
+    """Whether a write must wait for `Permissions`. That of a caller with a role almost never has to."""
+    if role >= _ADMIN:
+        return False
+    if role < _OPERATOR:
+        return True
+    for key in keys:  # noqa: SIM110 - A generator would take twice as long.
+        if key.startswith(_FAILOVER_LOCKS_PREFIX):
+            return True
+    return False
+
+
+def may_write_unchecked(role: Role, operations: Iterable[Operation]) -> bool:
+    """Whether the role alone allows all of these operations."""
+    if role >= _COMPONENT:
+        return True
+    for operation in operations:
+        key = operation.key
+        if not key.startswith(USER_PREFIX) or (role < _ADMIN and key.startswith(_FAILOVER_LOCKS_PREFIX)):
+            return False
+    return role >= _OPERATOR
+
+
+class Permissions:
+    """Raises Denied for what a caller below the admin role may not do."""
+
+    def __init__(self, bus: Client, engine: RequestRouter) -> None:
+        self._bus = bus
+        self._engine = engine
+
+    async def check_keys(self, request: Request, keys: Sequence[str]) -> None:
+        """Check a write of these keys."""
+        if request.role >= Role.OPERATOR:
+            await self._check_failover_locks(request, keys)
+        else:
+            _check_grant(await self._fetch_grant(request), keys)
+
+    async def check_lease(self, request: Request, revoked: str = "") -> None:
+        """Check an application's use of a lease. The primary checks that it is the owner.
+
+        A uid may belong to another user on another node, so the keys of a `revoked` lease must be the caller's too.
+        """
+        keys: Sequence[str] = ()
+        if revoked:
+            with suppress(LeaseNotFound):  # The revocation reports this, unless it is a retry of one that succeeded.
+                keys = (await self._engine.fetch(messages.ShowLease(revoked), request, LeaseDetails)).keys
+        await self.check_keys(request, keys)
+
+    async def _fetch_grant(self, request: Request) -> Grant:
+        """Ask the caller's broker each time, so that no copy of a grant can outlive an edit."""
+        grant: Grant | None = NO_GRANT
+        if request.uid >= 0:
+            with suppress(NoVerb):  # The caller's node runs a release without applications.
+                broker = call_broker(self._bus, node=request.node or None)
+                grant = await broker.grant_of(uid=request.uid, source=request.source)
+        if grant is None:  # Unlike Denied, this error lets the holder of a lease retry while its node rejoins.
+            raise NoService("the caller's node does not know the cluster's applications yet", UNKNOWN_GRANTS_HINT)
+        return grant
+
+    async def _check_failover_locks(self, request: Request, keys: Sequence[str]) -> None:
+        for lock in sorted({_lock_of(key) for key in keys if key.startswith(_FAILOVER_LOCKS_PREFIX)}):
+            service = lock.removeprefix(FAILOVER_LOCKS)
+            with suppress(KeyNotFound, BadKey):
+                await self._engine.execute(messages.Get(FAILOVER_DEFINITIONS_PREFIX + service, "linear"), request)
+                message = f"the lock {lock!r} belongs to a failover service, so writing it needs the role admin"
+                raise Denied(message, f"use `covey failover move {service}` or `covey failover stop {service}`")
+
+
+def _check_grant(grant: Grant, keys: Sequence[str]) -> None:
+    if not keys and not grant.applications:
+        hint = "list the user under `applications` in the cluster file, or in security.roles of the node file"
+        raise Denied("leases and transactions need the role operator, you have look", hint)
+    for key in keys:
+        if not key.startswith(USER_PREFIX):
+            raise Denied(f"the key {key[:80]!r} is outside {USER_PREFIX}, so only covey's components may write it")
+        if key.startswith(LOCKS_PREFIX):
+            lock = _lock_of(key)
+            if lock.startswith(FAILOVER_LOCKS):
+                raise Denied(f"the lock {lock[:80]!r} is reserved for failover services")
+            if not matches_any(grant.locks, lock):
+                raise grant.refusal(f"using the lock {lock[:80]!r}", "locks", lock[:80])
+        elif not key.startswith(grant.keys):
+            raise grant.refusal(f"writing {key[:80]!r}", "keys", _suggest_prefix(key[:80]))
+
+
+def _suggest_prefix(key: str) -> str:
+    """Return the top directory of a key, or the key itself if it has none."""
+    name, slash, _ = key.removeprefix(USER_PREFIX).partition("/")
+    return USER_PREFIX + name + slash
+
+
+def _lock_of(key: str) -> str:
+    """Return the name of the lock that a key belongs to, as the readers of its queue decode it."""
+    return unquote(key.removeprefix(LOCKS_PREFIX).partition("/")[0])

@@ -1,0 +1,35 @@
+"""Clients that the brokers in this process take for other users, which a test cannot become without root."""
+
+from __future__ import annotations
+
+import pwd
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from covey.bus.messages import Hello, Role
+from covey.bus.server.router import Router
+from msgspec.structs import replace
+
+USER = "nobody"
+UID = pwd.getpwnam(USER).pw_uid
+
+AS_USER, AS_OPERATOR = "as-user", "as-operator"
+"""A client that asks for one of these names gets an assigned name instead, and the uid of `USER`."""
+
+_ROLES = {AS_USER: Role.LOOK, AS_OPERATOR: Role.OPERATOR}
+
+
+@contextmanager
+def other_users() -> Iterator[None]:
+    """Give the names `AS_USER` and `AS_OPERATOR` their meaning."""
+    register = Router.hello
+
+    def hello(router: Router, key: Hashable, hello: Hello, role: Role, uid: int, *more: Any) -> Any:
+        if hello.name in _ROLES:
+            hello, role, uid = replace(hello, name=""), _ROLES[hello.name], UID
+        return register(router, key, hello, role, uid, *more)
+
+    with patch.object(Router, "hello", hello):
+        yield
