@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
@@ -9,10 +10,14 @@ from typing import NamedTuple
 
 
 class ThreadPolicy(NamedTuple):
-    """`waiting()` wraps a wait for a thread. An executor job that expects more work waits for `linger_seconds`."""
+    """`waiting()` wraps a wait for a thread. An executor job that expects more work waits for `linger_seconds`.
+
+    Threads measure durations with `clock`, because uvloop's own counts whole milliseconds and is not thread-safe.
+    """
 
     waiting: Callable[[], AbstractContextManager[None]] = nullcontext
     linger_seconds: float = 0.25
+    clock: Callable[[], float] = time.monotonic
 
 
 _DEFAULT = ThreadPolicy()

@@ -116,7 +116,7 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
     def run_until_complete(self, future: Awaitable[T] | Generator[Any, None, T]) -> T:
         """Run an awaitable, with this loop's thread policy injected into every task that it starts."""
         # A lingering job keeps the clock at real speed.
-        token = thread_policy.set(ThreadPolicy(self._real_time, linger_seconds=0.002))
+        token = thread_policy.set(ThreadPolicy(self._real_time, linger_seconds=0.002, clock=self.time))
         try:
             return super().run_until_complete(future)
         finally:

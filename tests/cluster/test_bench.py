@@ -85,7 +85,7 @@ def test_registry_benchmark_measures_covey_the_disk_and_etcd_if_installed(run: B
         systems = report["rows"][row]["systems"]
         assert set(systems) - {"disk"} == {"covey", "etcd"} - set(report["not_measured"])
         assert all(values[figure]["median"] > 0 for values in systems.values())
-        assert systems["covey"]["cpu"]["median"] > 0
+        assert systems["covey"]["cpu"]["median"] > 0 and systems["covey"]["switches"]["median"] > 0
     assert report["rows"]["put"]["ratios"]["disk"]["covey"]["median"] > 0
 
 

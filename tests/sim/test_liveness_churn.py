@@ -79,3 +79,16 @@ def test_a_restarted_member_does_not_inherit_the_dispute() -> None:
     boot_id = cluster.machine(2).boot_id
     cluster.world.run(6)
     assert cluster.machine(LEADER).chain.boot_id(2) == boot_id
+
+
+def test_members_whose_observers_died_too_are_removed_while_views_keep_changing() -> None:
+    """Only the leader's roll call finds them, and it takes longer than a view lasts."""
+    cluster = Cluster(0, 20)
+    cluster.converge(5)
+    chain = cluster.machine(LEADER).chain
+    start_churn(cluster, 20, 1.2)
+    for number in range(2, 20):
+        cluster.world.crash(number, power=True)
+    cluster.world.eventually(
+        lambda: {member.number for member in chain.members} <= {LEADER, 20}, 20, "the dead members are removed"
+    )

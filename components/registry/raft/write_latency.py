@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from math import inf
-from statistics import median_low
 
 SAMPLE_COUNT = 3
 """The estimate is the median of this many writes, so one write that is merely late does not change it."""
@@ -32,7 +31,8 @@ class WriteLatency:
             return
         self._samples.append(seconds)
         self._expires_at = now + SAMPLE_EXPIRY_SECONDS
-        self.seconds = seconds if seconds >= STALL_SECONDS else median_low(self._samples)
+        median = sorted(self._samples)[(len(self._samples) - 1) // 2]
+        self.seconds = seconds if seconds >= STALL_SECONDS else median
 
     def update(self, now: float, is_writing: bool) -> None:
         """Account for the passing of time."""

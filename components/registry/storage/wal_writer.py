@@ -61,6 +61,7 @@ class Writer:
         self._executor = ThreadPoolExecutor(1, "registry-log")
         # Queueing to a running job costs far less than starting a new one, so a job waits for more work.
         self._linger_seconds = thread_policy.get().linger_seconds
+        self._clock = thread_policy.get().clock
         self._job: asyncio.Future[None] | None = None
         self._discarding = False  # The disk was full, and the event loop does not know yet.
         self._stopped = False  # The disk is closed or has failed.
@@ -149,14 +150,14 @@ class Writer:
                 break
             operation = self._queue.get()
         if batch and not self._discarding:
-            started_at = self._loop.time()
+            started_at = self._clock()
             try:
                 self._disk.append(batch)
             except NoSpaceError as error:
                 self._discarding = True
                 self._notify(self._report_disk_full, str(error))
             else:
-                self.last_write_seconds = self._loop.time() - started_at
+                self.last_write_seconds = self._clock() - started_at
                 self._notify(self._on_durable, number)
         if not isinstance(operation, _Write):
             operation()
