@@ -65,15 +65,16 @@ class Permissions:
         else:
             _check_grant(await self._fetch_grant(request), keys)
 
-    async def check_lease(self, request: Request, revoked: str = "") -> None:
+    async def check_lease(self, request: Request, lease: str = "") -> None:
         """Check an application's use of a lease. The primary checks that it is the owner.
 
-        A uid may belong to another user on another node, so the keys of a `revoked` lease must be the caller's too.
+        The keys of an existing `lease` must be allowed too: a uid may belong to another user on another node, and a
+        lock must end when an edit takes it away.
         """
         keys: Sequence[str] = ()
-        if revoked:
-            with suppress(LeaseNotFound):  # The revocation reports this, unless it is a retry of one that succeeded.
-                keys = (await self._engine.fetch(messages.ShowLease(revoked), request, LeaseDetails)).keys
+        if lease:
+            with suppress(LeaseNotFound):  # The request reports this, unless it repeats a revocation that succeeded.
+                keys = (await self._engine.fetch(messages.ShowLease(lease), request, LeaseDetails)).keys
         await self.check_keys(request, keys)
 
     async def _fetch_grant(self, request: Request) -> Grant:

@@ -265,8 +265,8 @@ class RegistryService:
 
     def _execute_on_lease(self, request: Request, message: messages.RegistryRequest[Any]) -> Awaitable[Any]:
         async def execute_if_allowed() -> Any:
-            revoked = message.lease if isinstance(message, messages.RevokeLease) else ""
-            await self._permissions.check_lease(request, revoked)
+            lease = message.lease if isinstance(message, messages.RenewLease | messages.RevokeLease) else ""
+            await self._permissions.check_lease(request, lease)
             return await self._engine.execute(message, request)
 
         return execute_if_allowed() if needs_check(request.role) else self._engine.execute(message, request)

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from support.bus.other_users import USER
+
 from .host import JOBS
 from .sites import NODES, Site
 
@@ -62,6 +64,7 @@ def initial_file(site: Site, webhook_url: str) -> Document:
             "mail": {"resources": [_unit("relay")], "monitor": "5s", "fence": fence},
         },
         "backups": {"nightly": {"directory": str(site.folder / "backups"), "every": "40s", "keep": 3}},
+        "applications": {"till": {"users": [USER], "keys": ["/app/till/"]}},
         "conditions": {
             "hot": {"class": "Sensor", "event": "Level > 80", "responses": ["pager"]},
             "warm": {"class": "Sensor", "event": "Level > 50", "severity": "info"},
@@ -130,6 +133,7 @@ for _section, _name, _other in (
     ("conditions", "hot", "overheated"),
     ("responses", "pager", "chat"),
     ("backups", "nightly", "daily"),
+    ("applications", "till", "checkout"),
 ):
     EDITS[f"remove-{_name}"] = _section, partial(_remove, _section, _name)
     EDITS[f"restore-{_name}"] = _section, partial(_restore, _section, _name)
@@ -218,6 +222,20 @@ def make_declaration(options: Document, file: Document, initial: Document) -> No
 @_edit("resources")
 def add_declaration(file: Document, initial: Document) -> None:
     file["resources"]["extra"] = _setting("extra")
+
+
+# --- applications ---
+
+
+@_edit(
+    "applications",
+    moved={"keys": ["/app/stock/"]},
+    wider={"keys": ["/app/till/", "/app/stock/"]},
+    everything={"keys": ["/app/"]},
+    misspelt={"users": ["nobdy"]},
+)
+def change_application(settings: Document, file: Document, initial: Document) -> None:
+    file["applications"]["till"].update(settings)
 
 
 # --- conditions, responses, backups and networks ---

@@ -143,6 +143,10 @@ def test_connected_clients_follow_edits_and_have_nothing_while_their_node_is_off
         async with covey.connect(second.state, name=AS_USER) as app:
             assert "`keys: ['/app/shop/']`" in await refusal(app.registry.put("/app/shop/a", 1))
             await apply(first.bus, {"applications": {"shop": SHOP}})
+            lease = (await app.call("registry", "put", key="/app/shop/alive", value=1, ttl=600))["lease"]
+            await app.call("registry", "lease_renew", lease=lease)
+            await apply(first.bus, {"applications": {"shop": SHOP | {"keys": []}}})
+            await refusal(app.call("registry", "lease_renew", lease=lease))
             async with app.serve("shop", {"role": role}) as service:
                 await apply(first.bus, {"applications": {}}, prune=True)
                 await wait_until(lambda: isinstance(service.error, Denied))

@@ -1,6 +1,7 @@
 """The steps and the promises, by part of the product. A new feature extends an area or adds one to `AREAS`."""
 
 from .alerts import Alerts
+from .applications import Applications
 from .calls import Calls
 from .commands import Commands
 from .declared import Declared
@@ -13,5 +14,19 @@ from .nodes import Nodes
 from .procedures import Procedures
 from .services import Services
 
-AREAS = (Faults, Nodes, Commands, Procedures, Alerts, Edits, Services, Declared, Keys, Events, Calls, Locks)
+AREAS = (
+    Faults,
+    Nodes,
+    Commands,
+    Procedures,
+    Alerts,
+    Edits,
+    Services,
+    Declared,
+    Keys,
+    Events,
+    Calls,
+    Locks,
+    Applications,
+)
 """In the order in which they are set up and repaired."""

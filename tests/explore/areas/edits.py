@@ -59,6 +59,10 @@ class Edits(Area):
     async def edit_other_sections(self, edit: str) -> None:
         await self._apply(edit, "--prune")
 
+    @step("applications", weight=5, commands=_APPLY, edit=_edits_of("applications"))
+    async def edit_applications(self, edit: str) -> None:
+        await self._apply(edit, "--prune")
+
     @step("operators", weight=6, commands=_APPLY, edit=_ALL_EDITS, other_edit=_ALL_EDITS)
     async def edit_at_once(self, edit: str, other_edit: str) -> None:
         """A colleague applies an edit while the first person is asked to confirm."""
