@@ -169,11 +169,13 @@ class WorkerOptions(msgspec.Struct, frozen=True):
     """How a client provides a shared service.
 
     `concurrency` is the number of requests that it takes at once (0: unstated). If it is `balanced`, requests for
-    `service@any` are spread over the nodes.
+    `service@any` are spread over the nodes. With `receipts`, one-way requests get ids and occupy slots even though no
+    concurrency is stated.
     """
 
     concurrency: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONCURRENT_REQUESTS)] = 0
     balanced: bool = False
+    receipts: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Hello(msgspec.Struct, frozen=True):
@@ -183,7 +185,8 @@ class Hello(msgspec.Struct, frozen=True):
     serve too. `before` and `proof` reclaim the name of a previous connection. A peer broker sends its `node`.
     `read_only` asks for the read-only role, whatever role the user has. `workers` has the options of shared services.
     With `cancellable`, the client is sent `CANCEL` when a caller gives up. `accepts` lists the optional control
-    messages that the sender understands.
+    messages that the sender understands. `draining` lists shared services that are no longer in `services`, but whose
+    waiting requests the client still takes if no other worker can.
     """
 
     name: str = ""
@@ -197,6 +200,7 @@ class Hello(msgspec.Struct, frozen=True):
     workers: dict[str, WorkerOptions] | msgspec.UnsetType = msgspec.UNSET
     cancellable: bool | msgspec.UnsetType = msgspec.UNSET
     accepts: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    draining: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Welcome(msgspec.Struct, frozen=True):

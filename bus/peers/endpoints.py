@@ -119,6 +119,7 @@ class LocalClient(Endpoint):
         "cancellable",
         "channel",
         "follows_nodes",
+        "is_draining",
         "name",
         "pending",
         "pid",
@@ -140,7 +141,7 @@ class LocalClient(Endpoint):
         self.name = name
         self.channel = b""
         self.role = role
-        self.read_only = self.cancellable = False
+        self.read_only = self.cancellable = self.is_draining = False
         self.uid = uid
         self.pid = pid
         self.source = f"{name}@{number}"

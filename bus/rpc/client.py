@@ -164,7 +164,9 @@ class Client:
         self._outbox = Outbox(self._open_transport(), self._sequences)
         self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))
         self._dispatcher = RequestDispatcher(self._outbox, self._is_component)
-        self._registrar = Registrar(self._dispatcher, self._send_hello)
+        self._registrar = Registrar(
+            self._dispatcher, self._send_hello, lambda: not (self._closed or self._disconnected)
+        )
         self._subscriptions = Subscriptions(self._send_control, self._send_ack)
         _open_clients.add(self)
         try:
@@ -451,7 +453,7 @@ class Client:
                 yield service
             finally:
                 if drain and not self._closed:
-                    await self._registrar.drain(service, drain, is_connected=not self._disconnected)
+                    await self._registrar.drain(service, drain)
         finally:
             self._dispatcher.remove_service(name)
             if not self._closed:
@@ -496,7 +498,7 @@ class Client:
         self._pending_hellos.append(waiter)
         services = self._registrar.offered()
         shared = {
-            service.name: WorkerOptions(service.concurrency or 0, service.shared == "cluster")
+            service.name: WorkerOptions(service.concurrency or 0, service.shared == "cluster", receipts=True)
             for service in services
             if service.shared
         }
@@ -508,7 +510,8 @@ class Client:
             proof=self._proof,
             shared=tuple(shared) or msgspec.UNSET,
             workers=shared or msgspec.UNSET,
-            cancellable=bool(services) or msgspec.UNSET,
+            cancellable=bool(self._dispatcher.services) or msgspec.UNSET,
+            draining=self._registrar.draining() or msgspec.UNSET,
             accepts=(TALLY,),
         )
         if self.wants_read_only:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 
 from ...errors import CoveyError
 from .request_dispatch import RequestDispatcher
@@ -19,15 +20,22 @@ log = logging.getLogger(__name__)
 RESTORE_RETRY_SECONDS = 2.0
 """Seconds between attempts to get back a service's name."""
 
+LAST_HELLO_TIMEOUT_SECONDS = 1.0
+"""Seconds that a service whose drain time has passed waits for the broker to stop sending it requests."""
+
 
 class Registrar:
     """`send_hello(waiter)` sends a hello with the `offered` services, and completes `waiter` with the response."""
 
     def __init__(
-        self, dispatcher: RequestDispatcher, send_hello: Callable[[asyncio.Future[None] | None], None]
+        self,
+        dispatcher: RequestDispatcher,
+        send_hello: Callable[[asyncio.Future[None] | None], None],
+        is_connected: Callable[[], bool],
     ) -> None:
         self._dispatcher = dispatcher
         self._send_hello = send_hello
+        self._is_connected = is_connected
         self._loop = asyncio.get_running_loop()
         self._restoring: asyncio.Task[None] | None = None
         self._candidate: Service | None = None  # The suspended service that the next hello offers.
@@ -37,6 +45,11 @@ class Registrar:
         """Return the services for the next hello."""
         services = (service for service in self._dispatcher.services.values() if not service.is_draining)
         return [service for service in services if service.error is None or service is self._candidate]
+
+    def draining(self) -> tuple[str, ...]:
+        """Return the shared services that are draining, for the next hello."""
+        services = (service for service in self._dispatcher.services.values() if service.shared)
+        return tuple(service.name for service in services if service.is_draining and not service.is_drained)
 
     def suspend_all(self, error: CoveyError) -> bool:
         """Stop offering the services after a rejected reconnection. Return whether there were any."""
@@ -55,23 +68,46 @@ class Registrar:
         if self._restoring:
             self._restoring.cancel()
         for waiter in self._drain_waiters:
-            if not waiter.done():
-                waiter.set_result(None)
+            waiter.cancel()
 
-    async def drain(self, service: Service, seconds: float, *, is_connected: bool) -> None:
-        """Stop offering a service, and wait for the requests that it has been sent."""
-        service.is_draining = True
+    async def drain(self, service: Service, seconds: float) -> None:
+        """Stop offering a service, and wait for its requests. Draining again does not extend the time."""
+        if service.is_drained:
+            return
+        if service.drain_deadline is None:
+            service.drain_deadline = self._loop.time() + seconds
+        try:
+            async with asyncio.timeout_at(service.drain_deadline):
+                await self._synchronize()
+                # The broker refills a slot as soon as it is free. If a round trip of an idle service brings no request,
+                # none is waiting.
+                while True:
+                    await self._dispatcher.wait_until_idle(service.name)
+                    received = service.received_messages
+                    await self._synchronize()
+                    if service.received_messages == received:
+                        return
+        except TimeoutError:
+            log.warning(
+                "'%s' did not finish its requests within %g s; `covey bus status` counts the lost one-way requests",
+                service.name,
+                seconds,
+            )
+            # Failing the running requests frees their slots, which the broker must no longer refill.
+            service.is_drained = True
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LAST_HELLO_TIMEOUT_SECONDS):
+                    await self._synchronize()
+
+    async def _synchronize(self) -> None:
+        """Send a hello, and wait for its response or for the end of the connection."""
+        if not self._is_connected():
+            return
         waiter: asyncio.Future[None] = self._loop.create_future()
         self._drain_waiters.add(waiter)
         try:
-            async with asyncio.timeout(seconds):
-                if is_connected:
-                    self._send_hello(waiter)
-                    # The response follows the last request. A rejection would be about another service.
-                    await asyncio.gather(waiter, return_exceptions=True)
-                await self._dispatcher.wait_until_idle(service.name)
-        except TimeoutError:
-            log.warning("'%s' did not finish its requests within %g s", service.name, seconds)
+            self._send_hello(waiter)
+            await asyncio.gather(waiter, return_exceptions=True)  # A rejection would be about another service.
         finally:
             self._drain_waiters.discard(waiter)
 

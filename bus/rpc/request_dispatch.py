@@ -118,6 +118,7 @@ class RequestDispatcher:
         try:
             if service is None:
                 raise NoService(f"service '{name}' has stopped")
+            service.received_messages += 1
             verb = service.find(header, self.cluster_id, self._is_component)
             if (
                 header.role <= LOOK

@@ -348,7 +348,10 @@ class Service:
         check_concurrency(concurrency)
         self.name = name
         self.shared = shared
-        self.is_draining = False
+        self.drain_deadline: float | None = None
+        """The loop time at which its drain ends, once that has begun."""
+        self.is_drained = False
+        self.received_messages = 0
         self.error: CoveyError | None = None
         """Why the broker does not accept this service after a reconnection. The client keeps trying."""
         self.cluster_id = ""
@@ -380,6 +383,11 @@ class Service:
                     _ = method.signature
         self._description: list[dict[str, Any]] | None = None
         self._verbs_by_topic = {f"{name}.{key}": method for key, method in self.verbs.items()}
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether it takes no new requests."""
+        return self.drain_deadline is not None
 
     def arguments_named(self, names: Container[str]) -> Iterator[tuple[str, str]]:
         """Yield the method and the argument for each argument that has one of these names."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -109,6 +109,8 @@ class Pool:
     nodes: dict[int, RemoteNode] = field(default_factory=dict)
     local_queue: deque[Job] = field(default_factory=deque)
     balanced_queue: deque[Job] = field(default_factory=deque)
+    draining: Worker | None = None
+    """The last worker to leave. While there is no other, it takes the requests that cannot go elsewhere."""
     declined: dict[Endpoint, int] = field(default_factory=dict)
     reserved: dict[Endpoint, float] = field(default_factory=dict)
     last_turn: int = 0
@@ -133,6 +135,19 @@ class Pool:
     def available_nodes(self) -> list[RemoteNode]:
         """The other nodes that have workers."""
         return [node for node in self.nodes.values() if node.capacity]
+
+    @property
+    def stranded_queues(self) -> list[deque[Job]]:
+        """The queues with requests that no other node can take."""
+        queues = [self.local_queue] if self.available_nodes else [self.local_queue, self.balanced_queue]
+        return [queue for queue in queues if queue]
+
+    def remove(self, worker: Worker) -> None:
+        """Give no further request to a worker."""
+        if worker in self.workers:
+            self.workers.remove(worker)
+        if self.draining is worker:
+            self.draining = None
 
     def oldest_queue(self) -> deque[Job]:
         """Return the queue whose first request has waited longest. One of them must not be empty."""
@@ -172,29 +187,42 @@ class Pools:
 
     # --- workers and nodes ----------------------------------------------------------------------------------
 
-    def set_workers(self, client: LocalClient, services: Mapping[str, WorkerOptions], now: float) -> list[Output]:
+    def set_workers(
+        self, client: LocalClient, services: Mapping[str, WorkerOptions], draining: Container[str], now: float
+    ) -> list[Output]:
         """Replace the shared services of a connected client. Call `dispatch_all` once the routes are up to date."""
         outputs: list[Output] = []
         workers = self._workers.setdefault(client, {})
         for service in workers.keys() - services.keys():
-            pool, worker = self.by_service[service], workers.pop(service)
-            pool.workers.remove(worker)
-            if not pool.workers:  # The last worker drains the requests that nobody else can take.
+            pool, worker = self._pool(service), workers[service]
+            is_last = pool.workers == [worker] or pool.draining is worker
+            pool.remove(worker)
+            if service not in draining:
+                del workers[service]
+            if is_last and service in draining:
+                pool.draining = worker
+            elif is_last and not client.is_draining:  # It expects all of its requests before the welcome.
                 for job in self._take_stranded(pool):
                     outputs += self._assign_locally(job, worker, now)
         for service, options in services.items():
             if service not in workers:
                 workers[service] = Worker(client, options)
-                self._pool(service).workers.append(workers[service])
+            if workers[service] not in (pool := self._pool(service)).workers:
+                pool.remove(workers[service])  # It may have been draining.
+                pool.workers.append(workers[service])
             workers[service].options = options
         if not workers:
             del self._workers[client]
         return outputs
 
-    def remove_client(self, client: LocalClient) -> None:
-        """Drop the workers of a closed connection."""
+    def remove_client(self, client: LocalClient) -> int:
+        """Drop the workers of a closed connection, and return how many one-way requests they had not finished."""
+        unfinished = 0
         for service, worker in self._workers.pop(client, {}).items():
-            self.by_service[service].workers.remove(worker)
+            self._pool(service).remove(worker)
+            # An odd receipt is another broker's, which gets an error for it.
+            unfinished += sum(number >= FIRST_RECEIPT_ID and number % 2 == 0 for _, number in worker.active)
+        return unfinished
 
     def set_capacities(self, number: int, capacities: Mapping[str, int]) -> None:
         """Record the capacity of each balanced service on another node."""
@@ -298,7 +326,7 @@ class Pools:
         for service, worker in self._workers.get(client, {}).items():
             for number in header.ids:
                 worker.active.pop((header.destination, number), None)
-            outputs += self._dispatch(self.by_service[service], now)
+            outputs += self._dispatch(self._pool(service), now)
         return outputs
 
     def handle_node_response(self, link: Connection, header: Header, body: Any, now: float) -> bool:
@@ -364,7 +392,7 @@ class Pools:
             pool.declined = {peer: turn for peer, turn in pool.declined.items() if not peer.is_closed}
             pool.reserved = {peer: until for peer, until in pool.reserved.items() if until > now}
             pool.nodes = {number: node for number, node in pool.nodes.items() if node.capacity or node.active}
-            if not (pool.workers or pool.nodes or pool.queued):
+            if not (pool.workers or pool.draining or pool.nodes or pool.queued):
                 del self.by_service[service]
         return [job for job in dropped if not job.is_abandoned]
 
@@ -381,8 +409,7 @@ class Pools:
         """Assign a pool's waiting requests while there are free slots."""
         outputs: list[Output] = []
         if not pool.workers and pool.queued:
-            for job in self._take_stranded(pool):
-                outputs += self._carrier.send_job(job, job.header_at(now), now) if job.is_wanted(now) else []
+            outputs += self._dispatch_stranded(pool, now)
         while pool.queued:
             outputs += self._invite(pool, before_turn=pool.last_turn, now=now)
             queue = pool.oldest_queue()
@@ -428,13 +455,27 @@ class Pools:
                 outputs += _slot_message(peer, INVITE, pool.service)
         return outputs
 
+    def _dispatch_stranded(self, pool: Pool, now: float) -> list[Output]:
+        """Fill the draining worker's free slots. Without one, route the requests anew, which may reject them."""
+        outputs: list[Output] = []
+        worker = pool.draining
+        if worker is None:
+            for job in self._take_stranded(pool):
+                outputs += self._carrier.send_job(job, job.header_at(now), now) if job.is_wanted(now) else []
+            return outputs
+        while len(worker.active) < worker.capacity and (queues := pool.stranded_queues):
+            oldest = min(queues, key=lambda queue: queue[0].arrived_at)
+            outputs += self._assign_locally(self._let_go(oldest.popleft()), worker, now)
+        return outputs
+
     def _assign_locally(self, job: Job, worker: Worker, now: float) -> list[Output]:
         if not job.is_wanted(now):
             return []
         worker.last_turn = next(self._turns)
         # A receipt is an id for a one-way request, which makes the worker respond and so frees its slot.
         # Receipts for workers are even and those for nodes odd, so that two brokers never choose the same one.
-        receipt = FIRST_RECEIPT_ID + 2 * worker.last_turn if worker.options.concurrency and not job.header.ids else 0
+        gives_receipts = worker.options.concurrency or worker.options.receipts
+        receipt = FIRST_RECEIPT_ID + 2 * worker.last_turn if gives_receipts and not job.header.ids else 0
         outputs = self._carrier.send_job(job, job.header_at(now), now, worker.client, receipt)
         if _was_sent(outputs) and not job.header.topic.endswith(_BUILTIN_METHODS):
             worker.requests += 1
@@ -487,7 +528,7 @@ class Pools:
     def _take_stranded(self, pool: Pool) -> list[Job]:
         """Remove and return the waiting requests that no other node can take, oldest first."""
         jobs: list[Job] = []
-        for queue in [pool.local_queue] if pool.available_nodes else [pool.local_queue, pool.balanced_queue]:
+        for queue in pool.stranded_queues:
             jobs += map(self._let_go, queue)
             queue.clear()
         return sorted(jobs, key=lambda job: job.arrived_at)

@@ -88,6 +88,9 @@ MAX_TRACE_IDS_LENGTH = 3000
 MAX_ERROR_CODES, MAX_ERROR_CODE_LENGTH = 200, 60
 """Maximum number and length of error codes that get their own counter."""
 
+UNFINISHED_CODES = frozenset({NoService.code, Overloaded.code, ServiceDied.code})
+"""The errors with which a worker reports a request that it did not start, or did not finish before it stopped."""
+
 # Looking up an enum member costs as much as a function call.
 REQUEST, REPLY, ERROR, *_ = Kind
 LOOK, COMPONENT = Role.LOOK, Role.COMPONENT
@@ -134,11 +137,12 @@ class Exchange:
 
     def set_services(self, client: LocalClient, hello: Hello, now: float) -> list[Output]:
         """Replace the services of a client by those in its hello."""
-        if not (hello.services or client.services):
+        if not (hello.services or client.services or client.is_draining):
             return []
         options = hello.workers or {}
         workers = {name: options.get(name, WorkerOptions()) for name in hello.shared or () if name in hello.services}
-        outputs = self.pools.set_workers(client, workers, now)
+        outputs = self.pools.set_workers(client, workers, hello.draining or (), now)
+        client.is_draining = bool(hello.draining)
         client.cancellable = bool(hello.cancellable)
         return outputs + self._update_providers(client, hello.services, tuple(workers), now)
 
@@ -198,7 +202,8 @@ class Exchange:
         outputs: list[Output] = []
         endpoint.is_closed = True
         if isinstance(endpoint, LocalClient):
-            self.pools.remove_client(endpoint)
+            if unfinished := self.pools.remove_client(endpoint):
+                self.counters["notes_dropped"] += unfinished
             for source in endpoint.sources:
                 if self._local_sources.get(source) is endpoint:
                     del self._local_sources[source]
@@ -514,6 +519,8 @@ class Exchange:
                 # Only the service decodes a request, so this is how the broker learns that one was malformed.
                 if code == Malformed.code:
                     count_malformed(self.counters, "deep" if error.details.get("kind") == "deep" else "body")
+                if code in UNFINISHED_CODES and item_header.ids and item_header.ids[0] >= FIRST_RECEIPT_ID:
+                    self.counters["notes_dropped"] += 1
                 if code not in self._error_codes:
                     code = "other" if len(self._error_codes) >= MAX_ERROR_CODES else code[:MAX_ERROR_CODE_LENGTH]
                     self._error_codes.add(code)

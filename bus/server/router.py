@@ -284,7 +284,7 @@ class Router:
             return self.exchange.request(client, client.source, client.role, client.uid, header, body, now)
         if kind is REPLY or kind is ERROR:
             outputs = self.exchange.reply(client.connection, client.source, header, body, now)
-            if client.shared:
+            if client.shared or client.is_draining:
                 outputs += self.exchange.pools.handle_worker_response(client, header, now)
             return outputs
         if kind is EVENT:

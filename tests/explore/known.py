@@ -29,7 +29,6 @@ REPRODUCTIONS = {
         {
             "wrong-error": "one subclass of CoveyError arrives as another",
             "leak/dropped-connections": "a blocking client that is dropped keeps its thread and descriptors",
-            "sends-lost": "the last worker's drain drops queued requests",
         },
     ),
     "slow-disks": Reproduction(

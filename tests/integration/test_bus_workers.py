@@ -24,6 +24,7 @@ class Worker:
     def __init__(self, name: str) -> None:
         self.name = name
         self.jobs: list[int] = []
+        self.released = 0
         self.holding = asyncio.Event()
         self.gate = asyncio.Event()
 
@@ -37,6 +38,7 @@ class Worker:
     async def hold(self) -> str:
         self.holding.set()
         await self.gate.wait()
+        self.released += 1
         return self.name
 
 
@@ -179,13 +181,61 @@ async def test_the_last_worker_drains_the_waiting_requests_too(folder: Path) -> 
         calls = asyncio.gather(*(bus.call("jobs", "hold") for _ in range(5)))
         await wait_for_pool(bus, queued=4)
         leaving = asyncio.create_task(stack.aclose())
-        with pytest.raises(errors.NoService):
-            while True:
-                await bus.call("jobs", "ping")
+        await wait_until_draining(bus)
         assert not leaving.done()
         last.gate.set()
         assert await calls == ["last"] * 5
         await leaving
+
+
+async def send_backlog(bus: covey.Connection, count: int, slots: int = 1) -> None:
+    """Send requests that wait for the worker's gate, and return once those beyond its slots are queued."""
+    for _ in range(count):
+        await bus.send("jobs", "hold")
+    await wait_for_pool(bus, queued=count - slots)
+
+
+async def wait_until_draining(bus: covey.Connection) -> None:
+    with pytest.raises(errors.NoService):
+        while True:
+            await bus.call("jobs", "ping")
+
+
+@pytest.mark.parametrize("concurrency", [8, None])
+async def test_the_last_worker_drains_more_sends_than_it_can_hold(folder: Path, concurrency: int | None) -> None:
+    async with cluster(folder, 1) as (bus,), AsyncExitStack() as stack:
+        last = await stack.enter_async_context(worker(folder / "1", "last", shared=True, concurrency=concurrency))
+        await send_backlog(bus, 2200, concurrency or 1000)
+        leaving = asyncio.create_task(stack.aclose())
+        await wait_until_draining(bus)
+        last.gate.set()
+        await leaving
+        assert last.released == 2200
+        assert "notes_dropped" not in (await bus.call("bus", "status"))["losses"]
+
+
+async def test_a_new_worker_takes_over_the_backlog_of_a_draining_one(folder: Path) -> None:
+    async with cluster(folder, 1) as (bus,), AsyncExitStack() as stack:
+        old = await stack.enter_async_context(worker(folder / "1", "old", shared=True, concurrency=1))
+        await send_backlog(bus, 20)
+        leaving = asyncio.create_task(stack.aclose())
+        await wait_until_draining(bus)
+        async with worker(folder / "1", "new", shared=True, concurrency=1) as new:
+            new.gate.set()
+        old.gate.set()
+        await leaving
+        assert (old.released, new.released) == (1, 19)
+
+
+@pytest.mark.parametrize("end", ["drain", "close"])
+async def test_sends_that_the_last_worker_leaves_are_counted(folder: Path, end: str) -> None:
+    async with cluster(folder, 1) as (bus,), covey.connect(folder / "1") as last:
+        async with last.serve("jobs", Worker("last"), shared=True, concurrency=1, drain=0.05):
+            await send_backlog(bus, 50)
+            if end == "close":
+                await last.close()
+        await last.close()
+        assert (await bus.call("bus", "status"))["losses"] == {"notes_dropped": 50}
 
 
 async def test_draining_ends_after_its_time(folder: Path) -> None:
