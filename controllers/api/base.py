@@ -7,9 +7,10 @@ reported as a controller bug, with its file and line.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Self, SupportsFloat, SupportsIndex, TypeVar
 
 from ...errors import Failed, Retry, Unsupported
 
@@ -35,11 +36,14 @@ _ACTIONS_ATTRIBUTE = "__covey_actions__"
 def validate_deadline(value: object, operation: str) -> float:
     """Return a timeout in seconds. Raises ValueError unless it is positive and at most a day."""
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_DEADLINE_SECONDS:
+    if isinstance(seconds, SupportsFloat | SupportsIndex) and not isinstance(seconds, bool):
+        with suppress(TypeError, OverflowError):
+            seconds = float(seconds)
+    if not isinstance(seconds, float) or not 0 < seconds <= MAX_DEADLINE_SECONDS:
         raise ValueError(
             f"the deadline for {operation} must be above 0 and at most {MAX_DEADLINE_SECONDS:g} s, not {value!r}"
         )
-    return float(seconds)
+    return seconds
 
 
 class Found:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from typing import SupportsFloat, SupportsIndex
 
 from ...config.known_secrets import scrub
 
@@ -30,12 +31,12 @@ class Control:
 current: ContextVar[Control | None] = ContextVar("current_operation", default=None)
 
 
-def progress(message: str, fraction: float | None = None) -> None:
+def progress(message: str, fraction: SupportsFloat | SupportsIndex | None = None) -> None:
     """Report what the current action is doing and, optionally, how much is done, from 0 to 1.
 
     `covey resource run` prints it and `covey resource actions` lists the latest. It never blocks.
     """
-    if not isinstance(message, str) or not isinstance(fraction, (int, float, type(None))):
+    if not isinstance(message, str) or not isinstance(fraction, (SupportsFloat, SupportsIndex, type(None))):
         raise TypeError('progress takes a message and an optional fraction: covey.progress("copying", 0.5)')
     control = current.get()
     if control is None:

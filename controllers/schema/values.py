@@ -9,11 +9,14 @@ import base64
 import binascii
 import json
 import math
+import operator
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from typing import Any
+from numbers import Rational
+from typing import Any, SupportsFloat
 
 from ...config.fields.quantity_text import parse_bytes, parse_seconds
 from ...config.fields.unit_conversion import accepted_units, conversion_factor
@@ -88,16 +91,21 @@ def _normalize_item(value: Any, field: Field, reported: bool) -> Any:
 
 
 def _to_builtin_scalar(value: Any, type_name: str) -> Any:
-    """Convert a `Decimal`, or a number or boolean of numpy, if it fits the type. Other values are unchanged."""
-    if isinstance(value, int | float | str):
+    """Convert a number of any class, or a boolean of numpy, if it fits the type. Other values are unchanged."""
+    if isinstance(value, int | float | str) or getattr(value, "ndim", 0) != 0:
         return value
-    if isinstance(value, Decimal):
-        if not value.is_finite() or value.adjusted() > _MAX_DECIMAL_EXPONENT:
-            return value
-        return int(value) if type_name in _INTEGER_RANGES and value == value.to_integral_value() else float(value)
-    # numpy's scalars have no dimensions, and these are its kinds of boolean, integer and floating-point types.
-    if getattr(value, "ndim", None) == 0 and (kind := getattr(getattr(value, "dtype", None), "kind", None)):
+    # numpy's dates and complex numbers have `__float__` too. These are its boolean, integer and floating-point kinds.
+    if kind := getattr(getattr(value, "dtype", None), "kind", None):
         return {"b": bool, "i": int, "u": int, "f": float}.get(kind, lambda other: other)(value)
+    if isinstance(value, Decimal) and (not value.is_finite() or value.adjusted() > _MAX_DECIMAL_EXPONENT):
+        return value
+    with suppress(TypeError):
+        return operator.index(value)
+    with suppress(TypeError, ValueError, ArithmeticError):
+        if type_name in _INTEGER_RANGES and isinstance(value, Rational | Decimal) and value == math.floor(value):
+            return math.floor(value)
+        if isinstance(value, SupportsFloat):
+            return float(value)
     return value
 
 

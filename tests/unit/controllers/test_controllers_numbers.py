@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from decimal import Decimal
+from fractions import Fraction
 from typing import Any
 
 import pytest
@@ -38,3 +39,35 @@ def test_numpy_scalars_are_converted_within_their_kind() -> None:
     for value in (numpy.bool_(True), numpy.float32(1), numpy.timedelta64(1, "s"), numpy.array([1])):
         with pytest.raises(ValueError, match="not a valid int32"):
             normalized(value, "int32")
+
+
+class Count:
+    def __index__(self) -> int:
+        return 7
+
+
+class Reading:
+    def __float__(self) -> float:
+        return 0.25
+
+
+def test_numbers_are_accepted_by_protocol() -> None:
+    assert normalized(Fraction(1, 4), "float64") == normalized(Reading(), "float64") == (float, 0.25)
+    assert normalized(Fraction(2**64 - 1), "uint64") == (int, 2**64 - 1)
+    assert normalized(Count(), "int32") == (int, 7)
+    assert normalized(Count(), "duration") == (float, 7.0)
+
+
+@pytest.mark.parametrize(
+    ("value", "type_name"),
+    [
+        (Fraction(1, 2), "int64"),
+        (Fraction(10**400, 3), "float64"),
+        (Reading(), "int64"),
+        (Count(), "bool"),
+        (1j, "float64"),
+    ],
+)
+def test_a_number_that_does_not_fit_is_refused(value: Any, type_name: str) -> None:
+    with pytest.raises(ValueError, match=f"not a valid {type_name}"):
+        normalized(value, type_name)
