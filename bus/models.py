@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar, get_origin
 import msgspec
 
 from ..errors import CoveyError, InternalError, Malformed, UsageError
+from .annotations import unresolved_error
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,8 @@ def convert(value: Any, annotation: type[T], subject: str) -> T:
         return msgspec.convert(value, annotation, dec_hook=decode)
     except msgspec.ValidationError as error:
         raise Malformed(f"{subject} does not have the expected type: {error}") from None
+    except NameError as error:
+        raise unresolved_error(subject, error) from None
 
 
 def is_model(annotation: object) -> bool:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast, get_type_hints
+from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast
 
 from .. import models
+from ..annotations import evaluate_annotation
 from .large_results import fetch_complete
 
 Methods = TypeVar("Methods")
@@ -77,7 +78,7 @@ class _Method(NamedTuple):
 def _read_declaration(methods: type, name: str) -> _Method:
     function = getattr(methods, name)
     _self, *parameters = inspect.signature(function).parameters
-    result = get_type_hints(function, include_extras=True).get("return", Any)
+    result = evaluate_annotation(function, "return")
     return _Method(name.removesuffix("_"), tuple(parameters), result)
 
 

@@ -8,6 +8,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 import msgspec
 
+from ..annotations import evaluate_annotation, explaining_unresolved
 from ..messages import Role
 from .interface import Interface
 from .service import Verb
@@ -24,7 +25,8 @@ def check_interface(interface: Interface[Any], *classes: type) -> None:
     for name, declared in inspect.getmembers(interface.methods, inspect.iscoroutinefunction):
         candidates = (getattr(cls, each, None) for cls in classes for each in (name, name.removesuffix("_")))
         handler = next((each for each in candidates if hasattr(each, "__covey_role__")), None)
-        differences = _compare(declared, handler) if handler else ["it has no handler"]
+        with explaining_unresolved(f"an argument or the result of {interface.service}.{name}"):
+            differences = list(_compare(declared, handler)) if handler else ["it has no handler"]
         problems += [f"{interface.service}.{name}: {difference}" for difference in differences]
     if problems:
         raise AssertionError("\n".join(problems))
@@ -45,7 +47,7 @@ def _compare(declared: Callable[..., Any], handler: Callable[..., Any]) -> Itera
     for field in msgspec.structs.fields(verb.signature.arguments):
         if field.required and field.name not in always_passed:
             yield f"the handler requires `{field.name}`"
-    result = get_type_hints(handler).get("return", Any)
+    result = evaluate_annotation(handler, "return", include_extras=False)
     if get_origin(result) in (Awaitable, Coroutine):
         result = get_args(result)[-1]
     if not verb.handles_batches and result != hints.get("return", Any):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import typing
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from functools import cache, cached_property, partial
@@ -19,6 +18,7 @@ import msgspec
 
 from ...errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
 from .. import models
+from ..annotations import evaluate_annotation, explaining_unresolved
 from ..codec import DECODE_ERRORS, check_body, split_items
 from ..messages import MAX_CONCURRENT_REQUESTS, Header, Role, split_address
 
@@ -159,7 +159,6 @@ def _analyze_signature(name: str, function: Callable[..., Any]) -> Signature:
     takes_request = any(
         parameter.name == "request" and parameter.kind is not parameter.KEYWORD_ONLY for parameter in parameters
     )
-    hints = typing.get_type_hints(_unwrap(function), include_extras=True)
     fields: list[Any] = []
     for parameter in parameters:
         if parameter.name == "request" or parameter.kind in (
@@ -167,7 +166,7 @@ def _analyze_signature(name: str, function: Callable[..., Any]) -> Signature:
             parameter.VAR_POSITIONAL,
         ):
             continue
-        annotation = hints.get(parameter.name, Any)
+        annotation = evaluate_annotation(_unwrap(function), parameter.name)
         if parameter.default is parameter.empty:
             fields.append((parameter.name, annotation))
         else:
@@ -179,7 +178,8 @@ def _analyze_signature(name: str, function: Callable[..., Any]) -> Signature:
 
 def _make_decoders(arguments_type: Any) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.msgpack.Decoder[list[Any]]]:
     decoder = partial(msgspec.msgpack.Decoder, dec_hook=models.decode)
-    return decoder(arguments_type), decoder(list[arguments_type])
+    with explaining_unresolved(f"an argument of '{arguments_type.__name__}'"):
+        return decoder(arguments_type), decoder(list[arguments_type])
 
 
 @cache

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import json
 import os
-import typing
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
@@ -13,10 +12,11 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from ...bus.annotations import evaluate_annotation
 from ...config.loading.findings import Finding
 from ...config.loading.loader import read_bytes
 from ...config.node import AnyOptions, OptionsOf
-from ...errors import PluginError
+from ...errors import PluginError, UsageError
 from ...plugins.discovery import Candidate
 from ...plugins.manager import PluginManager
 from ..api.base import GROUP, Controller, Node
@@ -27,7 +27,9 @@ def options_model(controller: type[Controller]) -> type[BaseModel] | None:
     """Return the model of a controller's options, None when it has none. Raises PluginError."""
     hint = "annotate it with a pydantic model: options: GpuOptions"
     try:
-        model = typing.get_type_hints(controller)["options"]
+        model = evaluate_annotation(controller, "options", include_extras=False)
+    except UsageError as error:
+        raise PluginError(error.message, error.hint) from None
     except Exception as error:
         raise PluginError(f"the annotations of {controller.__name__} cannot be read: {error}", hint) from error
     if model is Any:

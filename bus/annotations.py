@@ -1,0 +1,51 @@
+"""Evaluation of the annotations that covey needs at run time. Others may name what only a type checker imports."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any, get_type_hints
+
+from ..errors import UsageError
+
+
+def unresolved_error(subject: str, error: NameError) -> UsageError:
+    """Return the error for an annotation that uses an undefined name."""
+    return UsageError(
+        f"cannot evaluate the type of {subject}: {error}",
+        "covey validates values by this type: import or define it at module level, outside `if TYPE_CHECKING:`",
+    )
+
+
+@contextmanager
+def explaining_unresolved(subject: str) -> Iterator[None]:
+    """Turn the NameError of an annotation into a UsageError."""
+    try:
+        yield
+    except NameError as error:
+        raise unresolved_error(subject, error) from None
+
+
+def evaluate_annotation(owner: Any, name: str, *, include_extras: bool = True) -> Any:
+    """Return the type with which a function or a class annotates a name, or Any; raises UsageError."""
+    for declared, global_names, local_names in _scopes(owner):
+        if name in declared:
+            holder = SimpleNamespace(__annotations__={name: declared[name]})
+            with explaining_unresolved(f"`{name}` in {getattr(owner, '__qualname__', owner)}"):
+                return get_type_hints(holder, global_names, local_names, include_extras)[name]
+    return Any
+
+
+def _scopes(owner: Any) -> Iterator[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]]:
+    """Yield the annotations of a function, or of a class and each base, with their global and local names."""
+    if inspect.isclass(owner):
+        for base in owner.__mro__:
+            # The module's names are the local ones, so that a field's default does not hide a type of the same name.
+            module_names = getattr(sys.modules.get(base.__module__), "__dict__", {})
+            yield inspect.get_annotations(base), dict(vars(base)), module_names
+    else:
+        type_parameters = {parameter.__name__: parameter for parameter in getattr(owner, "__type_params__", ())}
+        yield getattr(owner, "__annotations__", {}), getattr(inspect.unwrap(owner), "__globals__", {}), type_parameters
