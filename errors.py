@@ -1,11 +1,14 @@
 """Error classes, each with a stable dotted code and an exit code.
 
 `covey explain CODE` prints the class docstring: the meaning, then the remedy. Errors cross the bus as `(code, message,
-hint)` and `from_wire` rebuilds them. An unknown code becomes a `CoveyError` with that code.
+hint)` and `from_wire` rebuilds them. An unknown code becomes a `CoveyError` with that code. A program's own subclass
+may share its code with others, so it is also identified by name.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Any, ClassVar
 
 EXIT_CODES: dict[int, str] = {
@@ -24,7 +27,12 @@ EXIT_CODES: dict[int, str] = {
 
 
 by_code: dict[str, type[CoveyError]] = {}
-"""Every known error class."""
+"""Every error class that declares a code. No other class replaces one of this module."""
+
+_by_name: dict[str, type[CoveyError]] = {}
+"""The error classes of other modules, by `module:name`."""
+
+_SCRIPT_MODULES = frozenset({"__main__", "__mp_main__"})
 
 
 class CoveyError(Exception):
@@ -34,15 +42,31 @@ class CoveyError(Exception):
     exit_code: ClassVar[int] = 1
     failed_call: str = ""
     """The topic of the bus operation that raised this error in this process, if one did."""
+    class_names: tuple[str, ...] = ()
+    """`module:name` of the error's class and of its bases, nearest first, except for covey's own."""
+    message: str = ""  # These defaults are for a subclass whose `__init__` does not call this one.
+    hint: str = ""
 
     def __init__(self, message: str, hint: str = "", **details: object) -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint
-        self.details: dict[str, Any] = details
+        self.details = details
 
-    def __init_subclass__(cls) -> None:
-        by_code[cls.code] = cls
+    @cached_property
+    def details(self) -> dict[str, Any]:
+        """The keywords that the error was created with."""
+        return {}
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        owner = by_code.get(cls.code)
+        if "code" in vars(cls) and (owner is None or owner.__module__ != __name__):
+            by_code[cls.code] = cls
+        if cls.__module__ != __name__:
+            custom = (base for base in cls.__mro__ if issubclass(base, CoveyError) and base.__module__ != __name__)
+            cls.class_names = tuple(f"{base.__module__}:{base.__qualname__}" for base in custom)
+            _by_name[cls.class_names[0]] = cls
 
     def __str__(self) -> str:
         return f"{self.message} ({self.hint})" if self.hint else self.message
@@ -174,9 +198,10 @@ class UpstreamError(CoveyError):
     def cause(self) -> CoveyError:
         """The error of the nested call."""
         details = self.details
-        cause = from_wire(str(details.get("code", CoveyError.code)), str(details.get("message", self.message)))
-        cause.hint = str(details.get("hint", ""))
-        return cause
+        code, message = str(details.get("code", CoveyError.code)), str(details.get("message", self.message))
+        names = details.get("classes")
+        class_names = list(map(str, names)) if isinstance(names, list) else []
+        return from_wire(code, message, str(details.get("hint", "")), class_names=class_names)
 
 
 class ConnectionLost(CoveyError):
@@ -708,8 +733,51 @@ class NoLab(NotFound):
     code = "lab.not_found"
 
 
-def from_wire(code: str, message: str, hint: str = "", details: dict[str, Any] | None = None) -> CoveyError:
-    """Rebuild an error received on the bus. An unknown code yields a plain `CoveyError`."""
-    error = by_code.get(code, CoveyError)(message, hint)
-    error.code, error.details = code, details or {}
+def from_wire(
+    code: str,
+    message: str,
+    hint: str = "",
+    details: dict[str, Any] | None = None,
+    *,
+    class_names: Sequence[str] = (),
+    attributes: Mapping[str, Any] | None = None,
+) -> CoveyError:
+    """Rebuild an error received on the bus, as the nearest class that this process has defined.
+
+    The class's `__init__` is not called, because it may take any arguments.
+    """
+    cls = by_code.get(code, CoveyError)
+    named = next(filter(None, map(_find_class, class_names)), None)
+    if named and not issubclass(cls, named):
+        cls = named
+    try:
+        error = cls.__new__(cls)
+    except Exception:  # The class has a `__new__` that needs arguments.
+        error = CoveyError(message)
+    BaseException.__init__(error, message)
+    state = vars(error)  # Assignments could run a subclass's properties.
+    state |= {name: value for name, value in (attributes or {}).items() if _is_custom_attribute(cls, name)}
+    state |= {"code": code, "message": message, "hint": hint, "details": details or {}}
+    state["class_names"] = tuple(class_names)  # A process that lacks the class can still pass the error on.
     return error
+
+
+def custom_attributes(error: CoveyError) -> dict[str, Any]:
+    """Return the public attributes that a program's own error class has added."""
+    if not error.class_names:
+        return {}
+    return {name: value for name, value in vars(error).items() if _is_custom_attribute(type(error), name)}
+
+
+def _is_custom_attribute(cls: type[CoveyError], name: str) -> bool:
+    return not (name.startswith("_") or hasattr(CoveyError, name) or callable(getattr(cls, name, None)))
+
+
+def _find_class(name: str) -> type[CoveyError] | None:
+    """Return the class with this `module:name`. A module that one process imports can be the script of another."""
+    if name in _by_name:
+        return _by_name[name]
+    module, _, qualified_name = name.partition(":")
+    namesakes = [cls for cls in list(_by_name.values()) if cls.__qualname__ == qualified_name]
+    matches = [cls for cls in namesakes if module in _SCRIPT_MODULES or cls.__module__ in _SCRIPT_MODULES]
+    return matches[0] if len(matches) == 1 else None

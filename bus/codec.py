@@ -6,14 +6,14 @@ untrusted, so header size and decompressed size are bounded.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import lz4.block
 import msgspec
 
 from ..config.known_secrets import scrub, scrub_data
-from ..errors import CoveyError, Malformed, TooLarge, UsageError, from_wire
+from ..errors import CoveyError, Malformed, TooLarge, UsageError, custom_attributes, from_wire
 from . import models
 from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, ErrorBody, Header, Kind
 
@@ -241,14 +241,31 @@ def check_body(data: bytes | memoryview | msgspec.Raw) -> None:
 
 def encode_error(error: CoveyError) -> bytes:
     """Return the body of an ERROR message, without known secrets. Details that cannot be encoded become strings."""
-    try:
-        return encode(
-            ErrorBody(error.code, scrub_data(error.message), scrub_data(error.hint), scrub_data(error.details))
+    # An error must always be delivered, but file names need not be Unicode and a subclass can hold values of any type.
+    message = error.message if "message" in vars(error) else error.message or type(error).__name__
+    return encode(
+        ErrorBody(
+            str(error.code),
+            _printable(message),
+            _printable(error.hint or ""),
+            _sendable_values(error.details),
+            error.class_names or msgspec.UNSET,
+            _sendable_values(custom_attributes(error)) or msgspec.UNSET,
         )
-    except (TypeError, UnicodeEncodeError, OverflowError, RecursionError):
-        # An error must always be delivered, but file names need not be Unicode and details can be of any type.
-        details = {_printable(key): _printable(value) for key, value in error.details.items()}
-        return encode(ErrorBody(error.code, _printable(error.message), _printable(error.hint), details))
+    )
+
+
+def _sendable_values(values: object) -> dict[str, Any]:
+    """Return a mapping in which each value that the receiver could not decode is replaced by its text."""
+    if not isinstance(values, Mapping):
+        return {"details": _printable(values)}
+    sendable = {}
+    for key, value in values.items():
+        try:
+            sendable[_printable(key)] = scrub_data(_any_decoder.decode(encode(value)))
+        except (*DECODE_ERRORS, OverflowError):
+            sendable[_printable(key)] = _printable(value)
+    return sendable
 
 
 def _printable(value: object) -> str:
@@ -258,7 +275,8 @@ def _printable(value: object) -> str:
 def decode_error(data: bytes | memoryview | msgspec.Raw) -> CoveyError:
     """Decode the body of an ERROR message into an exception; raises Malformed."""
     body = decode_error_body(data)
-    return from_wire(body.code, body.message, body.hint, body.details)
+    names, attributes = body.classes or (), body.attributes or {}
+    return from_wire(body.code, body.message, body.hint, body.details, class_names=names, attributes=attributes)
 
 
 def decode_error_body(data: bytes | memoryview | msgspec.Raw) -> ErrorBody:

@@ -225,6 +225,8 @@ class ErrorBody(msgspec.Struct, frozen=True):
     message: str
     hint: str = ""
     details: dict[str, Any] = {}
+    classes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    attributes: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Subscribe(msgspec.Struct, frozen=True):

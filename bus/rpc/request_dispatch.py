@@ -186,10 +186,7 @@ class RequestDispatcher:
             if _service_of(running.header) == name:
                 self._stop_tracking(number)
                 running.future.cancel()
-                error = ServiceDied(
-                    f"the service '{name}' stopped before responding", "the request may have taken effect"
-                )
-                self._respond(running.header, running.position, error)
+                self._respond(running.header, running.position, _stopped_error(name))
 
     async def close(self) -> None:
         """Cancel the running handlers and wait for them, without responding."""
@@ -313,7 +310,10 @@ class RequestDispatcher:
         if future.cancelled() and isinstance(awaited, Coroutine):
             awaited.close()  # A task that is cancelled before its first step has not started the handler.
         if running := self._stop_tracking(number):
-            self._finish(running, _result_or_error(header, future))
+            name = _service_of(header)
+            # A program that exits cancels all tasks, and its services then begin to drain.
+            is_exiting = future.cancelled() and name in self.services and self.services[name].is_draining
+            self._finish(running, _stopped_error(name) if is_exiting else _result_or_error(header, future))
         elif not future.cancelled():
             # The request was already answered, but a bug in the handler is still logged.
             _result_or_error(header, future)
@@ -388,6 +388,8 @@ class RequestDispatcher:
                 "message": error.message,
                 "hint": error.hint,
             }
+            if error.class_names:
+                upstream.details["classes"] = list(error.class_names)
             error = upstream
         elif error.failed_call and isinstance(error, Timeout) and not self.relays_errors:
             error.details.setdefault("call", error.failed_call)
@@ -396,6 +398,10 @@ class RequestDispatcher:
 
 def _service_of(header: Header) -> str:
     return header.destination.partition("@")[0]
+
+
+def _stopped_error(name: str) -> ServiceDied:
+    return ServiceDied(f"the service '{name}' stopped before responding", "the request may have taken effect")
 
 
 def _overloaded_error(header: Header, limit: int) -> Overloaded:
