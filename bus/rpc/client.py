@@ -164,9 +164,7 @@ class Client:
         self._outbox = Outbox(self._open_transport(), self._sequences)
         self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))
         self._dispatcher = RequestDispatcher(self._outbox, self._is_component)
-        self._registrar = Registrar(
-            self._dispatcher, self._send_hello, lambda: not (self._closed or self._disconnected)
-        )
+        self._registrar = Registrar(self._dispatcher, self._send_hello, lambda: not self._disconnected)
         self._subscriptions = Subscriptions(self._send_control, self._send_ack)
         _open_clients.add(self)
         try:
@@ -214,7 +212,7 @@ class Client:
         """Disconnect, ending all calls, services and subscriptions."""
         if self._closed:
             return
-        self._closed = True
+        self._closed = self._registrar.is_closed = True
         self._registrar.connection_ended()
         await self._dispatcher.close()
         self._calls.close()
@@ -226,7 +224,7 @@ class Client:
     def _disown(self) -> None:
         """Make this client fail at once in a forked child, without touching the parent's connection."""
         if not self._closed:
-            self._closed = self._is_inherited = True
+            self._closed = self._is_inherited = self._registrar.is_closed = True
             self._outbox.discard()
             self._subscriptions.close(inherited_error())
 
@@ -449,11 +447,8 @@ class Client:
                     await self._register()
             except TimeoutError:
                 raise NoDaemon(f"the broker did not respond within {HELLO_TIMEOUT_SECONDS:g} s") from None
-            try:
+            async with self._registrar.draining_on_exit(service, drain):
                 yield service
-            finally:
-                if drain and not self._closed:
-                    await self._registrar.drain(service, drain)
         finally:
             self._dispatcher.remove_service(name)
             if not self._closed:

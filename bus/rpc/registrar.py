@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 from ...errors import CoveyError
+from .exit_signal import draining_before_exit
 from .request_dispatch import RequestDispatcher
 from .service import Service
 
@@ -36,6 +38,8 @@ class Registrar:
         self._dispatcher = dispatcher
         self._send_hello = send_hello
         self._is_connected = is_connected
+        self.is_closed = False
+        """Whether the client was closed, or belongs to the parent of this process."""
         self._loop = asyncio.get_running_loop()
         self._restoring: asyncio.Task[None] | None = None
         self._candidate: Service | None = None  # The suspended service that the next hello offers.
@@ -70,9 +74,22 @@ class Registrar:
         for waiter in self._drain_waiters:
             waiter.cancel()
 
-    async def drain(self, service: Service, seconds: float) -> None:
+    @asynccontextmanager
+    async def draining_on_exit(self, service: Service, seconds: float) -> AsyncIterator[None]:
+        """Drain a service when the context ends, or before SIGTERM ends the program."""
+        if not seconds:
+            yield
+            return
+        drain = partial(self._drain, service, seconds)
+        with draining_before_exit(drain):
+            try:
+                yield
+            finally:
+                await drain()
+
+    async def _drain(self, service: Service, seconds: float) -> None:
         """Stop offering a service, and wait for its requests. Draining again does not extend the time."""
-        if service.is_drained:
+        if service.is_drained or self.is_closed:
             return
         if service.drain_deadline is None:
             service.drain_deadline = self._loop.time() + seconds
@@ -101,7 +118,7 @@ class Registrar:
 
     async def _synchronize(self) -> None:
         """Send a hello, and wait for its response or for the end of the connection."""
-        if not self._is_connected():
+        if self.is_closed or not self._is_connected():
             return
         waiter: asyncio.Future[None] = self._loop.create_future()
         self._drain_waiters.add(waiter)
