@@ -3,6 +3,7 @@
 `check_controller` validates a controller against its description as a node would, without a node or pytest. The pytest
 fixtures `node`, `cluster` and `clock` run nodes in-process on a virtual clock; enable them with `pytest_plugins =
 ["covey.testing"]`. The protocol simulator and the consistency checkers are exported here too.
+The fixture `live_node` runs a real daemon, for tests of applications.
 
 `running_cluster` starts real daemons, which die with the test process. Each cluster has its own directory, loopback
 addresses and port, so tests can run in parallel.
@@ -622,6 +623,13 @@ if find_spec("pytest"):
     def node(cluster: Callable[..., HostedCluster]) -> HostedNode:
         """An online single-node cluster in this process."""
         return cluster()[1]
+
+    @pytest.fixture
+    def live_node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
+        """A new single-node cluster in a real daemon, which `covey.connect()` and `covey.connect_sync()` reach."""
+        with running_cluster() as nodes:
+            monkeypatch.setenv("COVEY_STATE", str(nodes[1].state))
+            yield nodes[1]
 
     def pytest_configure(config: pytest.Config) -> None:
         """A package counts as installed while it is tested, so that nodes find its plugins."""

@@ -6,11 +6,13 @@ handler does not keep the program from exiting.
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import logging
 import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from concurrent.futures import CancelledError
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
@@ -21,7 +23,7 @@ from ..bus.rpc.handler_threads import HandlerThreads
 from ..bus.rpc.service import Offloaded, Service, Sharing, check_concurrency
 from ..bus.rpc.subscription import Event, Subscription
 from ..errors import ConnectionLost, CoveyError
-from .connection import Connection
+from .connection import Connection, check_hosted_node
 from .groups.client import Group, GroupEvent, GroupEvents, GroupProposal
 from .interfaces.groups import GroupMember
 from .loop_thread import ClosableIterator, LoopThread, SyncIterator
@@ -41,6 +43,9 @@ P = ParamSpec("P")
 
 EXIT_TIMEOUT_SECONDS = 10.0
 """Seconds that an exiting program waits for the broker to read the last messages of a connection that is still open."""
+
+DROPPED_POLL_SECONDS = 1.0
+"""Seconds between checks whether a dropped connection still holds a lease."""
 
 
 class SyncSubscription(SyncIterator[Event]):
@@ -222,14 +227,16 @@ class _Process:
     def reset(self) -> None:
         """Start afresh in a forked child, where another thread may have held the lock."""
         self.reconnect_lock = threading.RLock()
-        self.open_connections: set[SyncConnection] = set()
+        self.open_connections: dict[Connection, LoopThread] = {}
         self.is_exiting = False
 
     def deliver_before_exit(self) -> None:
         """Deliver what is buffered. The connections stay open, because later exit hooks may use them."""
         self.is_exiting = True
-        for connection in list(self.open_connections):
-            connection._deliver_if_exiting()
+        for bus, loop in list(self.open_connections.items()):
+            _deliver(loop, bus)
+            if bus.closed:  # It was dropped, and is delivering its last messages by itself.
+                loop.join(EXIT_TIMEOUT_SECONDS)
 
 
 _process = _Process()
@@ -237,33 +244,50 @@ os.register_at_fork(after_in_child=_process.reset)
 atexit.register(_process.deliver_before_exit)
 
 
+def _deliver(loop: LoopThread, bus: Connection) -> None:
+    """Wait until the broker has read everything. libzmq sends in the background, which exiting would stop."""
+    try:
+        loop.submit(partial(bus.call, "bus", "ping", timeout=None)).result(EXIT_TIMEOUT_SECONDS)
+    except TimeoutError:
+        log.warning("messages may be lost: the broker did not read them within %g s", EXIT_TIMEOUT_SECONDS)
+    except (CoveyError, CancelledError) as error:
+        log.debug("cannot reach the broker before exiting: %s", error)
+
+
+class _Session:
+    """What a connection shares with its `registry` and `resources`. A reference cycle would delay its closing."""
+
+    def __init__(self, loop: LoopThread, bus: Connection) -> None:
+        self.opened = loop, bus
+        self.is_closed = False
+
+    def current(self) -> tuple[LoopThread, Connection]:
+        """Return this process's thread and client. A child gets a name of its own, since the parent keeps its name."""
+        if self.opened[0].is_inherited and not self.is_closed:
+            with _process.reconnect_lock:
+                if self.opened[0].is_inherited:
+                    self.opened = _open(self.opened[1].state_directory, "")
+        return self.opened
+
+
 class SyncConnection:
     """The blocking form of `covey.Connection`, which documents the options. Threads may share it.
 
-    As a context manager, it closes on exit. In a forked child, it connects again on first use.
+    As a context manager, it closes on exit. It also closes once neither it nor anything that it has returned is in use.
+    In a forked child, it connects again on first use.
     """
 
     def __init__(self, loop: LoopThread, bus: Connection) -> None:
-        self._opened = loop, bus
-        self._closed = False
+        self._session = _Session(loop, bus)
+        self._current = self._session.current
         self.registry = SyncRegistry(self._current, lambda bus: bus.registry)
         self.resources = SyncResources(self._current, lambda bus: bus.resources)
-        _process.open_connections.add(self)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    def _current(self) -> tuple[LoopThread, Connection]:
-        """Return this process's thread and client. A child gets a name of its own, since the parent keeps its name."""
-        if self._opened[0].is_inherited and not self._closed:
-            with _process.reconnect_lock:
-                if self._opened[0].is_inherited:
-                    self._opened = _open(self._opened[1].state_directory, "")
-                    _process.open_connections.add(self)
-        return self._opened
 
     @property
     def _loop(self) -> LoopThread:
@@ -274,14 +298,8 @@ class SyncConnection:
         return self._current()[1]
 
     def _deliver_if_exiting(self) -> None:
-        """Wait until the broker has read everything. libzmq sends in the background, which exiting would stop."""
         if _process.is_exiting:
-            try:
-                self._loop.submit(partial(self._bus.call, "bus", "ping", timeout=None)).result(EXIT_TIMEOUT_SECONDS)
-            except TimeoutError:
-                log.warning("messages may be lost: the broker did not read them within %g s", EXIT_TIMEOUT_SECONDS)
-            except CoveyError as error:
-                log.debug("cannot reach the broker before exiting: %s", error)
+            _deliver(*self._current())
 
     @property
     def name(self) -> str:
@@ -385,29 +403,42 @@ class SyncConnection:
 
     def close(self) -> None:
         """Disconnect, ending all calls, services and subscriptions. A forked child ends only its own."""
-        loop, bus = self._opened
+        loop, bus = self._session.opened
         with suppress(ConnectionLost):
             loop.run(bus.close)
-        self._closed = True
-        _process.open_connections.discard(self)
+        self._session.is_closed = True
+        _process.open_connections.pop(bus, None)
         loop.close()
 
 
 def _open(state: str | os.PathLike[str] | None, name: str) -> tuple[LoopThread, Connection]:
-    """Start a thread, and open a client on it."""
+    """Start a thread, and open a client on it. The client stays open while the returned loop is referred to."""
     bus = Connection(find_endpoint(state), name)
+    check_hosted_node(bus, None)
     loop = LoopThread()
     try:
         loop.run(bus.open)
     except BaseException:
         loop.close()
         raise
-    return loop, bus
+    _process.open_connections[bus] = loop
+    return loop.make_handle(partial(_close_dropped, loop, bus)), bus
+
+
+async def _close_dropped(loop: LoopThread, bus: Connection) -> None:
+    """Close a client that the program can no longer reach. It may still rely on a lock that it has entered."""
+    while bus.holds_leases:  # noqa: ASYNC110  # This is too rare for leases to signal their end.
+        await asyncio.sleep(DROPPED_POLL_SECONDS)
+    try:
+        await bus.close()
+    finally:
+        _process.open_connections.pop(bus, None)
+        loop.stop()
 
 
 def connect_sync(state: str | os.PathLike[str] | None = None, *, name: str = "") -> SyncConnection:
     """Connect like `covey.connect`, but with blocking methods; raises NoDaemon.
 
-    The connection stays open until `close`, the end of its `with` block, or the end of the process.
+    The connection stays open until `close`, the end of its `with` block, or until it is garbage-collected.
     """
     return SyncConnection(*_open(state, name))

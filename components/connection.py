@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import threading
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 from ..bus.rpc.client import Client, find_endpoint, opened
-from ..errors import ConnectionLost
+from ..errors import ConnectionLost, UsageError
 from .groups.client import Group, GroupEvents
 from .registry.api import Registry
 from .registry.locks.client import Lease, Lock, Renewal, describe_contender, read_holders
@@ -17,6 +19,9 @@ from .registry.locks.lease_machine import LeaseMachine
 from .registry.locks.lock_machine import LockMachine
 from .registry.locks.queue import LOCKS_PREFIX, LockHolder, escape_name, lock_prefix
 from .resource_client.api import Resources
+
+hosted_nodes: dict[Path, tuple[threading.Thread, asyncio.AbstractEventLoop]] = {}
+"""The thread and the loop of each node that a test runs in this process, by state directory."""
 
 
 class Connection(Client):
@@ -32,6 +37,11 @@ class Connection(Client):
     def state_directory(self) -> Path:
         """The state directory of the daemon."""
         return Path(self._endpoint.removeprefix("ipc://")).parents[1]
+
+    @property
+    def holds_leases(self) -> bool:
+        """Whether a lease or a lock is being renewed."""
+        return bool(self._renewals)
 
     async def close(self) -> None:
         """Disconnect, ending all calls, services and subscriptions. Leases and locks still held are lost."""
@@ -95,6 +105,16 @@ class Connection(Client):
         return await read_holders(self, LOCKS_PREFIX + escape_name(prefix))
 
 
+def check_hosted_node(connection: Connection, loop: asyncio.AbstractEventLoop | None) -> None:
+    """Raise UsageError if waiting in this thread, on `loop` or without one, would keep the node from running."""
+    node_thread, node_loop = hosted_nodes.get(connection.state_directory, (None, None))
+    if node_thread is threading.current_thread() and node_loop is not loop:
+        raise UsageError(
+            "a node of the `node` or `cluster` fixture cannot respond while the test's own thread waits for it",
+            "use the fixture `live_node` to test an application, or use `node.bus` inside `node.run`",
+        )
+
+
 @asynccontextmanager
 async def connect(
     state: str | os.PathLike[str] | None = None, *, name: str = "", read_only: bool = False
@@ -104,5 +124,7 @@ async def connect(
     `name` is the client's name on the bus. By default the broker assigns one. With `read_only`, the connection has
     the read-only role whatever the user's; a daemon of release 0.1.0 raises Refused.
     """
-    async with opened(Connection(find_endpoint(state), name, read_only=read_only)) as connection:
+    connection = Connection(find_endpoint(state), name, read_only=read_only)
+    check_hosted_node(connection, asyncio.get_running_loop())
+    async with opened(connection):
         yield connection

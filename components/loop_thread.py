@@ -8,11 +8,13 @@ would never end.
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 import logging
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager, closing, contextmanager, suppress
@@ -43,8 +45,9 @@ class LoopThread:
         self._loop = asyncio.new_event_loop()
         self._stopped: asyncio.Future[None] = self._loop.create_future()
         self._lock = threading.RLock()
-        self._closed = False
+        self._closed = threading.Event()
         self._pid = os.getpid()
+        self._finalizing: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._main, name="covey-bus", daemon=True)
         self._thread.start()
 
@@ -74,7 +77,7 @@ class LoopThread:
         if threading.current_thread() is self._thread:
             raise UsageError("an async handler cannot use the blocking connection", "make it a plain function")
         with self._lock:
-            if self._closed:
+            if self._closed.is_set():
                 raise ConnectionLost(CLOSED_MESSAGE)
             return asyncio.run_coroutine_threadsafe(resolve(function), self._loop)
 
@@ -102,11 +105,38 @@ class LoopThread:
         """Cancel everything on the loop and wait for the thread to end."""
         if self.is_inherited or sys.is_finalizing():
             return
+        self.stop()
+        self.join()
+
+    def stop(self) -> None:
+        """Make the thread end, without waiting for it."""
         with self._lock:
-            if not self._closed:
-                self._closed = True
+            if not self._closed.is_set():
+                self._closed.set()
                 self._loop.call_soon_threadsafe(self._stopped.set_result, None)
-        self._thread.join()
+
+    def join(self, timeout: float | None = None) -> None:
+        """Wait for the thread to end."""
+        self._thread.join(timeout)
+
+    def make_handle(self, on_dropped: Callable[[], Any]) -> Self:
+        """Return another object for this loop. Once that is garbage-collected, `on_dropped` runs on the loop.
+
+        The thread refers to the original, which is therefore never collected.
+        """
+        handle = copy.copy(self)
+        weakref.finalize(handle, self._start_from_finalizer, on_dropped).atexit = False
+        return handle
+
+    def _start_from_finalizer(self, function: Callable[[], Any]) -> None:
+        """Start a function on the loop. This can run on any thread at any point, so it takes no lock."""
+
+        def start() -> None:
+            self._finalizing = self._loop.create_task(resolve(function))
+
+        if not (self.is_inherited or self._closed.is_set()):
+            with suppress(RuntimeError):  # The loop has just been closed.
+                self._loop.call_soon_threadsafe(start)
 
 
 class ClosableIterator(Protocol[T_co]):

@@ -26,10 +26,7 @@ REPRODUCTIONS = {
         stop_workers count=10
         abandon_watches node=n2 count=1500
         """,
-        {
-            "wrong-error": "one subclass of CoveyError arrives as another",
-            "leak/dropped-connections": "a blocking client that is dropped keeps its thread and descriptors",
-        },
+        {},
     ),
     "slow-disks": Reproduction(
         """

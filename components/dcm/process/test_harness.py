@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import tempfile
+import threading
 import time
 from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, contextmanager
@@ -22,7 +23,7 @@ from ....config.loading.error_messages import suggestion_hint
 from ....config.node import NodeConfig
 from ....errors import CoveyError, Timeout, UsageError
 from ....plugins.manager import PluginManager
-from ...connection import Connection
+from ...connection import Connection, hosted_nodes
 from ...interfaces.dcm import call_dcm
 from ...registry.locks.clock import inject_lease_clock, lease_clock
 from .inline import run_node
@@ -210,7 +211,10 @@ async def _start_cluster(
             }
         )
         bus = await _start_node(config, stack)
-        nodes.append(HostedNode(number, directory / f"n{number}", bus, clock))
+        state = directory / f"n{number}"
+        hosted_nodes[state] = threading.current_thread(), clock.loop
+        stack.callback(hosted_nodes.pop, state)
+        nodes.append(HostedNode(number, state, bus, clock))
     first, *others = nodes
     await _wait_until_online(first, call_dcm(first.bus).cluster_define(name="test"))
     for node, addresses in zip(others, adapters[1:], strict=True):

@@ -82,7 +82,6 @@ class Events(Area):
     @step("events", node=NODES, count=(1, 20))
     async def drop_connections(self, node: str, count: int) -> None:
         """A program connects with the blocking client again and again, and never closes a connection."""
-        self.world.tags.add("dropped-connections")
         with self.world.site.running_command(), suppress(covey.CoveyError):
             for _ in range(count if self.world.site.is_running(node) else 0):
                 await asyncio.to_thread(covey.connect_sync, self.world.site.nodes[node].state)

@@ -103,6 +103,5 @@ class Nodes(Area):
             old_threads, old_descriptors = self._usage.get(process, (threads, descriptors))
             if threads > old_threads + SPARE_THREADS or descriptors > old_descriptors + SPARE_DESCRIPTORS:
                 growth = f"threads {old_threads} -> {threads}, descriptors {old_descriptors} -> {descriptors}"
-                suffix = self.world.circumstances("dropped-connections")
-                leaks.append(Unsettled(f"leak{suffix}", f"{process.name()}: {growth}", 30))
+                leaks.append(Unsettled("leak", f"{process.name()}: {growth}", 30))
         return leaks
