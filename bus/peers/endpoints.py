@@ -83,6 +83,7 @@ class Endpoint:
         "is_closed",
         "missed",
         "missing_since",
+        "route",
         "subscriptions",
         "unreported",
         "unsent",
@@ -101,11 +102,8 @@ class Endpoint:
         self.dropped = 0
         self.missing_since = float("inf")
         self.unsent = 0
-
-    @property
-    def route(self) -> Route:
+        self.route: Route = "inbound" if connection.port == "peer" else "local"
         """The route of this connection's requests to a local service."""
-        return "inbound" if self.connection.port == "peer" else "local"
 
 
 class LocalClient(Endpoint):

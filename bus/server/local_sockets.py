@@ -52,18 +52,12 @@ _MALFORMED_KINDS = {
 class _Client:
     """A client that uses the full protocol over a DEALER, and over a SUB once it subscribes."""
 
-    def __init__(self, listener: Listener, connection: Incoming) -> None:
+    def __init__(self, connection: Incoming) -> None:
         self.connection = connection
         self.channel = secrets.token_bytes(16)
         self.feed: Incoming | None = None
         # The number of messages sent on both sockets, by which the client restores their order.
         self.position = 0
-        self._listener = listener
-
-    def put(self, header: bytes, body: Any) -> None:
-        self.position += 1
-        frames = [header, body, self.position.to_bytes(8, "big")] if self.feed else [header, body]
-        self._listener.send(self.connection, frames)
 
 
 class LocalSockets:
@@ -135,11 +129,17 @@ class LocalSockets:
     def put(self, number: int, header: bytes, body: Any, update: bool = False) -> None:
         """Send a message to a client, unless it has gone. An `update` is a live event, as opposed to a retained one."""
         client = self._clients.get(number)
-        if update and isinstance(client, _Client) and client.feed:
-            client.position += 1
+        if not isinstance(client, _Client):
+            if client is not None:
+                client.put(header, body)
+            return
+        client.position += 1
+        if client.feed is None:
+            self._bus.send(client.connection, [header, body])
+        elif update:
             self._feed.send(client.feed, [client.channel + client.position.to_bytes(8, "big"), header, body])
-        elif client is not None:
-            client.put(header, body)
+        else:
+            self._bus.send(client.connection, [header, body, client.position.to_bytes(8, "big")])
 
     def credentials(self, number: int) -> tuple[int, int] | None:
         """Return a client's uid and pid, or None if it has gone. The pid 0 means this process."""
@@ -262,7 +262,7 @@ class LocalSockets:
                 self._on_malformed,
             )
         else:
-            client = _Client(listener, connection)
+            client = _Client(connection)
             self._channels[client.channel] = client
         self._clients[number], self._connections[number] = client, (listener, connection)
         return client

@@ -121,7 +121,7 @@ class LoopSocket:
 
     def recheck(self) -> None:
         """Make up for a consumed wake-up. Call this after any direct use of `raw`."""
-        if not (self.draining or self._scheduled) and self.readable:
+        if not (self.draining or self._scheduled or self.closed) and self._get(_EVENTS) & _POLLIN:
             self._schedule()
 
     def drain(self, at_least: int = 0) -> None:
@@ -166,17 +166,17 @@ class LoopSocket:
 
     def _receive(self) -> bool:
         """Handle the next message, or return False if there is none."""
-        frames: list[Any] = []
-        more = True
-        while more and len(frames) <= MAX_FRAMES:
-            try:
-                frame = self._recv(_NOBLOCK, False)
-            except zmq.Again:  # The descriptor also signals libzmq's own commands. A message is never partly there.
-                return False
+        receive = self._recv
+        try:
+            frame = receive(_NOBLOCK, False)
+        except zmq.Again:  # The descriptor also signals libzmq's own commands. A message is never partly there.
+            return False
+        frames: list[Any] = [frame.bytes if len(frame) < ZERO_COPY_BYTES else frame.buffer]
+        while frame.more and len(frames) <= MAX_FRAMES:
+            frame = receive(_NOBLOCK, False)
             frames.append(frame.bytes if len(frame) < ZERO_COPY_BYTES else frame.buffer)
-            more = frame.more
         # A message that was cut off is passed on once. The calls that follow read its remaining frames and drop them.
-        discard, self._discarding = self._discarding, more
+        discard, self._discarding = self._discarding, frame.more
         if not discard:
             try:
                 self._on_message(frames, frame)
