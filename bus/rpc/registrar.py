@@ -22,6 +22,9 @@ log = logging.getLogger(__name__)
 RESTORE_RETRY_SECONDS = 2.0
 """Seconds between attempts to get back a service's name."""
 
+DRAIN_CHECK_SECONDS = 0.05
+"""Seconds between the hellos of a service with a backlog. One after each request would slow the drain."""
+
 LAST_HELLO_TIMEOUT_SECONDS = 1.0
 """Seconds that a service whose drain time has passed waits for the broker to stop sending it requests."""
 
@@ -104,6 +107,7 @@ class Registrar:
                     await self._synchronize()
                     if service.received_messages == received:
                         return
+                    await asyncio.sleep(DRAIN_CHECK_SECONDS)
         except TimeoutError:
             log.warning(
                 "'%s' did not finish its requests within %g s; `covey bus status` counts the lost one-way requests",
