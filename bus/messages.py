@@ -7,7 +7,7 @@ with a default. The body holds one item or a batch. tests/wire/ pins the encodin
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Any
 
 import msgspec
@@ -84,7 +84,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     empty or has one per item. The receiving broker sets `key` to the sending node's authenticated public key, in hex.
 
     Events: `sequence` is the number of the first item, counted from 1 per source, topic and `run` (0: unnumbered).
-    `run` is when the numbering began, and `at` when a republished event was first published (0: now), both in
+    `run` is when the numbering began, and `at` when the event was first published (0: now), both in
     microseconds since the epoch. `welcome` marks a retained event, of which only the last item counts. `lost` counts
     the events that this subscriber missed just before, and `earlier` the known events of previous runs. An event with a
     `destination` is for that client only.
@@ -169,11 +169,13 @@ class WorkerOptions(msgspec.Struct, frozen=True):
     """How a client provides a shared service.
 
     `concurrency` is the number of requests that it takes at once (0: unstated). If it is `balanced`, requests for
-    `service@any` are spread over the nodes.
+    `service@any` are spread over the nodes. With `receipts`, one-way requests get ids and occupy slots even though no
+    concurrency is stated.
     """
 
     concurrency: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONCURRENT_REQUESTS)] = 0
     balanced: bool = False
+    receipts: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Hello(msgspec.Struct, frozen=True):
@@ -182,7 +184,9 @@ class Hello(msgspec.Struct, frozen=True):
     `name` is the requested name (empty: the broker assigns one). `shared` lists those `services` that other clients may
     serve too. `before` and `proof` reclaim the name of a previous connection. A peer broker sends its `node`.
     `read_only` asks for the read-only role, whatever role the user has. `workers` has the options of shared services.
-    With `cancellable`, the client is sent `CANCEL` when a caller gives up.
+    With `cancellable`, the client is sent `CANCEL` when a caller gives up. `accepts` lists the optional control
+    messages that the sender understands. `draining` lists shared services that are no longer in `services`, but whose
+    waiting requests the client still takes if no other worker can.
     """
 
     name: str = ""
@@ -195,6 +199,8 @@ class Hello(msgspec.Struct, frozen=True):
     read_only: bool | msgspec.UnsetType = msgspec.UNSET
     workers: dict[str, WorkerOptions] | msgspec.UnsetType = msgspec.UNSET
     cancellable: bool | msgspec.UnsetType = msgspec.UNSET
+    accepts: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    draining: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Welcome(msgspec.Struct, frozen=True):
@@ -219,6 +225,8 @@ class ErrorBody(msgspec.Struct, frozen=True):
     message: str
     hint: str = ""
     details: dict[str, Any] = {}
+    classes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    attributes: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Subscribe(msgspec.Struct, frozen=True):
@@ -246,6 +254,30 @@ class Subscribe(msgspec.Struct, frozen=True):
         return (now if self.sent_at is msgspec.UNSET else min(now, self.sent_at)) - self.since
 
 
+_Counter = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
+
+
+class Tally(msgspec.Struct, frozen=True):
+    """The number of events that match a subscription and were `published` since a broker began to count, at `epoch`.
+
+    It covers the events whose `at` is not after its own. With `has_gap`, the broker cannot tell how many events a
+    subscription has missed in the time that it gave as `since`.
+    """
+
+    topic: str
+    node: int
+    epoch: _Counter
+    published: _Counter
+    at: _Counter
+    has_gap: bool = False
+
+
+class Subscribed(Subscribe, frozen=True):
+    """The body of `SUBSCRIBED`. A subscriber that accepts `TALLY` counts its events from `tally`."""
+
+    tally: Tally | msgspec.UnsetType = msgspec.UNSET
+
+
 class Resolve(msgspec.Struct, frozen=True):
     """A client's lookup of a node name. The broker returns it with the node's `number`, or None if it is unknown.
 
@@ -265,9 +297,15 @@ GOODBYE = "goodbye"
 SUBSCRIBE = "subscribe"
 SUBSCRIBED = "subscribed"
 UNSUBSCRIBE = "unsubscribe"
+TALLY = "tally"
+"""A list of `Tally`, sent after a loss and after retained events. Counted events that have not arrived never will."""
 RESOLVE = "resolve"
 CANCEL = "cancel"
 """A caller no longer waits for the request in `ids`. The broker tells the provider, with the caller as `source`."""
+INVITE = "invite"
+"""A broker that declined an offer has reserved a slot for the peer. The service's name is the `destination`."""
+PASS = "pass"
+"""The response to `INVITE` from a broker that has no request to offer."""
 SYNC = "sync"
 """Echoed by the broker once it has routed all earlier messages. Neither direction counts towards `READ`."""
 READ = "read"
@@ -299,6 +337,17 @@ CUT_TOPIC = "bus.cut"
 def topic_matches(pattern: str, topic: str) -> bool:
     """Whether a topic matches a subscription's pattern, which is a topic or `name.*`."""
     return topic.startswith(pattern[:-1]) if pattern.endswith("*") else topic == pattern
+
+
+def matching_patterns(topic: str) -> Iterator[str]:
+    """Yield each pattern that matches a topic once."""
+    if not (topic == "*" or topic.endswith(".*")):
+        yield topic
+    yield "*"
+    dot = topic.find(".")
+    while dot >= 0:
+        yield f"{topic[:dot]}.*"
+        dot = topic.find(".", dot + 1)
 
 
 def split_address(destination: str) -> tuple[str, int | str | None]:

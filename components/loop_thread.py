@@ -8,16 +8,18 @@ would never end.
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 import logging
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager, closing, contextmanager, suppress
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Protocol, Self, TypeVar
 
 from ..bus.rpc.client import inherited_error
 from ..bus.rpc.execution import with_thread_deadline
@@ -26,6 +28,7 @@ from ..errors import ConnectionLost, Timeout, UsageError
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 CLOSED_MESSAGE = "this connection is closed"
 
 
@@ -42,8 +45,9 @@ class LoopThread:
         self._loop = asyncio.new_event_loop()
         self._stopped: asyncio.Future[None] = self._loop.create_future()
         self._lock = threading.RLock()
-        self._closed = False
+        self._closed = threading.Event()
         self._pid = os.getpid()
+        self._finalizing: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._main, name="covey-bus", daemon=True)
         self._thread.start()
 
@@ -73,7 +77,7 @@ class LoopThread:
         if threading.current_thread() is self._thread:
             raise UsageError("an async handler cannot use the blocking connection", "make it a plain function")
         with self._lock:
-            if self._closed:
+            if self._closed.is_set():
                 raise ConnectionLost(CLOSED_MESSAGE)
             return asyncio.run_coroutine_threadsafe(resolve(function), self._loop)
 
@@ -101,20 +105,76 @@ class LoopThread:
         """Cancel everything on the loop and wait for the thread to end."""
         if self.is_inherited or sys.is_finalizing():
             return
+        self.stop()
+        self.join()
+
+    def stop(self) -> None:
+        """Make the thread end, without waiting for it."""
         with self._lock:
-            if not self._closed:
-                self._closed = True
+            if not self._closed.is_set():
+                self._closed.set()
                 self._loop.call_soon_threadsafe(self._stopped.set_result, None)
-        self._thread.join()
+
+    def join(self, timeout: float | None = None) -> None:
+        """Wait for the thread to end."""
+        self._thread.join(timeout)
+
+    def make_handle(self, on_dropped: Callable[[], Any]) -> Self:
+        """Return another object for this loop. Once that is garbage-collected, `on_dropped` runs on the loop.
+
+        The thread refers to the original, which is therefore never collected.
+        """
+        handle = copy.copy(self)
+        weakref.finalize(handle, self._start_from_finalizer, on_dropped).atexit = False
+        return handle
+
+    def _start_from_finalizer(self, function: Callable[[], Any]) -> None:
+        """Start a function on the loop. This can run on any thread at any point, so it takes no lock."""
+
+        def start() -> None:
+            self._finalizing = self._loop.create_task(resolve(function))
+
+        if not (self.is_inherited or self._closed.is_set()):
+            with suppress(RuntimeError):  # The loop has just been closed.
+                self._loop.call_soon_threadsafe(start)
+
+
+class ClosableIterator(Protocol[T_co]):
+    """An async iterator that can be ended early."""
+
+    async def __anext__(self) -> T_co: ...
+
+    async def aclose(self) -> None:
+        """End the iteration."""
 
 
 class SyncIterator(Generic[T]):
-    """A blocking iterator for use by one thread. A timeout or an interrupted wait loses no event."""
+    """A blocking iterator for use by one thread. As a context manager, it closes on exit.
 
-    def __init__(self, loop: LoopThread, events: AsyncIterator[T]) -> None:
+    A timeout or an interrupted wait loses no event, because the wait continues in the background. It ends when the
+    iterator is closed or garbage-collected.
+    """
+
+    def __init__(self, loop: LoopThread, events: ClosableIterator[T]) -> None:
         self._loop = loop
         self._events = events
         self._pending: Future[T] | None = None
+
+    def __del__(self) -> None:
+        if self._pending is not None and not self._loop.is_inherited:
+            self._pending.cancel()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End the iteration, also for a thread that is waiting."""
+        with suppress(ConnectionLost):
+            self._loop.run(self._events.aclose)
+        self._pending = None
 
     def __iter__(self) -> Self:
         return self

@@ -71,17 +71,21 @@ class Endpoint:
 
     `in_flight` counts its requests in flight, and `subscriptions` holds (node, topic) pairs. `missed` counts
     undelivered events by source and topic, and `dropped` in total; `unsent` counts dropped broker messages.
-    `missing_since` is when it began to miss events under a previous broker.
+    `missing_since` is when it began to miss events under a previous broker. `accepts` is that of its hello.
+    `unreported` has the subscriptions whose tally it has yet to be sent.
     """
 
     __slots__ = (
+        "accepts",
         "connection",
         "dropped",
         "in_flight",
         "is_closed",
         "missed",
         "missing_since",
+        "route",
         "subscriptions",
+        "unreported",
         "unsent",
         "window",
     )
@@ -89,18 +93,17 @@ class Endpoint:
     def __init__(self, connection: Connection, window: Window | None = None) -> None:
         self.connection = connection
         self.window = window
+        self.accepts: tuple[str, ...] = ()
         self.in_flight = 0
         self.is_closed = False
         self.subscriptions: set[tuple[int, str]] = set()
         self.missed: dict[tuple[int, str, str], int] = {}
+        self.unreported: set[tuple[int, str]] = set()
         self.dropped = 0
         self.missing_since = float("inf")
         self.unsent = 0
-
-    @property
-    def route(self) -> Route:
+        self.route: Route = "inbound" if connection.port == "peer" else "local"
         """The route of this connection's requests to a local service."""
-        return "inbound" if self.connection.port == "peer" else "local"
 
 
 class LocalClient(Endpoint):
@@ -114,6 +117,7 @@ class LocalClient(Endpoint):
         "cancellable",
         "channel",
         "follows_nodes",
+        "is_draining",
         "name",
         "pending",
         "pid",
@@ -135,7 +139,7 @@ class LocalClient(Endpoint):
         self.name = name
         self.channel = b""
         self.role = role
-        self.read_only = self.cancellable = False
+        self.read_only = self.cancellable = self.is_draining = False
         self.uid = uid
         self.pid = pid
         self.source = f"{name}@{number}"

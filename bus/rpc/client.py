@@ -25,6 +25,7 @@ import msgspec
 from ...errors import (
     ConnectionLost,
     CoveyError,
+    Denied,
     Malformed,
     NameTaken,
     NoDaemon,
@@ -47,6 +48,7 @@ from ..messages import (
     RESOLVE,
     SUBSCRIBE,
     SUBSCRIBED,
+    TALLY,
     WELCOME,
     WORKERS_FEATURE,
     Header,
@@ -55,6 +57,8 @@ from ..messages import (
     NodeInfo,
     Resolve,
     Subscribe,
+    Subscribed,
+    Tally,
     Welcome,
     WorkerOptions,
 )
@@ -98,7 +102,6 @@ quota: RateLimit | None = None
 REQUEST, REPLY, ERROR, EVENT, *_ = Kind  # Looking up an enum member costs as much as a function call.
 encode, encode_item = codec.encode, codec.encode_item
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
-_subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
 
 T = TypeVar("T")
 ClientT = TypeVar("ClientT", bound="Client")
@@ -161,7 +164,7 @@ class Client:
         self._outbox = Outbox(self._open_transport(), self._sequences)
         self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))
         self._dispatcher = RequestDispatcher(self._outbox, self._is_component)
-        self._registrar = Registrar(self._dispatcher, self._send_hello)
+        self._registrar = Registrar(self._dispatcher, self._send_hello, lambda: not self._disconnected)
         self._subscriptions = Subscriptions(self._send_control, self._send_ack)
         _open_clients.add(self)
         try:
@@ -209,7 +212,7 @@ class Client:
         """Disconnect, ending all calls, services and subscriptions."""
         if self._closed:
             return
-        self._closed = True
+        self._closed = self._registrar.is_closed = True
         self._registrar.connection_ended()
         await self._dispatcher.close()
         self._calls.close()
@@ -221,7 +224,7 @@ class Client:
     def _disown(self) -> None:
         """Make this client fail at once in a forked child, without touching the parent's connection."""
         if not self._closed:
-            self._closed = self._is_inherited = True
+            self._closed = self._is_inherited = self._registrar.is_closed = True
             self._outbox.discard()
             self._subscriptions.close(inherited_error())
 
@@ -444,11 +447,8 @@ class Client:
                     await self._register()
             except TimeoutError:
                 raise NoDaemon(f"the broker did not respond within {HELLO_TIMEOUT_SECONDS:g} s") from None
-            try:
+            async with self._registrar.draining_on_exit(service, drain):
                 yield service
-            finally:
-                if drain and not self._closed:
-                    await self._registrar.drain(service, drain, is_connected=not self._disconnected)
         finally:
             self._dispatcher.remove_service(name)
             if not self._closed:
@@ -493,7 +493,7 @@ class Client:
         self._pending_hellos.append(waiter)
         services = self._registrar.offered()
         shared = {
-            service.name: WorkerOptions(service.concurrency or 0, service.shared == "cluster")
+            service.name: WorkerOptions(service.concurrency or 0, service.shared == "cluster", receipts=True)
             for service in services
             if service.shared
         }
@@ -505,8 +505,9 @@ class Client:
             proof=self._proof,
             shared=tuple(shared) or msgspec.UNSET,
             workers=shared or msgspec.UNSET,
-            # A component finishes what it has begun, such as adding a node, even if the operator presses Ctrl-C.
-            cancellable=(bool(services) and not self._is_component) or msgspec.UNSET,
+            cancellable=bool(self._dispatcher.services) or msgspec.UNSET,
+            draining=self._registrar.draining() or msgspec.UNSET,
+            accepts=(TALLY,),
         )
         if self.wants_read_only:
             hello = msgspec.structs.replace(hello, read_only=True)
@@ -634,7 +635,9 @@ class Client:
         elif header.topic == RESOLVE:
             self._subscriptions.handle_resolved(msgspec.msgpack.decode(body, type=Resolve))
         elif header.topic == SUBSCRIBED:
-            self._subscriptions.confirm(_subscribe_decoder.decode(body))
+            self._subscriptions.handle_confirmation(msgspec.msgpack.decode(body, type=Subscribed))
+        elif header.topic == TALLY:
+            self._subscriptions.handle_tallies(msgspec.msgpack.decode(body, type=list[Tally]))
         # The broker sends this for every message from a client that it does not know. Only the first one starts a
         # registration, and the others are ignored while a hello is unanswered.
         elif header.topic == HELLO_WANTED and (
@@ -661,11 +664,11 @@ class Client:
     def _complete_hello(self, error: CoveyError | None) -> None:
         """Pass the broker's response to the waiter of the oldest hello, or handle a rejection if there is none.
 
-        If a name is taken on reconnection, the client registers without its services: see `Registrar`.
+        If a name is taken or denied on reconnection, the client registers without its services: see `Registrar`.
         """
         waiter = self._pending_hellos.popleft() if self._pending_hellos else None
         if waiter is None or waiter.done():
-            if self._is_reregistering and isinstance(error, NameTaken) and self._registrar.suspend_all(error):
+            if self._is_reregistering and isinstance(error, NameTaken | Denied) and self._registrar.suspend_all(error):
                 self._calls.fail_all("the broker refused the reconnection")
                 self._send_hello()
                 self._outbox.flush()  # Later calls must not join a batch that precedes this hello.

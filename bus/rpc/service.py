@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import typing
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from functools import cache, cached_property, partial
@@ -19,6 +18,7 @@ import msgspec
 
 from ...errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
 from .. import models
+from ..annotations import evaluate_annotation, explaining_unresolved
 from ..codec import DECODE_ERRORS, check_body, split_items
 from ..messages import MAX_CONCURRENT_REQUESTS, Header, Role, split_address
 
@@ -60,19 +60,27 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def verb(
-    role: Role = Role.LOOK, *, anywhere: bool = False, together: type[msgspec.Struct] | None = None
+    role: Role = Role.LOOK,
+    *,
+    anywhere: bool = False,
+    together: type[msgspec.Struct] | None = None,
+    long_poll: bool = False,
 ) -> Callable[[Function], Function]:
     """Mark an RPC method for callers with at least `role`. `anywhere` also admits callers from other clusters.
 
     Arguments are passed by name; a positional parameter named `request` receives the `Request`. With `together`, a
     struct type for the arguments, the method handles a whole batch: it takes `Requests` and returns a list with a
     result or `CoveyError` for each, or an awaitable of that list.
+
+    A `long_poll` only waits. Such requests have limits of their own, beyond which an older one fails with Overloaded,
+    and their callers can cancel them even in a component.
     """
 
     def mark(function: Function) -> Function:
         function.__covey_role__ = role  # type: ignore[attr-defined]
         function.__covey_anywhere__ = anywhere  # type: ignore[attr-defined]
         function.__covey_together__ = together  # type: ignore[attr-defined]
+        function.__covey_long_poll__ = long_poll  # type: ignore[attr-defined]
         return function
 
     return mark
@@ -151,7 +159,6 @@ def _analyze_signature(name: str, function: Callable[..., Any]) -> Signature:
     takes_request = any(
         parameter.name == "request" and parameter.kind is not parameter.KEYWORD_ONLY for parameter in parameters
     )
-    hints = typing.get_type_hints(_unwrap(function), include_extras=True)
     fields: list[Any] = []
     for parameter in parameters:
         if parameter.name == "request" or parameter.kind in (
@@ -159,7 +166,7 @@ def _analyze_signature(name: str, function: Callable[..., Any]) -> Signature:
             parameter.VAR_POSITIONAL,
         ):
             continue
-        annotation = hints.get(parameter.name, Any)
+        annotation = evaluate_annotation(_unwrap(function), parameter.name)
         if parameter.default is parameter.empty:
             fields.append((parameter.name, annotation))
         else:
@@ -171,7 +178,8 @@ def _analyze_signature(name: str, function: Callable[..., Any]) -> Signature:
 
 def _make_decoders(arguments_type: Any) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.msgpack.Decoder[list[Any]]]:
     decoder = partial(msgspec.msgpack.Decoder, dec_hook=models.decode)
-    return decoder(arguments_type), decoder(list[arguments_type])
+    with explaining_unresolved(f"an argument of '{arguments_type.__name__}'"):
+        return decoder(arguments_type), decoder(list[arguments_type])
 
 
 @cache
@@ -193,6 +201,7 @@ class Verb:
         self.role = role
         self.anywhere = _get_mark(function, "__covey_anywhere__", False) or name in ("ping", "describe")
         self.handles_batches = _get_mark(function, "__covey_together__", None) is not None
+        self.is_long_poll = _get_mark(function, "__covey_long_poll__", False) and not self.handles_batches
         self.function = function
         method = getattr(function, "__func__", None)
         # The dispatcher also sets this when a plain function returns a future.
@@ -339,13 +348,18 @@ class Service:
         check_concurrency(concurrency)
         self.name = name
         self.shared = shared
-        self.is_draining = False
+        self.drain_deadline: float | None = None
+        """The loop time at which its drain ends, once that has begun."""
+        self.is_drained = False
+        self.received_messages = 0
         self.error: CoveyError | None = None
         """Why the broker does not accept this service after a reconnection. The client keeps trying."""
         self.cluster_id = ""
         """The cluster that the service belongs to, if it can differ from the node's."""
         self.on_denied: Callable[[Header, str], None] | None = None
         """Called with the header and method name of each denied request."""
+        self.checks_callers_of: Container[str] = ()
+        """The methods that admit callers below their role, because their handlers decide what those may do."""
         self.max_concurrent = MAX_CONCURRENT_REQUESTS
         source, offload = (verbs.verbs, verbs.run) if isinstance(verbs, Offloaded) else (verbs, None)
         handlers = _collect_handlers(source)
@@ -370,6 +384,11 @@ class Service:
         self._description: list[dict[str, Any]] | None = None
         self._verbs_by_topic = {f"{name}.{key}": method for key, method in self.verbs.items()}
 
+    @property
+    def is_draining(self) -> bool:
+        """Whether it takes no new requests."""
+        return self.drain_deadline is not None
+
     def arguments_named(self, names: Container[str]) -> Iterator[tuple[str, str]]:
         """Yield the method and the argument for each argument that has one of these names."""
         for name, method in self.verbs.items():
@@ -385,7 +404,7 @@ class Service:
             self._description = [method.describe() for method in self.verbs.values()]
         return self._description
 
-    def find(self, header: Header, cluster_id: str = "") -> Verb:
+    def find(self, header: Header, cluster_id: str = "", is_component: bool = False) -> Verb:
         """Return the requested method; raises NoVerb, Denied, WrongCluster. `cluster_id` is the local node's."""
         method = self._verbs_by_topic.get(header.topic)
         if method is None:
@@ -393,11 +412,14 @@ class Service:
             method = self.verbs.get(name)
             if method is None:
                 raise NoVerb(f"'{self.name}' has no verb '{name}'", f"available verbs: {', '.join(self.verbs)}")
-        if header.role < method.role:
+        if header.role < method.role and method.name not in self.checks_callers_of:
             if self.on_denied:
                 self.on_denied(header, method.name)
             required, actual = method.role.name.lower(), role_of(header).name.lower()
-            raise Denied(f"'{self.name}.{method.name}' needs the role {required}, you have {actual}")
+            hint = ""
+            if method.role is Role.OPERATOR and not is_component:
+                hint = f"add '{self.name}' to `calls` in the caller's entry of `applications` in the cluster file"
+            raise Denied(f"'{self.name}.{method.name}' needs the role {required}, you have {actual}", hint)
         own_cluster = self.cluster_id or cluster_id
         if own_cluster and header.cluster not in ("", own_cluster) and not method.anywhere:
             raise WrongCluster(f"this node is in cluster {own_cluster}, the request is for {header.cluster}")

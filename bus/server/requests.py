@@ -61,6 +61,7 @@ from ..peers.endpoints import (
 )
 from ..transport.compression import compress
 from ..transport.traffic import BULK, service_of
+from .grants import Grants
 from .jobs import Job, JobKey, clamp_timeout, expiry_of, split_into_jobs, with_remaining_timeout
 from .latencies import Latencies
 from .locator import Locator, Unrouted
@@ -87,6 +88,9 @@ MAX_TRACE_IDS_LENGTH = 3000
 MAX_ERROR_CODES, MAX_ERROR_CODE_LENGTH = 200, 60
 """Maximum number and length of error codes that get their own counter."""
 
+UNFINISHED_CODES = frozenset({NoService.code, Overloaded.code, ServiceDied.code})
+"""The errors with which a worker reports a request that it did not start, or did not finish before it stopped."""
+
 # Looking up an enum member costs as much as a function call.
 REQUEST, REPLY, ERROR, *_ = Kind
 LOOK, COMPONENT = Role.LOOK, Role.COMPONENT
@@ -99,9 +103,9 @@ class Exchange:
         self,
         counters: Counter[str],
         find_client: Callable[[Hashable], LocalClient | None],
-        is_reserved: Callable[[str], bool],
+        grants: Grants,
     ) -> None:
-        """`find_client` takes a connection's key. `is_reserved` tells whether a topic is that of a component."""
+        """`find_client` takes a connection's key."""
         self.node = NodeInfo()
         self.peers: dict[int, Peer] = {}
         self.services: dict[str, LocalClient] = {}  # For a shared service, one of its workers.
@@ -109,9 +113,10 @@ class Exchange:
         """Returns the monotonic time, for the inputs that do not carry it."""
         self.locator = Locator(self.send_own, self._send_located, self._reject, self.set_capacities)
         self.pools: Pools = Pools(self, self.locator.is_surveying)
-        self._find_client, self._is_reserved = find_client, is_reserved
+        self._find_client = find_client
         self.node_numbers: dict[str, int] = {}  # By node name.
         self.labels = NodeLabels()
+        self._grants = grants
         self.pending: dict[str, dict[int, Pending]] = {}
         self.counters = counters
         self._error_codes: set[str] = set()  # The codes that have their own counter.
@@ -132,11 +137,12 @@ class Exchange:
 
     def set_services(self, client: LocalClient, hello: Hello, now: float) -> list[Output]:
         """Replace the services of a client by those in its hello."""
-        if not (hello.services or client.services):
+        if not (hello.services or client.services or client.is_draining):
             return []
         options = hello.workers or {}
         workers = {name: options.get(name, WorkerOptions()) for name in hello.shared or () if name in hello.services}
-        outputs = self.pools.set_workers(client, workers, now)
+        outputs = self.pools.set_workers(client, workers, hello.draining or (), now)
+        client.is_draining = bool(hello.draining)
         client.cancellable = bool(hello.cancellable)
         return outputs + self._update_providers(client, hello.services, tuple(workers), now)
 
@@ -196,7 +202,8 @@ class Exchange:
         outputs: list[Output] = []
         endpoint.is_closed = True
         if isinstance(endpoint, LocalClient):
-            self.pools.remove_client(endpoint)
+            if unfinished := self.pools.remove_client(endpoint):
+                self.counters["notes_dropped"] += unfinished
             for source in endpoint.sources:
                 if self._local_sources.get(source) is endpoint:
                     del self._local_sources[source]
@@ -238,6 +245,10 @@ class Exchange:
             ),
         )
         return outputs + self.pools.dispatch_all(self.clock())
+
+    def is_read_only(self, source: str) -> bool:
+        """Whether a local client has given up the permissions of its user."""
+        return source in self._local_sources and self._local_sources[source].read_only
 
     def waiting_client(self, response: Header) -> LocalClient | None:
         """Return the local client that waits for a response, if there is one."""
@@ -293,6 +304,7 @@ class Exchange:
         header claims. A pool passes the target that it has `assigned`, and the `receipt` id of a one-way request.
         """
         ids, destination, count = header.ids, header.destination, header.count
+        role = role or self._grants.role_of_call(origin, destination)  # The read-only role is 0.
         if header.abouts:  # In a mixed batch, id 0 marks a one-way request, which is not tracked.
             ids = tuple(filter(None, ids))
         table = self.pending.get(source)
@@ -468,8 +480,6 @@ class Exchange:
         if pending is None:
             self.locator.cancel((source, number), self.clock())
             return []
-        if self._is_reserved(pending.topic):
-            return []  # Components finish what they have begun, so their node need not be told.
         target, node = pending.target, node_of(pending.target.key) if pending.target.port == "link" else None
         if node is not None:
             # This is a request, because an older broker would count an unknown control message as a fault.
@@ -509,6 +519,8 @@ class Exchange:
                 # Only the service decodes a request, so this is how the broker learns that one was malformed.
                 if code == Malformed.code:
                     count_malformed(self.counters, "deep" if error.details.get("kind") == "deep" else "body")
+                if code in UNFINISHED_CODES and item_header.ids and item_header.ids[0] >= FIRST_RECEIPT_ID:
+                    self.counters["notes_dropped"] += 1
                 if code not in self._error_codes:
                     code = "other" if len(self._error_codes) >= MAX_ERROR_CODES else code[:MAX_ERROR_CODE_LENGTH]
                     self._error_codes.add(code)

@@ -16,7 +16,7 @@ from ..core.command_types import CommandGroup
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
 from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import TRANSIENT_ERRORS
+from ..core.waiting import TRANSIENT_ERRORS, yes_option
 from . import servers
 from .quota import format_size, quota, usage_of
 from .servers import server_name, servers_table
@@ -91,7 +91,7 @@ def status() -> int:
 
 def render_registry_status(summary: RegistrySummary) -> list[Block]:
     """Render the registry status, or its part of the cluster status."""
-    from ...components.interfaces.registry import RegistryStatus
+    from ...components.interfaces.registry import RegistryStatus, find_slow_disks
 
     full = summary if isinstance(summary, RegistryStatus) else None
     names = {server.number: server_name(server) for server in summary.servers}
@@ -114,10 +114,13 @@ def render_registry_status(summary: RegistrySummary) -> list[Block]:
         pairs += [("direct links", _format_direct_links(full.direct or (), names)), ("rejected", refusals or None)]
     blocks: list[Block] = [Fields([(name, value) for name, value in pairs if value is not None])]
     blocks += ["", servers_table(summary.servers)]
+    slow_disks = find_slow_disks(summary.servers)
     for server in summary.servers:
         name = names[server.number]
         if server.disk_full:
             blocks.append(f"disk full: node {name} cannot write until space is freed: {server.disk_full}")
+        if server.number in slow_disks:
+            blocks.append(f"slow disk: a write on node {name} takes {slow_disks[server.number] * 1000:,.0f} ms")
         if server.outdated:
             blocks.append(f"outdated: node {name} receives no data until it runs a release with leases")
     if problem:
@@ -297,14 +300,29 @@ def _parse_json(text: str) -> Any:
         raise UsageError(f"with --json the value must be JSON: {error}", "JSON strings need double quotes") from None
 
 
-@command.subcommand("delete", examples=["covey registry delete /app/greeting"])
-@click.argument("key")
+@command.subcommand(
+    "delete", examples=["covey registry delete /app/greeting", "covey registry delete --prefix /app/cache/"]
+)
+@click.argument("key", required=False)
 @click.option("--if-revision", type=int, metavar="R", help="Delete only if the key's mod_revision is R.")
-def delete(key: str, if_revision: int | None) -> int:
-    """Delete a key under /app/.
+@click.option("--prefix", metavar="PREFIX", help="Delete all keys that begin with PREFIX, except locks.")
+@yes_option
+def delete(key: str | None, if_revision: int | None, prefix: str | None, yes: bool) -> int:
+    """Delete a key under /app/, or all keys with a prefix.
 
     Returns when the deletion is durable. If --if-revision does not match, deletes nothing and exits with code 3.
+
+    --prefix counts the keys and asks for confirmation. Keys that are written after the count began are kept. It deletes
+    in small transactions, and works in a full registry. If it is interrupted, run it again.
     """
+    if prefix is not None:
+        if key is not None or if_revision is not None:
+            raise UsageError("--prefix cannot be combined with KEY or --if-revision")
+        from .deletion import delete_keys_under
+
+        return delete_keys_under(prefix, yes)
+    if key is None:
+        raise UsageError("nothing to delete", "give a KEY, or --prefix PREFIX")
     return run_query(
         lambda session: session.registry().delete(key=key, if_revision=if_revision),
         _render_write,

@@ -26,14 +26,7 @@ REPRODUCTIONS = {
         stop_workers count=10
         abandon_watches node=n2 count=1500
         """,
-        {
-            "events-lost/many-topics": "with a topic for each event, losses are not counted",
-            "wrong-error": "one subclass of CoveyError arrives as another",
-            "leak/dropped-connections": "a blocking client that is dropped keeps its thread and descriptors",
-            "request-starved": "a request waits behind a long one while another node's worker is idle",
-            "sends-lost": "the last worker's drain drops queued requests",
-            "write-fails/abandoned-watches": "abandoned watches take the slots of other requests",
-        },
+        {},
     ),
     "slow-disks": Reproduction(
         """
@@ -42,9 +35,7 @@ REPRODUCTIONS = {
         lose_power node=@primary seconds=null
         wait seconds=75
         """,
-        {
-            "no-progress/slow-disks": "no primary is elected while all disks are slow",
-        },
+        {},
     ),
     "service-edits": Reproduction(
         """
@@ -163,8 +154,6 @@ REPRODUCTIONS = {
         """,
         {
             "not-converged/slow-change": "a `set` that takes more than 10 s never succeeds",
-            "lock-not-released/blocking-handler": "the release of a lock inherits its caller's expired deadline",
-            "watch-differs/broker-restarted": "a watch repeats or skips changes after a restart of its broker",
         },
         site="daemons",
     ),

@@ -18,7 +18,7 @@ from ....errors import CoveyError, Timeout
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport, call_finding_source
 from ...interfaces.networks import Distance
-from ...sections.plan import hidden_sections
+from ...sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
 from ..health import checks, probes, systemd_unit, udp_paths
 from ..health.confirmation import confirm_failures
 from ..hosting.declaration import YIELDING_SECTIONS
@@ -85,10 +85,14 @@ class DoctorHandlers:
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
             for message in hidden_sections(self._host.graphs().offered_by).values()
         ]
-        for function, shipped in YIELDING_SECTIONS.items():
-            if (owner := self._host.graphs().offered_by.get(function, shipped)) != shipped:
-                message = f"the component {owner} offers {function}, so that of {shipped} is not available"
-                findings.append(Finding("doctor.plugin", "warning", None, message, "rename the plugin's section"))
+        for function in (FUNCTION + APPLICATIONS_SECTION, *YIELDING_SECTIONS):
+            owner = self._host.graphs().offered_by.get(function)
+            if owner and owner != YIELDING_SECTIONS.get(function):
+                section = function.removeprefix(FUNCTION)
+                message = f"the plugin {owner} has the section '{section}', so covey's own is unavailable"
+                findings.append(
+                    Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
+                )
         errors = [finding for finding in plugin_findings if finding.severity == "error"]
         findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
         findings.sort(key=lambda finding: finding.severity != "error")

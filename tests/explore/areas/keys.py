@@ -80,10 +80,7 @@ class Keys(Area):
             await self._put(world.best_node() if node in world.disturbed.within(10) else node, "steady")
             since = world.now() - PROGRESS_WITHIN_SECONDS
             if self._last_commit_at < since and world.has_quorum_since(since):
-                suffix = "/slow-disks" if world.slowed.since(since) else ""
-                world.report(
-                    f"no-progress{suffix}", f"no write for a minute; disturbed: {world.disturbed.since(since)}"
-                )
+                world.report("no-progress", f"no write for a minute; disturbed: {world.disturbed.since(since)}")
 
     @step("keys", weight=3, node=NODES, count=COUNTS, distinct=(False, True), size=(0, 0, 2000))
     async def write_keys(self, node: str, count: int, distinct: bool, size: int) -> None:
@@ -126,6 +123,20 @@ class Keys(Area):
         for first in range(0, count, 100):
             await asyncio.gather(*(wait_briefly() for _ in range(first, min(first + 100, count))))
         await self._put(node, "steady")
+
+    @step("keys", node=NODES, count=(1, 250))
+    async def delete_prefix(self, node: str, count: int) -> None:
+        """Count the keys under a prefix, rewrite one, and delete those that were counted."""
+        registry, started_at = self.world.buses[node].registry, self.world.now()
+        prefix = f"/app/deleted/{next(self._numbers)}/"
+        with suppress(covey.CoveyError):
+            await registry.txn(then=[{"op": "put", "key": f"{prefix}{index}", "value": 0} for index in range(count)])
+            planned = await registry.delete_prefix(prefix, dry_run=True)
+            await registry.put(f"{prefix}0", 1)
+            await registry.delete_prefix(prefix, revision=planned.revision)
+            remaining = [entry.key for entry in await registry.ls(prefix)]
+            if remaining != [f"{prefix}0"] and self.world.is_calm_since(started_at):
+                self.world.report("prefix-deletion-differs", f"{prefix} has {remaining[:5]}, not the one newer key")
 
     async def check(self) -> None:
         world = self.world
