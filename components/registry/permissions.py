@@ -22,6 +22,8 @@ APPLICATION_METHODS = frozenset({"put", "delete", "txn", "lease_grant", "lease_r
 """The methods for operators that also admit the read-only role. Each must check such a caller with `Permissions`."""
 
 FAILOVER_LOCKS = "failover."
+FENCING_LOCKS = ("failover.fence:", "failover.check:")
+"""Prefixes of the locks under which nodes are fenced and devices are checked."""
 FAILOVER_DEFINITIONS_PREFIX = "/failover/services/"
 _FAILOVER_LOCKS_PREFIX = LOCKS_PREFIX + FAILOVER_LOCKS
 
@@ -90,6 +92,8 @@ class Permissions:
 
     async def _check_failover_locks(self, request: Request, keys: Sequence[str]) -> None:
         for lock in sorted({_lock_of(key) for key in keys if key.startswith(_FAILOVER_LOCKS_PREFIX)}):
+            if lock.startswith(FENCING_LOCKS):
+                raise Denied(f"the lock {lock[:80]!r} is used for fencing, so writing it needs the role admin")
             service = lock.removeprefix(FAILOVER_LOCKS)
             with suppress(KeyNotFound, BadKey):
                 await self._engine.execute(messages.Get(FAILOVER_DEFINITIONS_PREFIX + service, "linear"), request)

@@ -258,6 +258,7 @@ def test_an_operator_cannot_change_what_needed_an_admin(node: HostedNode) -> Non
 
 def test_only_an_admin_writes_under_the_lock_of_a_defined_failover_service(node: HostedNode) -> None:
     assert (permissions.FAILOVER_LOCKS, permissions.FAILOVER_DEFINITIONS_PREFIX) == (failover.LOCKS, failover.SERVICES)
+    assert set(permissions.FENCING_LOCKS) == {failover.LOCKS + failover.FENCING, failover.LOCKS + failover.CHECKING}
 
     async def main() -> None:
         async with (
@@ -278,6 +279,7 @@ def test_only_an_admin_writes_under_the_lock_of_a_defined_failover_service(node:
                 operator.registry.delete(held.key),
                 operator.registry.txn(otherwise=[{"op": "delete", "key": held.key}]),
                 operator.lock("failover.db").__aenter__(),
+                operator.lock("failover.fence:n1").__aenter__(),
             ):
                 assert "needs the role admin" in await refusal(call)
             await refusal(operator.call("registry", "lease_revoke", lease=held.lease))
