@@ -16,7 +16,7 @@ from covey.components.failover.component.machine import Decision, ServiceMachine
 from covey.components.failover.guard import stopping
 from covey.components.failover.guard.runner import Runner
 from covey.components.failover.model.fencing import FenceMachine, Target, settle
-from covey.components.failover.model.messages import Definition, Member, Mode, Order, ResourceRef, State
+from covey.components.failover.model.messages import Definition, Member, Mode, Order, ResourceRef, State, Status
 from covey.components.failover.model.placement import Situation
 from covey.components.failover.model.steps import Kill, Outcome, Step
 from covey.components.resources.health.listings import service_listing
@@ -353,6 +353,16 @@ def test_an_unreadable_probe_makes_a_standby_unfit_and_leaves_a_witness_alone() 
     assert "a resource is not available there" in world.situation().unfit("n1")
     standby.misreads = False
     assert observe(world, 10) == [] and not world.situation().unfit("n1")
+
+
+@pytest.mark.parametrize(("prepared", "version", "stops_at"), [(True, 3, 0), (False, 3, 1), (False, 2, 0)])
+def test_an_owner_serves_until_its_successor_is_prepared_but_not_for_long(prepared, version, stops_at) -> None:
+    running = Status("running", WEB.fingerprint)
+    members = {"n1": Member({"web": Status("stopped", WEB.fingerprint, prepared=prepared)}, version=version)}
+    state = State("n2", 7, WEB.fingerprint, active=True, target="n1", resources=WEB.resources)
+    situation, owner = Situation("web", WEB, state, members, "n2"), ServiceMachine("n2")
+    assert [owner.decide(now, situation, running, 7).mode for now in (0, 1)].index("stop") == stops_at
+    assert [node for node in WEB.nodes if situation.order(node, "keep").expected] == ["n1"]
 
 
 def test_a_restart_stays_on_its_node() -> None:

@@ -22,6 +22,9 @@ from .mirror import RETRY, Mirror
 
 log = logging.getLogger(__name__)
 
+FRESH_PLAN_SECONDS = 5.0
+"""How long the plan that was made for a hand-over is used without another look at the controllers."""
+
 KEEP = 5.0
 """Seconds for which resources that were found active may stay so without a lock, after contact with the registry."""
 
@@ -59,6 +62,7 @@ class Agent:
         self._seen = ("", 0.0)  # the definition's fingerprint, and since when
         self._stand_back_until = 0.0
         self._resumed_at = 0.0
+        self._refreshed_at = 0.0
 
     @property
     def holds_lock(self) -> bool:
@@ -123,7 +127,10 @@ class Agent:
             if self._order and self._order.paused and state.unguarded and state.owner == shared.me:
                 # After an outage, the resumption can arrive before the next renewal. The others wait for this node.
                 self._resumed_at = now
-            self._order = situation.order(shared.me, mode)
+            order = situation.order(shared.me, mode)
+            if order.expected and not (self._order and self._order.expected):
+                await self._refresh_plan()
+            self._order = order
             self.renew_order()
         if decision.action != "finish":
             await self._act(decision)
@@ -135,7 +142,7 @@ class Agent:
             case "acquire" | "adopt" if mirror.fencer_of(self._shared.me):
                 pass  # That fencing may yet end the locks that this node held before.
             case "acquire" if not self.fence_problem:
-                await self._shared.refresh_plan(self.name)
+                await self._refresh_plan()
                 await self._acquire(None)
             case "adopt":
                 await self._acquire(mirror.holders[self.name].lease)
@@ -145,6 +152,13 @@ class Agent:
                 await self._fence(decision.node, keep_lock=decision.mode == "run")
             case "write" if decision.state is not None:
                 await self._write(decision.state)
+
+    async def _refresh_plan(self) -> None:
+        """A node that expects a hand-over has done this while the service was still running."""
+        is_expected = self._order is not None and self._order.expected
+        if not is_expected or covey.lease_clock() >= self._refreshed_at + FRESH_PLAN_SECONDS:
+            await self._shared.refresh_plan(self.name)
+            self._refreshed_at = covey.lease_clock()
 
     async def _write(self, state: State) -> None:
         shared, before = self._shared, self._shared.mirror.situation(self.name).state

@@ -19,6 +19,9 @@ from msgspec.structs import replace
 from ..model.messages import VERSION, Member, Mode, State, Status
 from ..model.placement import Situation
 
+PREPARE_TIMEOUT_SECONDS = 1.0
+"""How long a healthy owner goes on serving while its successor loads the controllers."""
+
 Action = Literal["wait", "acquire", "adopt", "fence", "write", "release", "finish"]
 """*adopt* resumes a lease of this node's previous process. *finish* means that nothing is left to do here."""
 
@@ -42,6 +45,7 @@ class ServiceMachine:
         self._handover_token: int | None = None  # A hand-over is never called off under the token that began it.
         self._mode: Mode | None = None
         self._healthy_since: float | None = None
+        self._successor_since: float | None = None
         self._was_blocked = False
         self._has_reported_stop = False
 
@@ -164,8 +168,9 @@ class ServiceMachine:
         is_handing_over = self._handover_token == token
         if state.paused and has_claimed and not is_handing_over:
             return Decision(None, "write", replace(state, unguarded=True))
-        if retiring or is_handing_over or (has_claimed and self._must_hand_over(situation, status)):
+        if retiring or is_handing_over or (has_claimed and self._must_hand_over(now, situation, status)):
             self._handover_token = token
+            self._successor_since = None
             return self._hand_over(state, status)
         if has_claimed and state.restart and not state.unguarded:
             return self._restart(state, status)
@@ -247,7 +252,7 @@ class ServiceMachine:
             return self.guard_version >= 2
         return self.guard_version >= 3 and bool(state.resources) and not situation.formers
 
-    def _must_hand_over(self, situation: Situation, status: Status | None) -> bool:
+    def _must_hand_over(self, now: float, situation: Situation, status: Status | None) -> bool:
         state, definition = situation.state, situation.definition
         is_listed = not definition.nodes or self._me in definition.nodes
         if state.stopped or self._me in situation.standby or not is_listed:
@@ -257,7 +262,20 @@ class ServiceMachine:
         if status is None:
             return False
         has_failed = status.failed and not status.retry
-        return bool(has_failed or status.missing or status.unmet or situation.successor(self._me))
+        if has_failed or status.missing or status.unmet:
+            return True
+        return self._is_successor_ready(now, situation)
+
+    def _is_successor_ready(self, now: float, situation: Situation) -> bool:
+        successor = situation.successor(self._me)
+        status = situation.status(successor)
+        if status is None:
+            self._successor_since = None
+            return False
+        if self._successor_since is None:
+            self._successor_since = now
+        can_prepare = situation.members[successor].version >= 3
+        return status.prepared or not can_prepare or now >= self._successor_since + PREPARE_TIMEOUT_SECONDS
 
     def _hand_over(self, state: State, status: Status | None) -> Decision:
         """Stop the service, record that, and release the lock."""

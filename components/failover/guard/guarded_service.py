@@ -72,6 +72,7 @@ class GuardedService:
         self._corrections: dict[ResourceRef, Source | None] = {}  # The settings of the last retry of a stop.
         self._unrunnable_stops: set[ResourceRef] = set()
         self._recovered = False
+        self._preparation: asyncio.Future[Any] | None = None
         self._daemons_before: dict[ResourceRef, set[int]] = {}  # What was running when each resource was started.
         self._logged: Status | None = None
         self._last_start: tuple[float, SlowStart] | None = None  # With the time from which it is reported.
@@ -95,9 +96,18 @@ class GuardedService:
         if self._can_replace_plan():
             self._wake()
         self._update_record(previous_phase)
-        if self.runner.phase == "stopped" and self.runner.order.mode != "run":
-            self._workers.rest()
+        self._prepare_or_rest()
         self._log_changes(self.runner.status(now))
+
+    def _prepare_or_rest(self) -> None:
+        is_stopped, order = self.runner.phase == "stopped", self.runner.order
+        if not (is_stopped and order.expected):
+            self._preparation = None
+            if is_stopped and order.mode != "run":
+                self._workers.rest()
+        elif self._preparation is None:
+            self._preparation = self._workers.prepare(self._used)
+            self._preparation.add_done_callback(lambda _: self._wake())
 
     def _log_changes(self, status: Status) -> None:
         before, self._logged = self._logged, status
@@ -126,6 +136,7 @@ class GuardedService:
             slow_start=start if status.phase == "starting" and now >= report_at else None,
             misconfigured=status.phase == "blocked" and self._is_misconfigured(),
             recovered=status.phase == "stopped" and self._recovered,
+            prepared=self._preparation is not None and self._preparation.done(),
         )
 
     def _is_misconfigured(self) -> bool:

@@ -63,6 +63,11 @@ class ServiceWorkers:
         link = self._shared_link(plan) if shares else self._own_link(plan)
         return self._track(self._complete(step, source, plan, link, link.perform(step, source)))
 
+    def prepare(self, plan: Plan) -> asyncio.Future[Any]:
+        """Load the controllers in the service's own worker, ahead of a start."""
+        link = self._own_link(plan)
+        return asyncio.gather(*(link.perform(Step("locate", ref), each) for ref, each in plan.resource_sources.items()))
+
     def interrupt(self, selects: Callable[[Step], bool]) -> list[asyncio.Future[Result]]:
         """Cancel some of the steps in progress, and return the results of those in the service's own worker."""
         if self._shared is not None:

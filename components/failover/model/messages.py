@@ -274,7 +274,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `proven` names the resources of a running service that have worked, and `unstarted` says why an addition has not.
     `stalled` says why the stop in progress counts as an outage. `misconfigured` means that a stop has failed for a
-    reason that is no fault of the host, and `recovered` that it has succeeded with corrected settings.
+    reason that is no fault of the host, and `recovered` that it has succeeded with corrected settings. `prepared`
+    means that a node that is expected to take the service over has loaded its controllers.
     """
 
     phase: Phase = "probing"
@@ -301,6 +302,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     stalled: str = ""
     misconfigured: bool = False
     recovered: bool = False
+    prepared: bool = False
 
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -331,6 +333,7 @@ class Order(msgspec.Struct, frozen=True):
     It must begin to stop at `deadline`. Another node may start it at `expires`, which is set only under a lock.
     `fingerprint` identifies the resources that the state allows it to start. While `paused`, a failed stop is not
     followed by a kill. `proven` is that of the state. A `witness` neither owns the service nor is one of its `nodes`.
+    `expected` means that the service is about to be handed over to this node.
     """
 
     mode: Mode
@@ -341,6 +344,7 @@ class Order(msgspec.Struct, frozen=True):
     paused: bool = False
     proven: tuple[str, ...] = ()
     witness: bool = False
+    expected: bool = False
 
 
 Source = dict[str, Any]

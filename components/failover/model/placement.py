@@ -60,9 +60,15 @@ class Situation:
         state, nodes = self.state, self.definition.nodes
         is_candidate = not nodes or node in nodes
         is_owner = state.active and state.owner == node
-        witness = not (is_candidate or is_owner)
+        is_wanted = node == state.target or self.definition.failback
         return Order(
-            mode, state.epoch, fingerprint=state.fingerprint, paused=state.paused, proven=state.proven, witness=witness
+            mode,
+            state.epoch,
+            fingerprint=state.fingerprint,
+            paused=state.paused,
+            proven=state.proven,
+            witness=not (is_candidate or is_owner),
+            expected=is_wanted and not is_owner and self.choice == node,
         )
 
     def unfit(self, node: str, *, retrying: bool = False) -> str:
