@@ -147,4 +147,4 @@ def test_a_plugin_keeps_its_section_named_fencing_and_failover_runs(cluster: Sta
     assert node.call("dcm", "cluster_apply", text=text)["changed"]
     assert node.call("failover", "ls") == []
     assert "hi" in node.call("dcm", "cluster_dump")["fencing"]
-    assert "greeter offers section.fencing" in str(node.call("dcm", "doctor"))
+    assert "greeter has the section 'fencing'" in str(node.call("dcm", "doctor"))
