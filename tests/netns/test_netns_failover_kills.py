@@ -56,13 +56,13 @@ def test_restarting_units_and_busy_mounts_do_not_outlast_a_kill(systemd_shell: S
     assert "app.service is started by app.socket" in warnings
     assert "no watchdog and no fencing for the mount OcfHeartbeatFilesystem bound" in warnings
     log = Path(f"/proc/{shell.systemd_pid}/root/run/covey/failover/guard.log")
-    block_until(lambda: log.exists() and "app: running" in log.read_text(), "the service", 20)
+    block_until(lambda: log.exists() and "app: running" in log.read_text(), "the service")
     for name in ("data", "bound", "source"):
         shell.run(f"systemd-run --unit=in-{name} -p WorkingDirectory=/run/{name} sh -c 'trap \"\" TERM; sleep 1000'")
     block_until(lambda: shell.show("job", "ActiveState") == "active", "the timer's job")
 
     shell.run("systemctl kill --signal=KILL app")
-    block_until(lambda: "Service app has crashed, and systemd has restarted it" in log.read_text(), "the crash", 20)
+    block_until(lambda: "Service app has crashed, and systemd has restarted it" in log.read_text(), "the crash")
 
     shell.run("systemctl kill --kill-who=main --signal=KILL covey; systemctl stop covey")
     block_until(lambda: log.read_text().endswith(("app: stopped\n", "app: blocked\n")), "the stop")
