@@ -41,6 +41,7 @@ class SectionDraft:
         self.classes: dict[str, PlannedClass] = {}
         self.role = Role.OPERATOR
         self._section = section
+        self._file = ClusterFile("")
         self._plan = Plan()
         self._problems: list[Problem] = []
 
@@ -51,6 +52,11 @@ class SectionDraft:
     def warn(self, message: str) -> None:
         """Add a warning to the command's output."""
         self._plan.warnings.append(message)
+
+    async def entries_of(self, section: type[Section]) -> dict[str, Any]:
+        """Return the valid entries that the same file has in another section, by name. Its owner reports the others."""
+        parsed = await asyncio.to_thread(Sections, self._file.text, self._file.name, {section.name: section.entry})
+        return parsed.entries[section.name]
 
     def require(self, key: str, mod_revision: int) -> None:
         """Commit only if a registry key still has this revision (0: absent). Otherwise the file is planned again."""
@@ -140,7 +146,7 @@ class SectionOwner:
         desired = {key: section.encode(entry) for key, entry in parsed.entries[name].items()}
         after = stored.updated(desired, listed, file.prune)
         draft = SectionDraft(name, parsed.entries[name], dict(stored.values), dict(after))
-        draft.classes, draft.role = file.classes, file.role
+        draft.classes, draft.role, draft._file = file.classes, file.role, file
         await section.check(draft)
         plan = draft._plan
         if plan.describe(name, self._decode_all(stored.values), self._decode_all(after), listed):

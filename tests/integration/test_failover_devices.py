@@ -105,6 +105,15 @@ def test_a_host_that_is_lost_in_a_restart_alerts_and_is_replaced_once_it_is_off(
     assert devices.calls == []
 
 
+def test_a_device_protects_a_service_that_the_same_file_defines(pumps, cluster, tmp_path: Path) -> None:
+    node = cluster(1, controllers={"pumps": {}})[1]
+    service = f"{SERVICE}    kill: false\n"
+    device = f"fencing: {json.dumps({'bmc': Devices(tmp_path).entry('bmc', ['n1'])})}\n"
+    for text, is_warned in ((service, True), (service + device, False)):
+        warnings = node.call("dcm", "cluster_apply", text=text, plan=True, timeout=60)["warnings"]
+        assert ("no way to kill" in str(warnings)) == is_warned
+
+
 def test_an_exec_class_of_a_service_must_stay_readable(cluster, tmp_path: Path) -> None:
     node = cluster(1, controllers={"exec": {}})[1]
     classes = CLASS.partition("controller: exec\n")[2].replace("\n", "\n      ").replace("flag.sh", "-c, 'true'")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +16,7 @@ from ..model.messages import HISTORY, SERVICES, STATES, Definition, Hazard, Reso
 from ..model.resources import is_unit, state_attribute
 from ..model.settings import compare_settings
 from .definition import MAX_SERVICES, ServiceEntry, fits, shortest_lease, stored, written
+from .device_section import FencingSection
 from .explain import OLD_RELEASE, majority_hint, new_terms_hint, old_terms
 from .expressions import find_misspelling
 from .inspection import inspect_nodes
@@ -64,10 +65,11 @@ class FailoverSection(covey.Section):
         await mirror.load_cluster()
         inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
         await _check_versions(draft, mirror, {name: definitions[name].version for name in changed})
+        fenceable = {node for device in (await draft.entries_of(FencingSection)).values() for node in device.nodes}
         for name in changed:
             definition = definitions[name]
             _check_settings(draft, name, definition, list(mirror.nodes))
-            _check_nodes(draft, name, definition, mirror, inspections)
+            _check_nodes(draft, name, definition, mirror, inspections, fenceable)
             if note := old_terms(replace(mirror.situation(name), definition=definition)):
                 draft.warn(f"{note}; {new_terms_hint(name)}")
             if suggestion := await suggest_requirement(self._bus, name, definition):
@@ -210,8 +212,12 @@ def _check_nodes(
     definition: Definition,
     mirror: Mirror,
     inspections: Mapping[str, Inspection | None],
+    fenceable: Collection[str],
 ) -> None:
-    """Report what the nodes have found, once for all nodes that agree."""
+    """Report what the nodes have found, once for all nodes that agree.
+
+    The `fenceable` nodes get a device from the same file, which they do not know yet.
+    """
     nodes_by_hazard: dict[Hazard, list[str]] = {}
     candidates = [node for node in definition.nodes or inspections if node in inspections]
     digests = {node: each.digests.get(name, {}) for node, each in inspections.items() if each}
@@ -225,6 +231,8 @@ def _check_nodes(
             for optional in (False, True):
                 hazards += compare_settings(digests[node], digests.get(reference, {}), reference, optional=optional)
         for hazard in hazards:
+            if hazard.kind == "unprotected" and node in fenceable:
+                continue
             if node in candidates or hazard.kind in ("unsafe", "invalid"):
                 nodes_by_hazard.setdefault(hazard, []).append(node)
     for hazard, nodes in nodes_by_hazard.items():
