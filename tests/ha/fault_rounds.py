@@ -13,9 +13,11 @@ from pathlib import Path
 
 import pytest
 from support.ha import faults
-from support.ha.cluster import AGENT, AGENT_WITH_SU, FENCE_AGENT, UNIT, DatabaseCluster, Variant
-from support.ha.faults import Fault, draw_faults, run_round
+from support.ha.cluster import AGENT, AGENT_WITH_SU, UNIT, DatabaseCluster, Variant
+from support.ha.faults import Fault, Round, draw_faults, run_round
+from support.ha.group import GROUP, GROUP_WEIGHTS, GroupCluster, GroupRound
 from support.ha.hosts import unavailable
+from support.ha.power import FENCE_DUMMY
 
 ROUNDS = int(os.environ.get("COVEY_HA_ROUNDS", "100"))
 SEED = os.environ.get("COVEY_HA_SEED", "0")
@@ -28,8 +30,9 @@ SERIES = (
     (AGENT, True, faults.AGENT_FENCING_WEIGHTS),
     (UNIT, True, faults.UNIT_FENCING_WEIGHTS),
     (AGENT_WITH_SU, False, faults.KILL_WEIGHTS),
+    (GROUP, True, GROUP_WEIGHTS),
 )
-"""The variant, whether it has a fence command, and the faults. The weights are the counts for 100 `ROUNDS`."""
+"""The variant, whether it has fencing, and the faults. The weights are the counts for 100 `ROUNDS`."""
 
 
 def plan_rounds() -> Iterator[object]:
@@ -49,7 +52,7 @@ class ClusterCache:
     def get(self, variant: Variant, fencing: bool) -> DatabaseCluster:
         if self.cluster is None or (self.cluster.variant, self.cluster.fencing) != (variant, fencing):
             self.discard()
-            self.cluster = DatabaseCluster(variant, fencing)
+            self.cluster = GroupCluster() if variant is GROUP else DatabaseCluster(variant, fencing)
             self.cluster.start()
         return self.cluster
 
@@ -81,11 +84,12 @@ def test_round(
     request: pytest.FixtureRequest,
     record_property: Callable[[str, object], None],
 ) -> None:
-    assert not fencing or FENCE_AGENT.exists(), "needs the Debian package fence-agents"
+    assert not fencing or FENCE_DUMMY.exists(), "needs the Debian package fence-agents"
     name = request.node.callspec.id
     record_property("round", name)
+    round_type = GroupRound if variant is GROUP else Round
     try:
-        result = run_round(clusters.get(variant, fencing), fault, f"{SEED} {name}")
+        result = run_round(clusters.get(variant, fencing), fault, f"{SEED} {name}", round_type)
     except Exception as error:
         error.add_note(f"The logs are in {LOGS / name}. The load average was {os.getloadavg()[0]:.1f}.")
         if clusters.cluster is not None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.failover.site import ADDRESS, NAMES
-from support.ha.checker import FALSE_HEALTH, LOST_ROWS, TWO_OWNERS
+from support.ha.checker import FALSE_HEALTH, LOST_ROWS, NEEDLESS_FENCING, NEEDLESS_RESTART, TWO_OWNERS
 from support.ha.cluster import AGENT, SERVICE, UNIT, DatabaseCluster
 from support.ha.faults import Round, run_round
 from support.ha.hosts import SERVICE_INTERFACE, unavailable
@@ -47,6 +47,12 @@ def check_planted_violations(cluster: DatabaseCluster) -> None:
     standby = cluster.hosts[next(name for name in NAMES if name != cluster.owner)]
     assert checker.check_rows()
     checker.assert_no_violations()
+
+    checker.check_undisturbed(first_write=0)  # The rounds have moved the database.
+    assert "served by" in violations.pop(NEEDLESS_RESTART)
+    for fencings in ({"n1": 2}, {"n2": 1}):
+        checker.check_fencings(fencings, lost="n1")
+        assert "was fenced" in violations.pop(NEEDLESS_FENCING)
 
     cluster.client.query(f"DELETE FROM writes WHERE id = {cluster.client.writes[0].row}")
     assert checker.check_rows()

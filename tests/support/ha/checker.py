@@ -9,9 +9,12 @@ from collections.abc import Callable
 from support.failover.site import NAMES
 
 from .client import Client
-from .hosts import Hosts
 
 TWO_OWNERS, LOST_ROWS, FALSE_HEALTH = "two owners", "lost rows", "false health"
+NEEDLESS_FENCING, NEEDLESS_RESTART = "needless fencing", "needless restart"
+
+Parts = dict[str, Callable[[str], object]]
+"""The parts of a service, each with a function that tells whether a host has it."""
 
 SAMPLE_INTERVAL_SECONDS = 0.05
 STATE_INTERVAL_SECONDS = 1.0
@@ -25,15 +28,16 @@ is still waiting for an earlier attempt."""
 class Checker:
     """Collects `violations`: the first description of each kind.
 
-    `read_state` returns the state that a node shows for the service, or "" if it does not answer.
+    `services` has the parts of each service. `read_state` returns the state that a node shows for the database,
+    or "" if it does not answer.
     """
 
-    def __init__(self, hosts: Hosts, client: Client, read_state: Callable[[str], str]) -> None:
+    def __init__(self, client: Client, services: dict[str, Parts], read_state: Callable[[str], str]) -> None:
         self.violations: dict[str, str] = {}
         self.max_hidden_outage = MAX_HIDDEN_OUTAGE_SECONDS
         self.longest_sample_gap = 0.0
         """The longest time between two samples of the owners. A shorter overlap can go unnoticed."""
-        self._hosts, self._client, self._read_state = hosts, client, read_state
+        self._services, self._client, self._read_state = services, client, read_state
         self._closing = threading.Event()
         self._threads = [
             threading.Thread(target=self._watch_owners, daemon=True),
@@ -52,6 +56,18 @@ class Checker:
             self._report(LOST_ROWS, f"{len(lost)} of {len(acknowledged)} rows are gone, from row {min(lost)} on")
         return True
 
+    def check_fencings(self, fencings: dict[str, int], lost: str | None) -> None:
+        """Judge how often each host was fenced in a round. Only the host that was `lost` may be, and only once."""
+        for name, count in fencings.items():
+            if count > 1 or (count and name != lost):
+                self._report(NEEDLESS_FENCING, f"{name} was fenced {count} times; the lost host was {lost}")
+
+    def check_undisturbed(self, first_write: int) -> None:
+        """Judge a round that gave no reason to restart the database, which began with the write at this index."""
+        servers = {(write.host, write.server_start) for write in self._client.writes[first_write:]}
+        if len(servers) > 1:
+            self._report(NEEDLESS_RESTART, f"the client was served by {sorted(servers)}")
+
     def assert_no_violations(self) -> None:
         assert all(thread.is_alive() for thread in self._threads), "the checker has crashed"
         assert not self.violations, self.violations
@@ -64,18 +80,21 @@ class Checker:
     def _report(self, kind: str, description: str) -> None:
         self.violations.setdefault(kind, f"at {time.strftime('%T')}, {description}")
 
-    def owned_resources(self, name: str) -> list[str]:
-        """Return the parts of the service that a host has."""
-        present = {"the address": self._hosts.has_address(name), "PostgreSQL": self._hosts.database_processes(name)}
-        return [resource for resource in present if present[resource]]
+    def owned_resources(self, service: str, name: str) -> list[str]:
+        """Return the parts of a service that a host has."""
+        return [part for part, is_present in self._services[service].items() if is_present(name)]
+
+    def _check_owners(self, service: str) -> None:
+        owners = {name: resources for name in NAMES if (resources := self.owned_resources(service, name))}
+        # The hosts are read one after another, so an overlap counts only if the first is still an owner.
+        if len(owners) > 1 and self.owned_resources(service, next(iter(owners))):
+            self._report(TWO_OWNERS, "; ".join(f"{name} had {' and '.join(owners[name])}" for name in owners))
 
     def _watch_owners(self) -> None:
         last_sample = time.monotonic()
         while not self._closing.wait(SAMPLE_INTERVAL_SECONDS):
-            owners = {name: resources for name in NAMES if (resources := self.owned_resources(name))}
-            # The hosts are read one after another, so an overlap counts only if the first is still an owner.
-            if len(owners) > 1 and self.owned_resources(next(iter(owners))):
-                self._report(TWO_OWNERS, "; ".join(f"{name} had {' and '.join(owners[name])}" for name in owners))
+            for service in self._services:
+                self._check_owners(service)
             now = time.monotonic()
             self.longest_sample_gap, last_sample = max(self.longest_sample_gap, now - last_sample), now
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -18,13 +17,13 @@ import yaml
 
 from support.failover.site import NAMES
 
-from .checker import Checker
+from .checker import Checker, Parts
 from .client import CREATE_TABLE, Client, Write
 from .hosts import SERVICE_INTERFACE, SUBNETS, Hosts
+from .power import PowerSwitches
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "failover-postgresql"
 SERVICE = "db"
-FENCE_AGENT = Path("/usr/sbin/fence_dummy")
 
 WAIT_TIMEOUT_SECONDS = 420
 """The longest legitimate wait is for a hung database: several checks and then its stop run into their deadlines."""
@@ -47,13 +46,6 @@ touch /lib/systemd/system/dbus.service  # systemd-logind.service has this file a
 systemctl start systemd-logind
 """
 """Without runuser, the pgsql agent uses su, and pam_systemd then moves the postmaster into a login session."""
-
-FENCE_SCRIPT = """\
-#!/bin/sh -e
-{agent} --action=off --status-file={directory}/$1/power
-# fence_dummy only writes its file, whereas a real agent returns when the host is off.
-while [ -e {directory}/$1/powered ]; do sleep 0.1; done
-"""
 
 
 @dataclass(frozen=True)
@@ -78,25 +70,23 @@ class DatabaseCluster:
 
     def __init__(self, variant: Variant, fencing: bool = False) -> None:
         self.variant, self.fencing = variant, fencing
-        self.fenced: list[str] = []
-        """The hosts that the fence command has switched off, in order."""
         self.events: list[str] = []
-        self._closing = threading.Event()
         self._cleanup = ExitStack()
         self.hosts = Hosts()
         self._cleanup.callback(self.hosts.close)
+        self.switches = PowerSwitches(self.hosts, self.log)
+        self._cleanup.callback(self.switches.close)
 
     def start(self) -> None:
-        self.hosts.create(self.variant.boot_script)
+        self.hosts.create(self.boot_script())
         self._copy_example()
         with ThreadPoolExecutor() as pool:
             jobs = [pool.submit(self.hosts[name].run, INSTALL_COVEY) for name in NAMES]
             self.hosts["n1"].run(CREATE_DATABASE)
             for job in jobs:
                 job.result()
-        if self.fencing:
-            self._start_fence_device()
         for name in NAMES:
+            self.switches.power_on(name)
             self.hosts[name].run("systemctl start covey || { journalctl -n 20 -u covey; false; }")
         self._wait(self._has_three_voters, "three registry servers")
         self.define_service(self.variant)
@@ -106,13 +96,26 @@ class DatabaseCluster:
         if self.variant is AGENT_WITH_SU:
             pid = self.hosts.database_processes(self.owner)[0].pid
             assert "/session-" in Path(f"/proc/{pid}/cgroup").read_text(), "needs the Debian package libpam-systemd"
-        self.checker = Checker(self.hosts, self.client, self.read_state)
+        self.checker = Checker(self.client, self.service_parts(), self.read_state)
         self._cleanup.callback(self.checker.close)
         self.wait_until_settled()
 
     def close(self) -> None:
-        self._closing.set()
         self._cleanup.close()
+
+    def boot_script(self) -> str:
+        return self.variant.boot_script
+
+    def extend_cluster_file(self, content: dict[str, Any]) -> None:
+        """Add what the example's cluster file lacks for fencing."""
+        content["failover"][SERVICE]["fence"] = [str(self.switches.command), "{node}"]
+
+    def service_parts(self) -> dict[str, Parts]:
+        return {SERVICE: {"the address": self.hosts.has_address, "PostgreSQL": self.hosts.database_processes}}
+
+    @property
+    def cluster_file(self) -> Path:
+        return self.hosts["n1"].directory / "etc-covey" / self.variant.cluster_file
 
     def _copy_example(self) -> None:
         self.hosts["n1"].run("covey cluster secret new /etc/covey/cluster.secret")
@@ -124,41 +127,14 @@ class DatabaseCluster:
                 shutil.copy(secret, configuration)
 
     def define_service(self, variant: Variant) -> None:
-        """Apply the example's cluster file. The only change that is ever made to it is the fence command."""
+        """Apply the example's cluster file, which is unchanged unless the cluster has fencing."""
         self.variant = variant
-        file = self.hosts["n1"].directory / "etc-covey" / variant.cluster_file
         if self.fencing:
-            content = yaml.safe_load(file.read_text())
-            content["failover"][SERVICE]["fence"] = [str(self.hosts.directory / "fence"), "{node}"]
-            file.write_text(yaml.safe_dump(content))
+            content = yaml.safe_load(self.cluster_file.read_text())
+            self.extend_cluster_file(content)
+            self.cluster_file.write_text(yaml.safe_dump(content))
         self.run_covey("n1", "cluster wait-for ready --timeout 5m")
         self.run_covey("n1", f"cluster apply /etc/covey/{variant.cluster_file}")
-
-    def _start_fence_device(self) -> None:
-        script = self.hosts.directory / "fence"
-        script.write_text(FENCE_SCRIPT.format(agent=FENCE_AGENT, directory=self.hosts.directory))
-        script.chmod(0o755)
-        for name in NAMES:
-            self.power_on(name)
-        thread = threading.Thread(target=self._serve_fence_requests, daemon=True)
-        thread.start()
-        self._cleanup.callback(thread.join)
-
-    def _serve_fence_requests(self) -> None:
-        while not self._closing.wait(0.1):
-            for name in NAMES:
-                directory = self.hosts[name].directory
-                if (directory / "powered").exists() and (directory / "power").read_text() == "off":
-                    self.log(f"{name} is fenced")
-                    self.hosts.power_off(name)
-                    self.fenced.append(name)
-                    (directory / "powered").unlink()
-
-    def power_on(self, name: str) -> None:
-        """Boot a host unless it is running."""
-        self.hosts.power_on(name)
-        (self.hosts[name].directory / "power").write_text("on")
-        (self.hosts[name].directory / "powered").touch()
 
     def log(self, event: str) -> None:
         self.events.append(f"{time.strftime('%T')} {event}")
@@ -188,8 +164,8 @@ class DatabaseCluster:
 
     def read_state(self, name: str) -> str:
         """Return the service's state in `covey failover ls` on a node, or "" if the node does not answer."""
-        rows = self.call(name, "failover", "ls")
-        return rows[0]["state"] if rows else ""
+        rows = self.call(name, "failover", "ls") or []
+        return next((row["state"] for row in rows if row["name"] == SERVICE), "")
 
     @property
     def owner(self) -> str:

@@ -69,6 +69,9 @@ class Round:
         self.cluster, self.hosts = cluster, cluster.hosts
         self.owner, self.standby = cluster.owner, standby
         self._server_start = cluster.client.writes[-1].server_start
+        self.lost: str | None = None
+        """The host that the fault has left unable to confirm a stop. No other host may be fenced."""
+        self.must_not_restart = False
 
     # Planned stops
 
@@ -78,7 +81,8 @@ class Round:
 
     def stop_and_start(self) -> None:
         self.cluster.run_covey(self.standby, f"failover stop {SERVICE}")
-        self.cluster.wait(lambda: not any(map(self.cluster.checker.owned_resources, NAMES)), "the service to stop")
+        owned_resources = self.cluster.checker.owned_resources
+        self.cluster.wait(lambda: not any(owned_resources(SERVICE, name) for name in NAMES), "the service to stop")
         self.cluster.run_covey(self.standby, f"failover start {SERVICE}")
         self._wait_for_restart()
 
@@ -162,6 +166,7 @@ class Round:
         self._observe()
 
     def hang_daemon(self) -> None:
+        self.lost = self.owner
         with suspended(self._covey_processes(DAEMON_MODULE)):
             self._wait_for_takeover()
 
@@ -173,6 +178,7 @@ class Round:
 
     def partition(self) -> None:
         """The client can still reach the owner."""
+        self.lost = self.owner
         with self._detached(CLUSTER_INTERFACE):
             self._wait_for_takeover()
 
@@ -194,10 +200,12 @@ class Round:
             self.partition()
 
     def lose_power(self) -> None:
+        self.lost = self.owner
         self.hosts.power_off(self.owner)
         self._wait_for_takeover()
 
     def lose_standby(self) -> None:
+        self.lost, self.must_not_restart = self.standby, True
         self.hosts.power_off(self.standby)
         self._observe()
 
@@ -243,6 +251,7 @@ class Round:
         self.cluster.wait_for_takeover(self.owner)
 
     def _wait_for_fenced_takeover(self) -> None:
+        self.lost = self.owner
         self._wait_for_takeover()
         assert not self.hosts[self.owner].running, f"{self.owner} was not fenced"
 
@@ -319,7 +328,8 @@ class Round:
             self._clear_failures()
 
 
-Fault = Callable[[Round], None]
+Fault = Callable[..., None]
+"""A method of `Round` or of a subclass."""
 
 WEIGHTS: dict[Fault, int] = {
     Round.move: 7,
@@ -393,7 +403,7 @@ class Result:
     sample_gap: float
 
 
-def run_round(cluster: DatabaseCluster, fault: Fault, seed: str) -> Result:
+def run_round(cluster: DatabaseCluster, fault: Fault, seed: str, round_type: type[Round] = Round) -> Result:
     """Inject a fault, wait for full recovery, and assert that the checker has found nothing."""
     generator = random.Random(seed)
     time.sleep(generator.uniform(0, 2))  # The fault must not be in step with the renewals and the checks.
@@ -401,11 +411,17 @@ def run_round(cluster: DatabaseCluster, fault: Fault, seed: str) -> Result:
     first_write, cluster.checker.longest_sample_gap = len(cluster.client.writes) - 1, 0.0
     standby = generator.choice([name for name in NAMES if name != cluster.owner])
     cluster.log(f"fault {fault.__name__}; the owner is {cluster.owner}, and the chosen standby {standby}")
-    fault(Round(cluster, standby))
+    fencings = {name: cluster.switches.count_fencings(name) for name in NAMES}
+    current = round_type(cluster, standby)
+    fault(current)
     for name in NAMES:
-        cluster.power_on(name)
+        cluster.switches.power_on(name)
     cluster.wait_until_settled()
     cluster.wait(cluster.checker.check_rows, "the list of rows")  # A late effect of the fault can still interrupt it.
+    fencings = {name: cluster.switches.count_fencings(name) - before for name, before in fencings.items()}
+    cluster.checker.check_fencings(fencings, current.lost)
+    if current.must_not_restart:
+        cluster.checker.check_undisturbed(first_write)
     cluster.checker.assert_no_violations()
     outage = max(later.time - earlier.time for earlier, later in pairwise(cluster.client.writes[first_write:]))
     cluster.log(f"recovered after an outage of {outage:.1f} s")

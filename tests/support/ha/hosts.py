@@ -108,12 +108,21 @@ class Hosts:
     def has_address(self, name: str) -> bool:
         return self.network.hosts[name].has_address
 
+    def has_mount(self, name: str, mount_point: str) -> bool:
+        try:
+            return self[name].running and f" {mount_point} " in Path(f"/proc/{self[name].pid}/mountinfo").read_text()
+        except OSError:  # The host has been switched off meanwhile.
+            return False
+
     def database_processes(self, name: str) -> list[psutil.Process]:
-        """Return a host's PostgreSQL processes in any control group, including stopped ones but not zombies."""
+        return self.processes_named(name, "postgres")
+
+    def processes_named(self, name: str, program: str) -> list[psutil.Process]:
+        """Return a program's processes in any control group of a host, including stopped ones but not zombies."""
         processes = []
         for pid in self[name].process_ids():
             with suppress(OSError, psutil.NoSuchProcess):
-                if Path(f"/proc/{pid}/comm").read_bytes() == b"postgres\n":
+                if Path(f"/proc/{pid}/comm").read_bytes() == f"{program}\n".encode():
                     process = psutil.Process(pid)
                     if process.status() != psutil.STATUS_ZOMBIE:
                         processes.append(process)
