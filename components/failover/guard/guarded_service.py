@@ -61,7 +61,9 @@ class GuardedService:
         self._started = set(record.started if record else ())
         self._had_processes = record is not None and record.had_processes
         inherited = record is not None or (order.mode in ("run", "stop") and order.expires is not None)
-        self.runner = Runner(self._used.definition, order, inherited=inherited)
+        additions = self._used.definition.additions(order.proven) if record else ()
+        never_started = set(additions) - self._started
+        self.runner = Runner(self._used.definition, order, inherited=inherited, stopped=never_started)
         self._launcher = launcher
         self._cgroup = launcher.choose_cgroup(files.directory, name)
         self._workers = ServiceWorkers(name, self._cgroup, launcher)

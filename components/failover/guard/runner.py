@@ -408,7 +408,7 @@ class Runner:
     def _record_probe(self, now: float, ref: ResourceRef, outcome: Outcome, problem: str) -> None:
         if outcome == "unreadable":
             outcome = self._interpret_unreadable(ref)
-        elif outcome == "missing" and self._inherited:
+        elif outcome == "missing" and self._inherited and self._known.get(ref) not in ABSENT:
             outcome = "failed"
         elif outcome == "unknown" and not self._inherited:
             outcome = "stopped"

@@ -266,3 +266,10 @@ def test_crashes_that_systemd_hides_count_and_stop_the_service_once_its_restarts
     runner.crashed(2, SERVER, 12)
     status = settle(runner, 2)
     assert (status.phase, status.failures, "has crashed" in status.failed) == ("stopped", 4, True)
+
+
+def test_a_new_guard_keeps_a_service_whose_addition_was_never_found():
+    runner = Runner(WEB, replace(FOREVER, proven=(str(ADDRESS),)), inherited=True, stopped=[SERVER])
+    assert complete(runner, 0, "running", "missing", "missing") == ["probe address", "probe server", "probe server"]
+    status = settle(runner, 0)
+    assert (status.phase, status.missing, "server" in status.unstarted) == ("running", "", True)
