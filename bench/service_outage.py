@@ -23,9 +23,27 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
+from support.failover.devices import Devices
 from support.failover.site import ADDRESS, NAMES, Site, unavailable
 from support.failover.web_cluster import FencedWebCluster, WebCluster
 from support.waiting import block_until
+
+FENCE_WRAPPER = """\
+#!/bin/sh
+input=$(cat)
+case $input in *action=metadata*) exec {agent} -o metadata ;; esac
+echo "$input" | {agent}
+"""
+
+DEVICE = """\
+<primitive id="pdu" class="stonith" type="fence_dummy">
+  <instance_attributes id="pdu-parameters">
+    <nvpair id="pdu-ip" name="ip" value="pdu"/>
+    <nvpair id="pdu-delay" name="delay" value="0.5"/>
+    <nvpair id="pdu-hosts" name="pcmk_host_list" value="n1 n2 n3"/>
+  </instance_attributes>
+</primitive>
+"""
 
 KEEPALIVED = """\
 vrrp_instance web {{
@@ -150,11 +168,31 @@ class Pacemaker:
         return b"Online: [ n1 n2 n3 ]" in status and b"partition with quorum" in status
 
 
+class FencedPacemaker(Pacemaker):
+    """Adds the fence device of `FencedWebCluster`. Pacemaker finds agents only in /usr/sbin, so it hides one there."""
+
+    def __init__(self, site: Site) -> None:
+        agent = site.directory / "fence_wrapper"
+        agent.write_text(FENCE_WRAPPER.format(agent=Devices(site.directory).agent))
+        agent.chmod(0o755)
+        (site.directory / "device.xml").write_text(DEVICE)
+        for host in site.hosts.values():
+            host.run(f"mount --bind {agent} /usr/sbin/fence_dummy")
+        super().__init__(site)
+        site.hosts["n1"].run(
+            f"""cibadmin --create --scope resources --xml-file {site.directory}/device.xml
+            crm_attribute --name stonith-action --update off
+            crm_attribute --name stonith-enabled --update true
+            crm_resource --wait"""
+        )
+
+
 SYSTEMS: dict[str, tuple[str, Callable[[Site], Any]]] = {
     "covey": ("nginx", WebCluster),
     "covey-short": ("nginx", partial(WebCluster, stop_timeout="1s", lease="4.5s")),
     "covey-fenced": ("nginx", FencedWebCluster),
     "pacemaker": ("pacemakerd", Pacemaker),
+    "pacemaker-fenced": ("pacemakerd", FencedPacemaker),
     "keepalived": ("keepalived", Keepalived),
 }
 """The program that each system needs, and how to set it up."""
