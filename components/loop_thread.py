@@ -11,9 +11,11 @@ import asyncio
 import copy
 import inspect
 import logging
+import math
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
@@ -22,7 +24,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 from ..bus.rpc.client import inherited_error
-from ..bus.rpc.execution import with_thread_deadline
+from ..bus.rpc.execution import thread_execution, with_thread_deadline
 from ..errors import ConnectionLost, Timeout, UsageError
 
 log = logging.getLogger(__name__)
@@ -90,6 +92,18 @@ class LoopThread:
             raise ConnectionLost(CLOSED_MESSAGE) from None
         finally:
             future.cancel()  # This matters only after Ctrl-C.
+
+    def wait(self, future: Future[Any], timeout: float | None) -> BaseException | None:
+        """Like `future.exception`, but in a blocking handler, raise Timeout once its caller gives up."""
+        execution = thread_execution.get()
+        if execution is None:
+            return future.exception(timeout)
+        end = math.inf if timeout is None else time.monotonic() + timeout
+        while not future.done() and (seconds_left := end - time.monotonic()) > 0:
+            seconds = min(seconds_left, execution.next_wait_seconds(self._loop.time()))
+            with suppress(TimeoutError):
+                return future.exception(seconds)
+        return future.exception(0)
 
     @contextmanager
     def entered(self, context: AbstractAsyncContextManager[T]) -> Iterator[T]:
@@ -183,11 +197,14 @@ class SyncIterator(Generic[T]):
         return self.get()
 
     def get(self, timeout: float | None = None) -> T:
-        """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end."""
+        """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end.
+
+        In a handler, it also raises Timeout when that handler's caller gives up.
+        """
         self._loop.check_process()
         try:
             future = self._pending = self._pending or self._loop.submit(self._events.__anext__)
-            error = future.exception(timeout)
+            error = self._loop.wait(future, timeout)
         except TimeoutError:
             raise Timeout(f"no event within {timeout:g} s") from None
         except (CancelledError, ConnectionLost):

@@ -388,6 +388,8 @@ class Client:
                         return
                     except CoveyError:
                         self._check_process()
+                        if remaining_seconds() <= 0:  # The caller of a blocking handler may have cancelled it.
+                            raise Timeout(f"'{service}' did not appear before this handler's caller gave up") from None
                         await asyncio.sleep(0.02)
         except TimeoutError:
             raise Timeout(f"'{service}' did not appear within {timeout:g} s") from None

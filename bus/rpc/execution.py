@@ -11,11 +11,17 @@ import inspect
 import math
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
 import msgspec
+
+from ...errors import Timeout
+
+CALLER_CHECK_SECONDS = 0.1
+"""Seconds between a waiting blocking handler's checks of its deadline, which a cancellation moves into the past."""
 
 
 class Execution(msgspec.Struct):
@@ -23,6 +29,12 @@ class Execution(msgspec.Struct):
 
     deadline: float
     thread_job: Future[Any] | None = None
+
+    def next_wait_seconds(self, now: float) -> float:
+        """Return how long a blocking handler may wait before it must ask again; raises Timeout after the deadline."""
+        if now >= self.deadline:
+            raise Timeout("the wait has ended: the caller of this handler has given up")
+        return min(self.deadline - now, CALLER_CHECK_SECONDS)
 
 
 executions: dict[asyncio.Future[Any] | None, Execution] = {}
@@ -48,6 +60,18 @@ def remaining_seconds() -> float:
     """Return the time until the deadline of the current task's handler, which is infinite outside a handler."""
     execution = executions.get(asyncio.current_task())
     return execution.deadline - asyncio.get_running_loop().time() if execution else math.inf
+
+
+async def wait_within_deadline(event: asyncio.Event) -> None:
+    """Wait for an event. In a blocking handler, which cannot be cancelled, raise Timeout once its caller gives up."""
+    execution = executions.get(asyncio.current_task())
+    if execution is None or execution.thread_job is None:
+        await event.wait()
+        return
+    while not event.is_set():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(execution.next_wait_seconds(asyncio.get_running_loop().time())):
+                await event.wait()
 
 
 def with_thread_deadline(function: Callable[[], Any]) -> Callable[[], Any]:

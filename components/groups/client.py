@@ -17,7 +17,7 @@ import msgspec
 from msgspec import UNSET
 
 from ...bus.rpc.client import Client
-from ...bus.rpc.execution import run_cleanup
+from ...bus.rpc.execution import remaining_seconds, run_cleanup
 from ...bus.rpc.long_polls import PollingIterator
 from ...errors import (
     ConnectionLost,
@@ -202,7 +202,13 @@ class Group(GroupEvents):
         self._vote_task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        response = await call_groups(self._bus).join(group=self.name, state=self._initial_state, voted=self._voted)
+        is_sent = remaining_seconds() > 0
+        try:
+            response = await call_groups(self._bus).join(group=self.name, state=self._initial_state, voted=self._voted)
+        except (Timeout, asyncio.CancelledError):
+            if is_sent:  # The join may still take effect, and a leave is decided after it.
+                await run_cleanup(self._request_leave())
+            raise
         self._me = response.member
         # A new join is the last event, or is followed only by the initial state. Otherwise this connection was already
         # a member.
@@ -223,15 +229,17 @@ class Group(GroupEvents):
             self._vote_task.cancel()
             await asyncio.gather(self._vote_task, return_exceptions=True)
             self._vote_task = None
-        if self._me is None:
-            return
+        if self._me is not None:
+            await self._request_leave()
+            self._me = None
+
+    async def _request_leave(self) -> None:
         try:
             await call_groups(self._bus, timeout=LEAVE_TIMEOUT_SECONDS).leave(group=self.name)
         except NotMember:
             pass
         except CoveyError as error:
             log.warning("cannot leave group %s gracefully: %s", self.name, error)
-        self._me = None
 
     @property
     def me(self) -> GroupMember | None:

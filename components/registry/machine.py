@@ -562,7 +562,8 @@ class RegistryMachine:
     def _handle_leased_transaction(self, request: messages.LeasedTransact, waiter: Waiter) -> None:
         body = validation.leased_transaction_entry(request)
         self._require_writable(request.id, request.system)
-        leases.check_attachments(request, self.store.leases)
+        if not self._is_known_request(request.id):  # A retry through another node may have another uid.
+            leases.check_attachments(request, self.store.leases)
         self._propose_with_lease(body, max(lease for _, lease in (*body.then_leases, *body.otherwise_leases)), waiter)
 
     def _propose_with_lease(

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from urllib.parse import unquote
+
+import msgspec
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
@@ -16,6 +19,7 @@ from ..interfaces.registry import LeaseDetails, Operation
 from . import messages
 from .keys import USER_PREFIX
 from .locks.queue import LOCKS_PREFIX
+from .requests.validation import check_request_id
 from .runtime.forwarding import RequestRouter
 
 APPLICATION_METHODS = frozenset({"put", "delete", "txn", "lease_grant", "lease_renew", "lease_revoke"})
@@ -60,24 +64,28 @@ class Permissions:
         self._bus = bus
         self._engine = engine
 
-    async def check_keys(self, request: Request, keys: Sequence[str]) -> None:
-        """Check a write of these keys."""
+    async def check_keys(self, request: Request, keys: Sequence[str]) -> str:
+        """Check a write of these keys, and return the id under which it is deduplicated."""
         if request.role >= Role.OPERATOR:
             await self._check_failover_locks(request, keys)
-        else:
-            _check_grant(await self._fetch_grant(request), keys)
+            return request.request_id
+        grant = await self._fetch_grant(request)
+        _check_grant(grant, keys)
+        return _scope_request_id(grant, request.request_id)
 
-    async def check_lease(self, request: Request, lease: str = "") -> None:
-        """Check an application's use of a lease. The primary checks that it is the owner.
+    async def check_lease(self, request: Request, lease: str = "") -> str:
+        """Check an application's use of a lease, and return the id under which it is deduplicated.
 
         The keys of an existing `lease` must be allowed too: a uid may belong to another user on another node, and a
         lock must end when an edit takes it away.
         """
-        keys: Sequence[str] = ()
+        grant = await self._fetch_grant(request)
+        _check_grant(grant, ())
         if lease:
             with suppress(LeaseNotFound):  # The request reports this, unless it repeats a revocation that succeeded.
-                keys = (await self._engine.fetch(messages.ShowLease(lease), request, LeaseDetails)).keys
-        await self.check_keys(request, keys)
+                details = await self._engine.fetch(messages.ShowLease(lease), request, LeaseDetails)
+                _check_own_lease(grant, request, details)
+        return _scope_request_id(grant, request.request_id)
 
     async def _fetch_grant(self, request: Request) -> Grant:
         """Ask the caller's broker each time, so that no copy of a grant can outlive an edit."""
@@ -99,6 +107,28 @@ class Permissions:
                 await self._engine.execute(messages.Get(FAILOVER_DEFINITIONS_PREFIX + service, "linear"), request)
                 message = f"the lock {lock!r} belongs to a failover service, so writing it needs the role admin"
                 raise Denied(message, f"use `covey failover move {service}` or `covey failover stop {service}`")
+
+
+def _scope_request_id(grant: Grant, request_id: str) -> str:
+    """Return an id that only these applications produce, on any node. Its length does not depend on their names."""
+    if not request_id:
+        return ""
+    check_request_id(request_id)
+    scoped = msgspec.msgpack.encode((sorted(grant.applications), request_id))
+    return f"application-{hashlib.sha256(scoped).hexdigest()}"
+
+
+def _check_own_lease(grant: Grant, request: Request, lease: LeaseDetails) -> None:
+    message = f"lease {lease.lease} does not belong to the application {', '.join(grant.applications)}"
+    hint = "an application may renew and revoke only its own leases"
+    if lease.uid != request.uid:
+        raise Denied(f"{message}, but to user {lease.uid}", hint)
+    try:
+        _check_grant(grant, lease.keys)
+    except Denied as error:
+        if lease.node == request.node:  # The lease is the caller's own, and an edit has taken one of its keys away.
+            raise
+        raise Denied(f"{message}: it was granted on another node, and {error.message}", hint) from None
 
 
 def _check_grant(grant: Grant, keys: Sequence[str]) -> None:

@@ -167,12 +167,13 @@ class RegistryService:
         if put.lease is not None:
             raise BadArguments("a put cannot have both a lease and a time to live")
         # Validate first, so that no lease is granted for a put that must fail.
+        request_id = request.request_id
         if needs_check(request.role, (put.key,)):
-            await self._permissions.check_keys(request, (put.key,))
+            request_id = await self._permissions.check_keys(request, (put.key,))
         pack_value(check_key(put.key), put.value)
         if request.role < Role.COMPONENT:
             check_user_keys([put.key])
-        caller, request_id = _resolve_caller(request), request.request_id
+        caller = _resolve_caller(request)
         grant = messages.GrantLease(request_id and f"{request_id}/lease", put.ttl, caller, True)
         lease = (await self._engine.fetch(grant, request, LeaseResult)).lease
 
@@ -259,14 +260,16 @@ class RegistryService:
         return self._engine.execute(transaction, request)
 
     async def _transact_if_allowed(self, request: Request, transaction: messages.Transact, keys: list[str]) -> Any:
-        await self._permissions.check_keys(request, keys)
+        request_id = await self._permissions.check_keys(request, keys)
         check_user_keys(keys)
-        return await self._engine.execute(transaction, request)
+        return await self._engine.execute(replace(transaction, id=request_id), request)
 
     def _execute_on_lease(self, request: Request, message: messages.RegistryRequest[Any]) -> Awaitable[Any]:
         async def execute_if_allowed() -> Any:
             lease = message.lease if isinstance(message, messages.RenewLease | messages.RevokeLease) else ""
-            await self._permissions.check_lease(request, lease)
+            request_id = await self._permissions.check_lease(request, lease)
+            if isinstance(message, messages.Write):
+                return await self._engine.execute(replace(message, id=request_id), request)
             return await self._engine.execute(message, request)
 
         return execute_if_allowed() if needs_check(request.role) else self._engine.execute(message, request)

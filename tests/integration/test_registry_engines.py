@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import functools
 import secrets
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from covey import errors
@@ -340,3 +342,54 @@ async def test_an_application_writes_only_its_own_keys_and_locks(registry: Regis
                     await call("put", key=key, value=1, lease=lease)
             await call("lease_revoke", lease=lease)
     assert await registry.keys() == {"/app/shop/a": 1}
+
+
+@asynccontextmanager
+async def application(registry: Registry, name: str, uid: int) -> AsyncIterator[Callable[..., Awaitable[Any]]]:
+    """Call the registry as the only application of a node."""
+    broker = registry.servers[registry.node].broker
+    broker.set_grants({uid: Grant((name,), keys=(f"/app/{name}/",))})
+    with other_users(), patch("support.bus.other_users.UID", uid):
+        async with connect(endpoint=broker.endpoint, name=AS_USER) as app:
+            yield functools.partial(app.call, "registry", timeout=30.0)
+
+
+@on_both_engines(1)
+async def test_an_application_has_its_own_request_ids_on_all_nodes(registry: Registry) -> None:
+    async def write(call: Callable[..., Awaitable[Any]], name: str) -> list[Any]:
+        lease = (await call("lease_grant", ttl=600, request_id="grant"))["lease"]
+        return [
+            await call("put", key=f"/app/{name}/put", value=1, request_id="x" * 512),
+            await call("put", key=f"/app/{name}/ttl", value=1, ttl=600, request_id="ttl"),
+            await call("txn", then=[put(f"/app/{name}/txn", 1), put(f"/app/{name}/old", 1)], request_id="txn"),
+            await call("delete", key=f"/app/{name}/old", request_id="delete"),
+            await call("put", key=f"/app/{name}/leased", value=1, lease=lease, request_id="leased"),
+            await call("lease_revoke", lease=lease, request_id="revoke"),
+        ]
+
+    with_role = functools.partial(registry.servers[2].bus.call, "registry", timeout=30.0)
+    await write(with_role, "admin")
+    async with application(registry, "mail", UID) as mail:
+        await write(mail, "mail")
+    async with application(registry, "shop", UID) as shop:
+        results = await write(shop, "shop")
+        with pytest.raises(errors.BadArguments, match="more than 512 bytes"):
+            await shop("put", key="/app/shop/long", value=1, request_id="x" * 513)
+    async with application(registry.on(1), "shop", UID - 1) as shop:
+        assert await write(shop, "shop") == results
+    expected = {f"/app/{name}/{key}" for name in ("admin", "mail", "shop") for key in ("put", "ttl", "txn")}
+    assert set(await registry.keys()) == expected
+    assert len(await registry.leases()) == 3
+
+
+@on_both_engines(1)
+async def test_an_application_is_told_that_a_lease_is_not_its_own(registry: Registry) -> None:
+    async with application(registry, "mail", UID) as mail:
+        lease = (await mail("put", key="/app/mail/a", value=1, ttl=600))["lease"]
+    for node, uid in ((2, UID - 1), (1, UID)):
+        async with application(registry.on(node), "shop", uid) as shop:
+            for method in ("lease_renew", "lease_revoke"):
+                with pytest.raises(errors.Denied, match="does not belong to the application shop") as caught:
+                    await shop(method, lease=lease)
+                assert "only its own leases" in caught.value.hint
+    assert await registry.keys() == {"/app/mail/a": 1}

@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from ....bus.rpc.client import Client
-from ....bus.rpc.execution import run_cleanup
+from ....bus.rpc.execution import run_cleanup, wait_within_deadline
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import Timer
 from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, UsageError
@@ -75,7 +75,7 @@ class Renewal:
         self.machine.give_up_at = lease_clock() + timeout
         try:
             self.step()
-            await self._held_or_ended.wait()
+            await wait_within_deadline(self._held_or_ended)
             if not self.was_held:
                 raise self.machine.error or UsageError("the lease or lock was released before it was acquired")
         except BaseException:
