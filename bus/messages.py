@@ -208,6 +208,7 @@ class Welcome(msgspec.Struct, frozen=True):
 
     `channel` is the client's topic on the feed socket. Brokers that send it also support `SYNC`. `read_only` confirms
     that request of the `Hello`, which an older broker ignores. `features` lists additions to the protocol.
+    `awaited` lists the client's draining services for which other nodes may still have requests.
     """
 
     name: str
@@ -216,6 +217,7 @@ class Welcome(msgspec.Struct, frozen=True):
     channel: bytes | msgspec.UnsetType = msgspec.UNSET
     read_only: bool | msgspec.UnsetType = msgspec.UNSET
     features: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    awaited: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ErrorBody(msgspec.Struct, frozen=True):

@@ -617,6 +617,7 @@ class Client:
             welcome = _welcome_decoder.decode(body)
             self.name, self.node, self._proof = welcome.name, welcome.node, welcome.proof
             self.read_only, self._features = bool(welcome.read_only), welcome.features or ()
+            self._registrar.awaited = welcome.awaited or ()
             if isinstance(self._outbox.connection, IpcConnection):
                 self._outbox.connection.channel = welcome.channel or b""
             self._dispatcher.cluster_id = welcome.node.cluster_id

@@ -43,6 +43,8 @@ class Registrar:
         self._is_connected = is_connected
         self.is_closed = False
         """Whether the client was closed, or belongs to the parent of this process."""
+        self.awaited: tuple[str, ...] = ()
+        """The draining services for which, by the last welcome, other nodes may still have requests."""
         self._loop = asyncio.get_running_loop()
         self._restoring: asyncio.Task[None] | None = None
         self._candidate: Service | None = None  # The suspended service that the next hello offers.
@@ -72,6 +74,7 @@ class Registrar:
 
     def connection_ended(self) -> None:
         """Stop waiting for responses to hellos."""
+        self.awaited = ()
         if self._restoring:
             self._restoring.cancel()
         for waiter in self._drain_waiters:
@@ -100,12 +103,12 @@ class Registrar:
             async with asyncio.timeout_at(service.drain_deadline):
                 await self._synchronize()
                 # The broker refills a slot as soon as it is free. If a round trip of an idle service brings no request,
-                # none is waiting.
+                # none is waiting on this node.
                 while True:
                     await self._dispatcher.wait_until_idle(service.name)
                     received = service.received_messages
                     await self._synchronize()
-                    if service.received_messages == received:
+                    if service.received_messages == received and service.name not in self.awaited:
                         return
                     await asyncio.sleep(DRAIN_CHECK_SECONDS)
         except TimeoutError:

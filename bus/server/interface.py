@@ -51,7 +51,7 @@ class WorkerStatus(Result, frozen=True):
 
 
 class PoolStatus(Result, frozen=True):
-    """A shared service that has workers on this node."""
+    """A shared service that has workers on this node. Its `capacity` is 0 while the last one drains for other nodes."""
 
     service: str
     balanced: bool

@@ -33,6 +33,8 @@ class Job:
     expires_at: float
     is_cancelled: bool = False
     failed_sends: int = 0
+    is_offer: bool = False
+    """Whether it was last sent to another node as an offer."""
 
     @property
     def size(self) -> int:

@@ -10,6 +10,9 @@ the request: a node without a free slot rejects it, which proves that no handler
 A node that has declined an offer *invites* the caller's broker when a slot becomes free, and reserves the slot until
 that broker responds. A request thus waits only on its caller's node, for whichever worker is free first. An older node
 sends no invitations. So that its own callers cannot starve a request, one that has waited long joins its queue.
+
+A node whose last worker drains reports a capacity of 0, and invites the brokers that have made offers until they pass.
+They keep their waiting requests for it, unless they know a worker that is not draining. No new request joins those.
 """
 
 from __future__ import annotations
@@ -57,6 +60,9 @@ INVITATION_WAIT_SECONDS = 5.0
 RESERVATION_SECONDS = 0.5
 """How long a slot stays reserved for an invited node that does not respond."""
 
+DRAIN_RESERVATION_SECONDS = 2.0
+"""The same for a draining worker. It is longer, because that node's requests may get no other chance."""
+
 PATIENCE_SECONDS = 1.0
 """How long a balanced request waits for a free slot before it joins the queue of a busy older node."""
 
@@ -94,6 +100,8 @@ class RemoteNode:
     busy_until: float = 0.0
     invites: bool = False
     last_turn: int = 0
+    is_draining: bool = False
+    """Whether it has no capacity, but still invites requests for its last worker."""
 
 
 @dataclass(eq=False, slots=True)
@@ -102,6 +110,7 @@ class Pool:
 
     `declined` has the peers that wait for an invitation, each with the turn at which it began to. `reserved` has the
     invited ones, each with the time at which its slot is released. `last_turn` is that of the queues here.
+    `callers` has the peers that have made offers and accept invitations.
     """
 
     service: str
@@ -113,12 +122,23 @@ class Pool:
     """The last worker to leave. While there is no other, it takes the requests that cannot go elsewhere."""
     declined: dict[Endpoint, int] = field(default_factory=dict)
     reserved: dict[Endpoint, float] = field(default_factory=dict)
+    callers: list[Endpoint] = field(default_factory=list)
     last_turn: int = 0
+
+    @property
+    def drains_callers(self) -> bool:
+        """Whether a draining worker takes the requests that wait on other nodes."""
+        return bool(self.draining and self.callers and not self.workers)
+
+    @property
+    def offer_takers(self) -> list[Worker]:
+        """The workers that may get another node's request."""
+        return [self.draining] if self.draining and self.drains_callers else self.workers
 
     @property
     def has_free_slot(self) -> bool:
         """Whether the local workers have a slot that is neither occupied nor reserved."""
-        return sum(max(worker.capacity - len(worker.active), 0) for worker in self.workers) > len(self.reserved)
+        return sum(max(worker.capacity - len(worker.active), 0) for worker in self.offer_takers) > len(self.reserved)
 
     @property
     def queued(self) -> int:
@@ -139,8 +159,17 @@ class Pool:
     @property
     def stranded_queues(self) -> list[deque[Job]]:
         """The queues with requests that no other node can take."""
-        queues = [self.local_queue] if self.available_nodes else [self.local_queue, self.balanced_queue]
+        queues = [self.local_queue]
+        awaits_invitation = self.draining is None and any(node.is_draining for node in self.nodes.values())
+        if not (self.available_nodes or awaits_invitation):
+            queues.append(self.balanced_queue)
         return [queue for queue in queues if queue]
+
+    def may_offer_to(self, node: RemoteNode) -> bool:
+        """Whether a node may get a balanced request. A draining one gets those that no other worker can take."""
+        if node.is_draining:
+            return not (self.workers or self.available_nodes)
+        return node.capacity > 0
 
     def remove(self, worker: Worker) -> None:
         """Give no further request to a worker."""
@@ -195,12 +224,15 @@ class Pools:
         workers = self._workers.setdefault(client, {})
         for service in workers.keys() - services.keys():
             pool, worker = self._pool(service), workers[service]
-            is_last = pool.workers == [worker] or pool.draining is worker
+            was_draining = pool.draining is worker
+            is_last = pool.workers == [worker] or was_draining
             pool.remove(worker)
             if service not in draining:
                 del workers[service]
             if is_last and service in draining:
                 pool.draining = worker
+                if not was_draining:
+                    self._recall_callers(pool)
             elif is_last and not client.is_draining:  # It expects all of its requests before the welcome.
                 for job in self._take_stranded(pool):
                     outputs += self._assign_locally(job, worker, now)
@@ -225,17 +257,30 @@ class Pools:
         return unfinished
 
     def set_capacities(self, number: int, capacities: Mapping[str, int]) -> None:
-        """Record the capacity of each balanced service on another node."""
+        """Record the capacity of each balanced service on another node. A capacity of 0 means that it drains."""
         for service in capacities:
             self._pool(service).nodes.setdefault(number, RemoteNode(number, 0))
         for service, pool in self.by_service.items():
             node, capacity = pool.nodes.get(number), max(capacities.get(service, 0), 0)
-            if node and node.capacity != capacity:
+            if node is None:
+                continue
+            node.is_draining = capacities.get(service) == 0
+            if node.capacity != capacity:
                 node.capacity, node.busy_until = capacity, 0.0
 
     def capacities(self) -> dict[str, int]:
-        """Return the capacity of each balanced service on this node."""
-        return {name: capacity for name, pool in self.by_service.items() if (capacity := pool.balanced_capacity)}
+        """Return the capacity of each balanced service on this node, which is 0 while it drains."""
+        pools = (pool for pool in self.by_service.values() if pool.balanced_capacity or pool.drains_callers)
+        return {pool.service: pool.balanced_capacity for pool in pools}
+
+    def awaited_services(self, client: LocalClient) -> tuple[str, ...]:
+        """Return the draining services of a client for which other nodes may still have requests."""
+        services = []
+        for service, worker in self._workers.get(client, {}).items():
+            pool = self._pool(service)
+            if pool.draining is worker and pool.drains_callers and (pool.declined or pool.reserved):
+                services.append(service)
+        return tuple(services)
 
     def has_workers(self, service: str) -> bool:
         """Whether a service is shared on this node."""
@@ -251,7 +296,7 @@ class Pools:
         return [
             PoolStatus(
                 service=service,
-                balanced=bool(pool.balanced_capacity),
+                balanced=bool(pool.balanced_capacity) or pool.drains_callers,
                 capacity=sum(worker.capacity for worker in pool.workers),
                 queued=pool.queued,
                 workers=[
@@ -265,7 +310,7 @@ class Pools:
                 ],
             )
             for service, pool in sorted(self.by_service.items())
-            if pool.workers
+            if pool.workers or pool.drains_callers
         ]
 
     # --- requests -------------------------------------------------------------------------------------------
@@ -288,12 +333,18 @@ class Pools:
     def offer(self, service: str, job: Job, now: float) -> list[Output]:
         """Accept another node's request if a worker can start it now."""
         pool = self.by_service.get(service)
-        if pool is None or not pool.balanced_capacity:
+        invites = INVITE in job.origin.accepts
+        if pool is None or not (pool.balanced_capacity or (invites and pool.drains_callers)):
             return self._carrier.reject_job(job, NoService(f"no balanced workers of '{service}' on this node"))
+        if invites and job.origin not in pool.callers:
+            pool.callers.append(job.origin)
         pool.reserved.pop(job.origin, None)
         if pool.has_free_slot:
-            return self._assign_locally(job, min(pool.workers, key=_load), now)
-        invites = INVITE in job.origin.accepts
+            outputs = self._assign_locally(job, min(pool.offer_takers, key=_load), now)
+            if pool.drains_callers:  # The peer makes no further offer without an invitation.
+                pool.declined.setdefault(job.origin, next(self._turns))
+                outputs += self._dispatch(pool, now)
+            return outputs
         if invites:
             pool.declined.setdefault(job.origin, next(self._turns))
         error = NoService(f"all workers of '{service}' are busy", busy=True, invites=invites)
@@ -305,7 +356,7 @@ class Pools:
         pool = self.by_service.get(service)
         if pool and (node := pool.nodes.get(number)):
             node.busy_until = 0.0
-            while pool.balanced_queue and node.capacity:
+            while pool.balanced_queue and pool.may_offer_to(node):
                 offer = self._assign_remotely(self._let_go(pool.balanced_queue.popleft()), pool, node, True, now)
                 outputs += offer
                 if _was_sent(offer):
@@ -324,9 +375,12 @@ class Pools:
         """Free the slots of the requests that a client has answered."""
         outputs: list[Output] = []
         for service, worker in self._workers.get(client, {}).items():
+            pool, was_active = self._pool(service), len(worker.active)
             for number in header.ids:
                 worker.active.pop((header.destination, number), None)
-            outputs += self._dispatch(self._pool(service), now)
+            if pool.draining is worker and len(worker.active) < was_active:
+                self._recall_callers(pool)  # The worker for which a peer has passed may have left since.
+            outputs += self._dispatch(pool, now)
         return outputs
 
     def handle_node_response(self, link: Connection, header: Header, body: Any, now: float) -> bool:
@@ -344,12 +398,13 @@ class Pools:
             if rejection is None:
                 node.busy_until = 0.0
                 continue
-            # A node that rejects a request without being busy no longer has workers of this service.
+            # A node that rejects a request without being busy no longer has workers of this service. A built-in method
+            # proves that only as an offer, because a draining node rejects everything else.
             if rejection.details.get("busy"):
                 node.invites = bool(rejection.details.get("invites"))
                 node.busy_until = now + (INVITATION_WAIT_SECONDS if node.invites else BUSY_SECONDS)
-            else:
-                node.capacity = 0
+            elif job.is_offer or not job.header.topic.endswith(_BUILTIN_METHODS):
+                node.capacity, node.is_draining = 0, False
             self._requeue(pool, key, job)
             return False
         return True
@@ -360,7 +415,7 @@ class Pools:
             pool, node = self.remote_jobs.get(key, (None, None))
             if pool is None or node is None or node.link != link:
                 continue
-            node.capacity = 0
+            node.capacity, node.is_draining = 0, False
             job = self._release(key)
             if not reached and job.failed_sends < MAX_FAILED_SENDS and (pool.workers or pool.available_nodes):
                 job.failed_sends += 1
@@ -390,8 +445,13 @@ class Pools:
                 if not worker.options.concurrency:  # Only a worker that states a limit promises to answer everything.
                     worker.active = {key: expiry for key, expiry in worker.active.items() if expiry >= now}
             pool.declined = {peer: turn for peer, turn in pool.declined.items() if not peer.is_closed}
+            if pool.drains_callers:  # A silent peer must not take a slot again and again.
+                pool.callers = [peer for peer in pool.callers if pool.reserved.get(peer, math.inf) > now]
+            pool.callers = [peer for peer in pool.callers if not peer.is_closed]
             pool.reserved = {peer: until for peer, until in pool.reserved.items() if until > now}
-            pool.nodes = {number: node for number, node in pool.nodes.items() if node.capacity or node.active}
+            pool.nodes = {
+                number: node for number, node in pool.nodes.items() if node.capacity or node.active or node.is_draining
+            }
             if not (pool.workers or pool.draining or pool.nodes or pool.queued):
                 del self.by_service[service]
         return [job for job in dropped if not job.is_abandoned]
@@ -451,9 +511,16 @@ class Pools:
                 break
             del pool.declined[peer]
             if not peer.is_closed:
-                pool.reserved[peer] = now + RESERVATION_SECONDS
+                pool.reserved[peer] = now + (RESERVATION_SECONDS if pool.workers else DRAIN_RESERVATION_SECONDS)
                 outputs += _slot_message(peer, INVITE, pool.service)
         return outputs
+
+    def _recall_callers(self, pool: Pool) -> None:
+        """Put every peer that may have waiting requests in line for an invitation by the draining worker."""
+        if pool.drains_callers:
+            for peer in pool.callers:
+                if peer not in pool.reserved:
+                    pool.declined.setdefault(peer, next(self._turns))
 
     def _dispatch_stranded(self, pool: Pool, now: float) -> list[Output]:
         """Fill the draining worker's free slots. Without one, route the requests anew, which may reject them."""
@@ -487,6 +554,7 @@ class Pools:
         if not job.is_wanted(now):
             return []
         node.last_turn = next(self._turns)
+        job.is_offer = is_offer
         receipt = 0 if job.header.ids else FIRST_RECEIPT_ID + 2 * node.last_turn + 1
         # A one-way request gets a timeout too, so that the other broker waits for its receipt.
         header = msgspec.structs.replace(

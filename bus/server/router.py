@@ -477,9 +477,14 @@ class Router:
         return broker_message(Endpoint(connection), Header(Kind.CONTROL, topic=HELLO_WANTED))
 
     def _make_welcome(self, client: LocalClient) -> list[Output]:
-        proof = self.names.proof(client.name)
         welcome = Welcome(
-            client.name, self.node, proof, client.channel or msgspec.UNSET, client.read_only or msgspec.UNSET, FEATURES
+            client.name,
+            self.node,
+            self.names.proof(client.name),
+            client.channel or msgspec.UNSET,
+            client.read_only or msgspec.UNSET,
+            FEATURES,
+            self.exchange.pools.awaited_services(client) or msgspec.UNSET,
         )
         body = msgspec.msgpack.encode(welcome)
         return broker_message(client, Header(Kind.CONTROL, topic=WELCOME), body)

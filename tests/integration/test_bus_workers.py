@@ -227,6 +227,75 @@ async def test_a_new_worker_takes_over_the_backlog_of_a_draining_one(folder: Pat
         assert (old.released, new.released) == (1, 19)
 
 
+async def start_balanced(stack: AsyncExitStack, state: Path, drain: float = 30) -> Worker:
+    return await stack.enter_async_context(worker(state, state.name, shared="cluster", concurrency=2, drain=drain))
+
+
+async def send_balanced_backlog(bus: covey.Connection, workers: list[Worker], count: int) -> None:
+    """Block both slots of each worker, and return once `count` numbered jobs wait on the sender's node."""
+    for _ in range(2 * len(workers)):
+        await bus.send("jobs", "hold", node="any")
+    for handlers in workers:
+        await handlers.holding.wait()
+    for job in range(count):
+        await bus.send("jobs", "run", job=job, node="any")
+    await bus.call("bus", "status")
+
+
+async def wait_until_first_node_knows_of_drain(bus: covey.Connection) -> None:
+    await wait_until_draining(bus)
+    await bus.call("bus", "status", node=1)  # This follows the report of the capacities.
+
+
+@pytest.mark.parametrize("nodes", ["2", "23", "12"])
+async def test_the_last_workers_drain_the_requests_that_wait_on_another_node(folder: Path, nodes: str) -> None:
+    async with cluster(folder, 3) as buses, AsyncExitStack() as cleanup:
+        stacks = [await cleanup.enter_async_context(AsyncExitStack()) for _ in nodes]
+        workers = [await start_balanced(stack, folder / node) for stack, node in zip(stacks, nodes, strict=True)]
+        bus = buses[0]
+        await send_balanced_backlog(bus, workers, 60)
+        calls = asyncio.gather(*(bus.call("jobs", "run", job=job, node="any") for job in range(60, 80)))
+        await asyncio.sleep(0)
+        await bus.call("bus", "status")
+        leaving = asyncio.gather(*(stack.aclose() for stack in stacks))
+        for node in nodes:
+            await wait_until_first_node_knows_of_drain(buses[int(node) - 1])
+        with pytest.raises(errors.NoService):  # A new request cannot prolong the drain.
+            await bus.call("jobs", "run", node="any")
+        for handlers in workers:
+            handlers.gate.set()
+        await asyncio.gather(leaving, calls)
+        assert sorted(job for handlers in workers for job in handlers.jobs) == list(range(80))
+        assert all(["notes_dropped" not in (await each.call("bus", "status"))["losses"] for each in buses])
+
+
+async def test_a_draining_worker_leaves_waiting_requests_to_a_worker_on_another_node(folder: Path) -> None:
+    async with cluster(folder, 3) as buses, AsyncExitStack() as staying, AsyncExitStack() as stack:
+        old, other = await start_balanced(stack, folder / "2"), await start_balanced(staying, folder / "3")
+        await send_balanced_backlog(buses[0], [old, other], 20)
+        leaving = asyncio.create_task(stack.aclose())
+        await wait_until_first_node_knows_of_drain(buses[1])
+        old.gate.set()
+        await leaving
+        other.gate.set()
+        await wait_until(lambda: len(old.jobs + other.jobs) == 20)
+        assert (old.jobs, other.jobs) == ([], list(range(20)))
+
+
+async def test_sends_that_wait_on_another_node_are_counted_when_the_drain_time_has_passed(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with cluster(folder, 2) as (bus, _):
+        async with AsyncExitStack() as stack:
+            await send_balanced_backlog(bus, [await start_balanced(stack, folder / "2", drain=0.05)], 20)
+        assert "did not finish its requests" in caplog.text
+
+        async def all_are_counted() -> bool:
+            return bool((await bus.call("bus", "status"))["losses"].get("notes_dropped") == 22)
+
+        await wait_until(all_are_counted)
+
+
 @pytest.mark.parametrize("end", ["drain", "close"])
 async def test_sends_that_the_last_worker_leaves_are_counted(folder: Path, end: str) -> None:
     async with cluster(folder, 1) as (bus,), covey.connect(folder / "1") as last:

@@ -214,9 +214,43 @@ def test_a_reserved_slot_is_released_if_the_peer_passes_or_is_silent(router: Rou
     assert routes(outputs) == [("w", "jobs", 3)]
 
 
+@pytest.mark.parametrize("responds", [True, False])
+def test_a_draining_worker_awaits_a_caller_until_it_passes_or_is_silent(router: Router, responds: bool) -> None:
+    add_worker(router, "w", WorkerOptions(1, balanced=True))
+    router.add_inbound_peer("p", NodeInfo(2), (INVITE,))
+    offer(router, 1)
+    router.hello("w", Hello(draining=("jobs",)), Role.ADMIN, 0, 200)
+    assert control_messages(router.from_client("w", reply("far@2", 1), b"\xc0", 0.0)) == [("p", INVITE)]
+    assert router.exchange.pools.awaited_services(router.clients["w"]) == ("jobs",)
+    if responds:
+        router.from_inbound_peer("p", slot_message(PASS), b"", 0.0)
+    else:
+        router.sweep(pools.DRAIN_RESERVATION_SECONDS)
+    router.hello("w", Hello(draining=("jobs",)), Role.ADMIN, 0, 200)
+    assert router.exchange.pools.awaited_services(router.clients["w"]) == ()
+
+
 def test_an_older_peer_is_not_invited(router: Router) -> None:
     outputs = decline_peer(router, ())
     assert (control_messages(outputs), routes(outputs)) == ([], [("w", "jobs", 3)])
+
+
+def test_a_ping_that_a_draining_node_rejects_leaves_the_waiting_requests_for_it(balancing: Router) -> None:
+    balancing.exchange.set_capacities(3, {}, 0.0)
+    call(balancing, 2)
+    balancing.from_client("a", Header(Kind.REQUEST, (3,), "", "jobs@any", "jobs.ping"), b"\x80", 0.0)
+    assert decline(balancing, 2, 3) == []
+    assert balancing.exchange.set_capacities(2, {"jobs": 0}, 0.0) == []
+    offers = [routes(balancing.from_link(2, slot_message(INVITE), b"", 0.0)) for _ in range(2)]
+    assert offers == [[(2, "jobs@any", 3)], [(2, "jobs@any", 2)]]
+
+
+def test_a_ping_is_offered_only_once_to_a_node_whose_workers_have_left(balancing: Router) -> None:
+    balancing.exchange.set_capacities(3, {}, 0.0)
+    balancing.from_link(2, reply(CALLER, 1), b"\xc0", 0.0)
+    balancing.from_client("a", Header(Kind.REQUEST, (2,), "", "jobs@any", "jobs.ping"), b"\x80", 0.0)
+    assert routes(decline(balancing, 2, 2)) == [(2, "jobs@any", 2)]
+    assert [header_of(output).topic for output in decline(balancing, 2, 2)] == ["bus.status"] * 2
 
 
 def test_a_handlers_own_error_is_not_taken_for_a_declined_offer(balancing: Router) -> None:
