@@ -388,6 +388,8 @@ class Client:
                         return
                     except CoveyError:
                         self._check_process()
+                        if remaining_seconds() <= 0:  # The caller of a blocking handler may have cancelled it.
+                            raise Timeout(f"'{service}' did not appear before this handler's caller gave up") from None
                         await asyncio.sleep(0.02)
         except TimeoutError:
             raise Timeout(f"'{service}' did not appear within {timeout:g} s") from None
@@ -615,6 +617,7 @@ class Client:
             welcome = _welcome_decoder.decode(body)
             self.name, self.node, self._proof = welcome.name, welcome.node, welcome.proof
             self.read_only, self._features = bool(welcome.read_only), welcome.features or ()
+            self._registrar.awaited = welcome.awaited or ()
             if isinstance(self._outbox.connection, IpcConnection):
                 self._outbox.connection.channel = welcome.channel or b""
             self._dispatcher.cluster_id = welcome.node.cluster_id
