@@ -41,7 +41,7 @@ from covey.bus.server import broker_service
 from covey.bus.server.broker import Broker
 from covey.components.registry.permissions import APPLICATION_METHODS
 from covey.errors import ReservedKey
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from support.nodes.in_process import define_cluster, retry_until, running
 from support.nodes.with_fake_dcm import free_port
@@ -285,16 +285,21 @@ def test_every_request_is_answered_and_unprivileged_ones_change_nothing(
             assert code != "core.internal", topic
             needed = Role[target.verbs[topic]["role"].upper()]
             refusals = {"bus.denied"}
-            if (
-                topic.removeprefix("registry.") in APPLICATION_METHODS
-            ):  # Their arguments decide, so they are read first.
+            # The arguments of these methods decide, so they are read first.
+            if topic.removeprefix("registry.") in APPLICATION_METHODS:
                 refusals |= {"bus.bad_arguments", "bus.malformed", ReservedKey.code}
             assert needed <= role or code in refusals, (topic, code)
         assert not error_messages(caplog.records)
         loop.run(target.bus.call("dcm", "ping"))
 
+    # Requests change the node, and a logged error stays, so shrinking would only repeat the failure for minutes.
     @settings(
-        max_examples=EXAMPLES, deadline=None, derandomize=True, database=None, suppress_health_check=list(HealthCheck)
+        max_examples=EXAMPLES,
+        deadline=None,
+        derandomize=True,
+        database=None,
+        suppress_health_check=list(HealthCheck),
+        phases=[Phase.generate],
     )
     @given(requests(target, role))
     def send_random_requests(batch: list[tuple[str, list[bytes], bool]]) -> None:
