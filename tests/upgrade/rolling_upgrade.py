@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 from covey import errors
 from covey.testing import PATIENCE, Cluster, Node
+from support.failover.devices import Devices
 from support.failover.flags import Flags, has_guard
 from support.http_receiver import http_receiver
 from support.nodes.backup_package import KEY, SECOND, put_backup
@@ -639,6 +640,26 @@ def test_new_sections_are_refused_until_the_last_node_is_upgraded(release: str) 
         cluster.wait_online()
         assert new.call("dcm", "cluster_apply", text=f"covey: 1\n{sections[0]}\n", timeout=PATIENCE)["changed"]
         old.wait("the settings", lambda status: "host" in status["controllers"], ask=("dcm", "settings_status"))
+
+
+def test_applications_and_fence_devices_are_refused_until_the_last_node_is_upgraded(tmp_path: Path) -> None:
+    sections = {
+        "applications": {"shop": {"users": ["nobody"], "keys": ["/app/shop/"]}},
+        "fencing": {"bmc": Devices(tmp_path).entry("bmc", ["n2"])},
+    }
+    texts = [json.dumps({"covey": 1, name: entries}) for name, entries in sections.items()]
+    with nodes_of(CURRENT, V0_3, isolation="inline") as cluster:
+        new, old = cluster
+        bootstrap(new)
+        join(new, old)
+        new.call("dcm", "component_wake", name="failover", wait=PATIENCE, timeout=PATIENCE)
+        for text in texts:
+            with pytest.raises(errors.CoveyError, match=r"n2 .*older release"):
+                new.call("dcm", "cluster_apply", text=text, timeout=PATIENCE)
+        upgrade(old)
+        cluster.wait_online()
+        for text in texts:
+            assert new.call("dcm", "cluster_apply", text=text, timeout=PATIENCE)["changed"]
 
 
 def test_the_quota_can_be_raised_during_an_upgrade_and_lowered_after_it() -> None:
