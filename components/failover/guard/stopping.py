@@ -1,10 +1,10 @@
 """One stop of a service, or of its last resources: stop, verify, and kill if that is not enough. Pure: no I/O.
 
 Invariants: 1. A resource counts as stopped only after a probe has said so, or, if it cannot be probed, after its stop
-action has succeeded. 2. Resources stop in reverse order, each after the previous one has ended, unless waiting would
-leave it no time before the lease expires. 3. Unless killing is ruled out, the service's processes are killed when a
-stop fails and when the lease is about to expire, and none is left at the end of a complete stop. 4. A kill is repeated
-until the stop has finished.
+action has succeeded. 2. Resources stop in reverse order, each after the previous one has stopped or been given up,
+unless waiting would leave it no time before the lease expires. 3. Unless killing is ruled out, the service's processes
+are killed when a stop fails and when the lease is about to expire, and none is left at the end of a complete stop.
+4. A kill is repeated until the stop has finished.
 """
 
 from __future__ import annotations

@@ -273,3 +273,11 @@ def test_a_new_guard_keeps_a_service_whose_addition_was_never_found():
     assert complete(runner, 0, "running", "missing", "missing") == ["probe address", "probe server", "probe server"]
     status = settle(runner, 0)
     assert (status.phase, status.missing, "server" in status.unstarted) == ("running", "", True)
+
+
+def test_a_resource_that_cannot_be_stopped_does_not_keep_the_others_active():
+    runner = running(order=FOREVER)
+    runner.obey(STOP)
+    complete(runner, 1, "failed", "", "running", "failed")
+    assert complete(runner, 1, "stopped", "stopped") == ["stop address", "verify address"]
+    assert (settle(runner, 1).phase, runner.active) == ("blocked", [SERVER])
