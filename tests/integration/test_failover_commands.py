@@ -241,3 +241,24 @@ def test_only_its_own_exec_class_gives_a_service_a_pending_restart(start_flags, 
     assert failover(node, "why", "web")["pending_restart"] == []
     reload_class(flags, "timeout: 60s", "timeout: 50s")
     flags.wait_for_row(node, lambda row: row["pending_restart"] == ["Flag a", "Flag b"])
+
+
+GOOD_STOP, BAD_STOP = "stop, rm -f]", "stop, rm --misspelt]"
+ONLY_A = [{"class": "Flag", "key": "a"}]
+
+
+def test_a_corrected_stop_command_is_tried_before_a_kill(start_flags) -> None:
+    flags = start_flags(1)
+    (node,) = flags.cluster
+    reload_class(flags, GOOD_STOP, BAD_STOP)
+    failover(node, "define", flags.file(lease="10m"))
+    flags.wait(node, "running", "n1")
+    flags.journal()
+    reload_class(flags, BAD_STOP, GOOD_STOP)
+    failover(node, "define", flags.file(lease="10m", resources=ONLY_A))
+    node.wait("the removal", lambda _: flags.active == ["n1.a"])
+    flags.wait(node, "running", "n1")
+    assert flags.journal() == ["stop n1.b"]
+    failover(node, "restart", "web")
+    assert flags.journal() == ["stop n1.a", "start n1.a"]
+    assert ("n1", "killed") not in events(flags)

@@ -130,6 +130,9 @@ class Agent:
             order = situation.order(shared.me, mode)
             if order.expected and not (self._order and self._order.expected):
                 await self._refresh_plan()
+            begins_stop = mode == "stop" and self._order is not None and self._order.mode == "run"
+            if begins_stop and (state.restart or state.stopped):  # The stop command may just have been corrected.
+                await shared.refresh_plan(name)
             self._order = order
             self.renew_order()
         if decision.action != "finish":

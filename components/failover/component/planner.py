@@ -127,7 +127,16 @@ class Planner:
             if definition is not None:
                 sources = [await self._source(ref, last, supervised=True) for ref in definition.resources]
                 watched = [await self._source(ref, last, supervised=False) for ref in definition.watched]
-                self.plans[name] = Plan(definition, tuple(sources), tuple(watched))
+                refs = self._removed_resources(name, definition)
+                removed = [(ref, await self._source(ref, last, supervised=True)) for ref in refs]
+                self.plans[name] = Plan(definition, tuple(sources), tuple(watched), tuple(removed))
+
+    def _removed_resources(self, name: str, definition: Definition) -> list[ResourceRef]:
+        """Return what has left a service, but may still need a stop on this node."""
+        state = self._mirror.states.get(name)
+        if state is None or self._node not in (state.owner, *state.blocked):
+            return []
+        return [ref for ref in state.resources if ref not in definition.resources]
 
     async def _source(self, ref: ResourceRef, last_plan: Plan | None, *, supervised: bool) -> Source | None:
         """What a controller does not report keeps its last value, since the controller may only be restarting."""

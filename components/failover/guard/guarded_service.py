@@ -2,7 +2,7 @@
 
 A service is stopped with the settings and the code that it was started with, and started with those that are configured
 now. So the plan in use and the worker are replaced only while it is stopped. A resource that is restarted on its own
-keeps its settings.
+keeps its settings. A stop that fails is repeated with the current settings, if those differ.
 """
 
 from __future__ import annotations
@@ -183,6 +183,12 @@ class GuardedService:
         wanted = self._wanted.resource_sources
         return [ref for ref, source in self._used.resource_sources.items() if wanted.get(ref, source) != source]
 
+    def _newer_sources(self) -> dict[ResourceRef, Source | None]:
+        """Return the current settings of the outdated resources, and of those that are being removed."""
+        wanted = dict(self._wanted.removed) | self._wanted.resource_sources
+        used = self._used.resource_sources
+        return {ref: wanted[ref] for ref, source in used.items() if wanted.get(ref, source) != source}
+
     def _needs_new_plan(self) -> bool:
         used, wanted = self._used, self._wanted
         changed = (used.definition.resources, used.sources) != (wanted.definition.resources, wanted.sources)
@@ -215,6 +221,7 @@ class GuardedService:
         if self.runner.phase == "running":
             self._take_corrected_additions()
         self.runner.on_hold = self._needs_new_plan()
+        self.runner.correctable = self._newer_sources().keys() - self._corrections.keys()
 
     def _take_changed_resources(self) -> None:
         """The runner has changed over to the wanted definition. The resources that stayed active keep their sources."""
@@ -241,8 +248,7 @@ class GuardedService:
         """Repeat a failed stop once for each change of the settings of what it has left. Return whether it began."""
         if not self.runner.may_retry_stop:
             return False
-        wanted = self._wanted.resource_sources
-        corrections = {ref: wanted[ref] for ref in self._outdated() if ref in self.runner.active}
+        corrections = {ref: source for ref, source in self._newer_sources().items() if ref in self.runner.active}
         if all(self._corrections.get(ref) == source for ref, source in corrections.items()):
             return False
         self._corrections = corrections
@@ -251,6 +257,8 @@ class GuardedService:
 
     def _source_for(self, step: Step) -> Source | None:
         """Corrected settings may name another address or path, so those of the start still verify the stop."""
+        if step.corrected:
+            return self._newer_sources().get(step.ref) or self._used.source(step.ref)
         if step.ref in self._corrections and (step.operation == "stop" or step.ref in self.runner.doubted):
             return self._corrections[step.ref]
         return self._used.source(step.ref)

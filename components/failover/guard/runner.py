@@ -41,7 +41,8 @@ class Runner:
 
     `definition` may be replaced by one with the same resources. A running service changes over to `upcoming`, which
     has others. While `on_hold` is set, a stopped service does not start. `doubted` resources have never been seen
-    active here, nor stopped, because their probes cannot be read.
+    active here, nor stopped, because their probes cannot be read. `correctable` ones have newer settings than those
+    that their stops use.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class Runner:
         self.on_hold = False
         self.upcoming: Definition | None = None
         self.doubted: set[ResourceRef] = set()
+        self.correctable: Collection[ResourceRef] = ()
         self._inherited = inherited
         self._known: dict[ResourceRef, Outcome] = dict.fromkeys(stopped, "stopped")
         self._missing: dict[ResourceRef, str] = {}
@@ -113,7 +115,7 @@ class Runner:
                 if step.operation == "monitor" and not check.problem:
                     self._checked.add(step.ref)
         if self._stop is not None:
-            self._stop.done(now, step, outcome, reason, self.definition, self.order)
+            self._stop.done(now, step, outcome, reason, self.definition, self.order, self.correctable)
         elif step is self._pending:
             self._pending = None
             if step.operation == "probe":

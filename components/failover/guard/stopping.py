@@ -9,7 +9,7 @@ are killed when a stop fails and when the lease is about to expire, and none is 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -53,6 +53,7 @@ class _Progress:
     needs_kill: bool = False
     killed: bool = False
     retried: bool = False
+    corrected: bool = False
 
 
 class StopSequence:
@@ -105,8 +106,17 @@ class StopSequence:
         self._swept = False
         self.finished = False
 
-    def done(self, now: float, step: Step, outcome: Outcome, reason: str, definition: Definition, order: Order) -> None:
-        """Take the result of a step."""
+    def done(
+        self,
+        now: float,
+        step: Step,
+        outcome: Outcome,
+        reason: str,
+        definition: Definition,
+        order: Order,
+        correctable: Collection[ResourceRef],
+    ) -> None:
+        """Take the result of a step. A `correctable` resource has newer settings, which are tried before a kill."""
         if step is self._start:
             self._start = None
         progress = next((progress for progress in self._active if progress.pending is step), None)
@@ -117,7 +127,11 @@ class StopSequence:
             has_failed = not self._record_stop(now, progress, outcome)
         else:
             has_failed = not self._record_probe(now, progress, outcome, definition)
-        if has_failed:
+        if has_failed and step.ref in correctable and not progress.corrected:
+            progress.operation = "stop"
+            progress.corrected = True
+            progress.stop_succeeded_at = None
+        elif has_failed:
             self._escalate(progress, step.describe(outcome, reason), definition, order)
 
     def killed(self, kill: Kill, problem: str) -> None:
@@ -251,7 +265,8 @@ class StopSequence:
         for progress in self._active:
             waits_for_kill = progress.needs_kill or (progress.killed and self._interrupting)
             if progress.pending is None and now >= progress.due_at and not waits_for_kill:
-                progress.pending = Step(progress.operation, progress.ref)
+                corrected = progress.corrected and progress.operation == "stop"
+                progress.pending = Step(progress.operation, progress.ref, corrected)
                 steps.append(progress.pending)
         return steps
 

@@ -355,12 +355,14 @@ class Plan(msgspec.Struct, frozen=True):
     """A service with all that the guard needs to run it without the daemon.
 
     `sources` and `watched_sources` have an entry for each of the definition's `resources` and `watched` resources,
-    which is None if no controller has the class.
+    which is None if no controller has the class. `removed` has the current sources of the resources that have left the
+    definition, but may still be active on this node.
     """
 
     definition: Definition
     sources: tuple[Source | None, ...]
     watched_sources: tuple[Source | None, ...] = ()
+    removed: tuple[tuple[ResourceRef, Source | None], ...] = ()
 
     @property
     def resource_sources(self) -> dict[ResourceRef, Source | None]:
@@ -370,7 +372,7 @@ class Plan(msgspec.Struct, frozen=True):
     def source(self, ref: ResourceRef) -> Source | None:
         """Return the source of any of the resources, or None."""
         watched = dict(zip(self.definition.watched, self.watched_sources, strict=True))
-        return (watched | self.resource_sources).get(ref)
+        return (dict(self.removed) | watched | self.resource_sources).get(ref)
 
 
 class Command(msgspec.Struct, frozen=True):

@@ -20,10 +20,11 @@ failed without any sign that the resource is active."""
 
 @dataclass(frozen=True, eq=False)
 class Step:
-    """Perform an operation on a resource, and report `done`."""
+    """Perform an operation on a resource, and report `done`. A `corrected` stop uses the current settings."""
 
     operation: Operation
     ref: ResourceRef
+    corrected: bool = False
 
     def describe(self, outcome: Outcome, reason: str) -> str:
         """Return a message for an unwanted result."""

@@ -281,3 +281,17 @@ def test_a_resource_that_cannot_be_stopped_does_not_keep_the_others_active():
     complete(runner, 1, "failed", "", "running", "failed")
     assert complete(runner, 1, "stopped", "stopped") == ["stop address", "verify address"]
     assert (settle(runner, 1).phase, runner.active) == ("blocked", [SERVER])
+
+
+@pytest.mark.parametrize(("probed", "then"), [("stopped", Step), ("running", Kill)])
+def test_newer_settings_are_tried_once_before_a_kill_and_do_not_verify_the_stop(probed, then):
+    runner = running(order=FOREVER)
+    runner.correctable = {SERVER}
+    runner.obey(STOP)
+    steps = []
+    for now, outcome in ((1, "failed"), (1, "stopped"), (6, probed)):
+        (step,) = runner.advance(now)
+        runner.done(now, step, outcome)
+        steps.append((step.operation, step.corrected))
+    assert steps == [("stop", False), ("stop", True), ("verify", False)]
+    assert [type(effect) for effect in runner.advance(6)] == [then]
