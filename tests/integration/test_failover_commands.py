@@ -262,3 +262,30 @@ def test_a_corrected_stop_command_is_tried_before_a_kill(start_flags) -> None:
     failover(node, "restart", "web")
     assert flags.journal() == ["stop n1.a", "start n1.a"]
     assert ("n1", "killed") not in events(flags)
+
+
+def test_a_failed_stop_of_a_restart_or_a_removal_blocks_until_it_is_corrected(start_flags) -> None:
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    settings = {"nodes": ["n2", "n1"], "lease": "10m", "fence": ["sh", "-c", f"echo fence >>{flags.folder}/journal"]}
+    reload_class(flags, GOOD_STOP, BAD_STOP)
+    run_on_second(flags, fence=settings["fence"])
+    refused = first.covey("failover", "restart", "web")
+    assert refused.code == 1 and "web was not restarted, and is blocked: a stop failed on n2" in refused.err
+    failover(first, "clear", "web")
+    flags.wait(first, "running", "n2")
+
+    failover(first, "define", flags.file(resources=ONLY_A, **settings))
+    flags.wait(first, "blocked", "n2")
+    reload_class(flags, BAD_STOP, GOOD_STOP)
+    flags.wait_for_row(first, lambda row: row["state"] == "running")
+    assert "fence" not in flags.journal() and flags.active in (["n1.a"], ["n2.a"])
+
+
+def test_a_restart_that_ends_on_another_node_says_so(start_flags) -> None:
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    run_on_second(flags, restarts=0)
+    (flags.folder / "refuse-start.n2.b").touch()
+    moved = first.covey("failover", "restart", "web")
+    assert moved.code == 1 and "web was not restarted on n2, and is running on n1 instead" in moved.err

@@ -426,3 +426,13 @@ def test_mutants_are_caught(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(AssertionError, match="active on"):
         for seed in range(FIRST_SEEDS[mutant], 200):
             storm(seed)
+
+
+@pytest.mark.parametrize("resources", [WEB.resources, (ADDRESS,), (ADDRESS, PROXY, SERVER)])
+def test_a_stop_that_fails_in_a_restart_or_an_edit_blocks_and_gets_no_node_fenced(resources) -> None:
+    world = calm(ADDRESS, SERVER)
+    world.hosts["n2"].stop_fault, world.hosts["n2"].unkillable = "fails", True
+    world.state = replace(world.state, restart=resources == WEB.resources)
+    world.edit(*resources)
+    world.run(20)
+    assert (list(world.state.blocked), world.fenced_after_failed_stop) == (["n2"], 0)

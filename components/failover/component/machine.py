@@ -112,7 +112,8 @@ class ServiceMachine:
 
     def _record_failed_stop(self, situation: Situation, status: Status) -> Decision:
         state = situation.state
-        escalate = situation.defined and not state.stopped and not status.misconfigured
+        is_requested = state.stopped or (self._is_owner(state) and (state.restart or _is_being_edited(situation)))
+        escalate = situation.defined and not is_requested and not status.misconfigured
         blocked = state.blocking(self._me, status.problem, situation.definition.resources, escalate)
         return Decision(None, "write", blocked)
 
@@ -291,6 +292,12 @@ class ServiceMachine:
     def _stopped(self, status: Status | None) -> bool:
         """Whether the service is stopped and the guard knows that it must stay so."""
         return self._mode == "stop" and status is not None and status.phase == "stopped"
+
+
+def _is_being_edited(situation: Situation) -> bool:
+    """Whether the owner has yet to change over to the defined resources. A node of version 1 records none."""
+    state, definition = situation.state, situation.definition
+    return state.fingerprint != definition.fingerprint or state.resources not in ((), definition.resources)
 
 
 def _confirm_resources(situation: Situation, status: Status) -> State:

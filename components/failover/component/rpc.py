@@ -230,15 +230,26 @@ class FailoverService:
     async def restart(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Stop a service and start it on the same node with the current settings, and wait until it runs."""
         await (await self._load(name)).require_version(3, "`failover restart`")
+        node, see_why = "", f"see `covey failover why {name}`"
 
         def change(situation: Situation) -> State:
+            nonlocal node
             _check_enabled(situation)
             if not (situation.state.active and situation.state.owner == situation.holder):
-                raise covey.Refused(f"{name} is not running", f"see `covey failover why {name}`")
+                raise covey.Refused(f"{name} is not running", see_why)
+            node = situation.holder
             return replace(situation.state, restart=True)
 
         def restarted(situation: Situation) -> bool:
-            return _check_started(situation) and not situation.state.restart
+            state, where, reason = explain.summary(situation)
+            if state == "blocked" and not _is_being_fenced(situation):
+                raise covey.Failed(f"{name} was not restarted, and is blocked: {reason}", see_why)
+            if not _check_started(situation) or situation.state.restart:
+                return False
+            if where != node:
+                message = f"{name} was not restarted on {node}, and is running on {where} instead"
+                raise covey.Failed(message, f"see `covey failover history {name}`")
+            return True
 
         await self._change(request, "restart", name, change)
         return await self._until(name, restarted if wait else lambda _: True)

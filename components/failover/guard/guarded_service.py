@@ -142,9 +142,9 @@ class GuardedService:
         )
 
     def _is_misconfigured(self) -> bool:
-        """Whether all that is left of a failed stop is unreadable, or has a stop command that cannot be run."""
+        """Whether all that is left of a failed stop is unreadable, has never worked, or has an unrunnable stop."""
         active = set(self.runner.active)
-        return bool(active) and active <= self.runner.doubted | self._unrunnable_stops
+        return bool(active) and active <= self.runner.doubted.union(self._unrunnable_stops, self.runner.additions)
 
     async def close(self) -> None:
         """End the worker, and remove the cgroup unless the service is left running."""

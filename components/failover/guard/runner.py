@@ -127,7 +127,7 @@ class Runner:
 
     def crashed(self, now: float, ref: ResourceRef, count: int) -> None:
         """Count crashes after which systemd has restarted a unit. The unit is left alone while restarts remain."""
-        if not self._is_supervised or self._known.get(ref) != "running" or ref in self._additions:
+        if not self._is_supervised or self._known.get(ref) != "running" or ref in self.additions:
             return
         problem = f"{ref} has crashed, and systemd has restarted it"
         for _ in range(count):
@@ -209,13 +209,13 @@ class Runner:
         return [*self._monitors.values(), *self._requirements.values()]
 
     @property
-    def _additions(self) -> list[ResourceRef]:
+    def additions(self) -> list[ResourceRef]:
         """What has never worked, here or elsewhere. The rest of the service runs without it."""
         return [ref for ref in self.definition.additions(self.order.proven) if ref not in self._checked]
 
     @property
     def _proven(self) -> tuple[str, ...]:
-        additions = self._additions
+        additions = self.additions
         return tuple(str(ref) for ref in self.definition.resources + self.definition.checks if ref not in additions)
 
     @property
@@ -230,13 +230,13 @@ class Runner:
     @property
     def _serves(self) -> bool:
         """Whether all resources are running, except for additions."""
-        essential = set(self.definition.resources).difference(self._additions)
+        essential = set(self.definition.resources).difference(self.additions)
         return self._is_supervised and all(self._known.get(ref) == "running" for ref in essential)
 
     @property
     def _unavailable(self) -> str:
         """Why a resource rules this node out, or ""."""
-        return next((problem for ref, problem in self._missing.items() if ref not in self._additions), "")
+        return next((problem for ref, problem in self._missing.items() if ref not in self.additions), "")
 
     @property
     def _stalls_at(self) -> float | None:
@@ -303,7 +303,7 @@ class Runner:
                 self._missing = {ref: problem for ref, problem in self._missing.items() if ref in unchanged}
                 self._checked.intersection_update(unchanged + upcoming.checks)
         self.failures.retain(self.definition.resources + self.definition.checks)
-        if self._setback.ref is not None and self._setback.ref not in self._additions:
+        if self._setback.ref is not None and self._setback.ref not in self.additions:
             self._setback = Setback()
 
     def _update_checks(self, now: float) -> None:
@@ -404,7 +404,7 @@ class Runner:
     @property
     def _tripped(self) -> ResourceRef | None:
         """The first resource whose checks call for a restart. An added check that has never passed is only shown."""
-        shown_only = set(self.definition.checks).intersection(self._additions)
+        shown_only = set(self.definition.checks).intersection(self.additions)
         return next((ref for ref, check in self._monitors.items() if check.tripped and ref not in shown_only), None)
 
     def _record_probe(self, now: float, ref: ResourceRef, outcome: Outcome, problem: str) -> None:
@@ -425,7 +425,7 @@ class Runner:
                 self.failures.problem = problem
         elif outcome == "failed" and self.order.mode != "leave":
             self._fail(now, ref, problem)
-        elif outcome == "missing" and ref in self._additions:
+        elif outcome == "missing" and ref in self.additions:
             self._setback.record(now, ref, problem)
 
     def _interpret_unreadable(self, ref: ResourceRef) -> Outcome:
@@ -434,7 +434,7 @@ class Runner:
             return "missing" if self._known[ref] in ABSENT else "failed"
         if self._inherited:
             return "failed"
-        if self.order.witness or self.phase == "starting" or ref in self._additions:
+        if self.order.witness or self.phase == "starting" or ref in self.additions:
             return "missing"
         self.doubted.add(ref)
         return "failed"
@@ -461,7 +461,7 @@ class Runner:
         """Stop a resource and those after it. One that is only checked may stand for any, so all are stopped."""
         resources = self.definition.resources
         earlier = resources[: resources.index(ref)] if ref in resources else ()
-        if ref in self._additions:
+        if ref in self.additions:
             self._setback.record(now, ref, problem)
         else:
             self.failures.record(now, ref, problem)
@@ -515,7 +515,7 @@ class Runner:
     def _next_to_start(self, now: float) -> ResourceRef | None:
         """Return the first resource that is not running, unless it is an addition that waits for its next attempt."""
         ref = next((ref for ref in self.definition.resources if self._known.get(ref) != "running"), None)
-        if ref in self._additions and now < self._setback.retry_at:
+        if ref in self.additions and now < self._setback.retry_at:
             return None
         return ref
 

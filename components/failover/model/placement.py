@@ -135,7 +135,10 @@ class Situation:
         if state.paused:
             return "the service is paused"
         if state.stopped or not state.escalate:
-            return "an operator asked only for a stop, a command is misconfigured, or the node runs an older release"
+            return (
+                "an operator asked only for a stop, a restart or an edit, a resource is misconfigured, "
+                "or the node runs an older release"
+            )
         if len(state.blocked) > 1:
             return "the stop has failed on several nodes"
         if state.fenced:
