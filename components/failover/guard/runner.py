@@ -166,7 +166,7 @@ class Runner:
             failing=next(filter(None, suspicions), ""),
             killed=self._stop.kill_reason if self._stop else self._kill_reason,
             proven=self._proven if phase == "running" else (),
-            unstarted=self._setback.problem if phase == "running" else "",
+            unstarted=self._setback.problem,
             stalled=self._stall(now) if phase == "stopping" else "",
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from covey.components.failover.component.history import describe_change
 from covey.components.failover.guard.runner import Runner
 from covey.components.failover.model.messages import Definition, Order, ResourceRef
 from covey.components.failover.model.steps import Cancel, Kill, Step
@@ -295,3 +296,15 @@ def test_newer_settings_are_tried_once_before_a_kill_and_do_not_verify_the_stop(
         steps.append((step.operation, step.corrected))
     assert steps == [("stop", False), ("stop", True), ("verify", False)]
     assert [type(effect) for effect in runner.advance(6)] == [then]
+
+
+def test_the_restart_of_another_resource_is_no_new_failure_of_an_addition():
+    runner = Runner(Definition((ADDRESS, SERVER, QUERY)), replace(FOREVER, proven=(str(ADDRESS), str(SERVER))))
+    before = settle(runner, 0, query="failed")
+    for check in runner.advance(2):
+        runner.done(2, check, "stopped" if check.ref == SERVER else "running")
+    (stop,) = runner.advance(2)
+    during = runner.status(2)
+    runner.done(2, stop, "stopped")
+    assert "query" in before.unstarted and during.phase == "stopping"
+    assert list(describe_change(during, settle(runner, 2))) == [("started", "")]
