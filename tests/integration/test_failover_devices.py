@@ -127,3 +127,14 @@ def test_an_exec_class_of_a_service_must_stay_readable(cluster, tmp_path: Path) 
         node.call("dcm", "cluster_apply", text=misspelt, timeout=60)
     assert node.call("dcm", "cluster_apply", text=text.replace("60s", "50s"), plan=True)["changed"]
     assert node.call("dcm", "cluster_apply", text=misspelt + "failover: {}\n", prune=True, plan=True)["changed"]
+
+
+def test_a_fencing_by_hand_that_fails_is_in_the_history(pumps, cluster, tmp_path: Path) -> None:
+    first, _ = with_commands(cluster(2, controllers={"pumps": {}}))
+    apply(first, bmc=Devices(tmp_path).entry("bmc", ["n2"]))
+    first.call("dcm", "cluster_apply", text=f"{SERVICE}    nodes: [n2, n1]\n", timeout=60)
+    assert wait_for_state(first, "running") == "n2"
+    (tmp_path / "broken.bmc").touch()
+    assert first.covey("failover", "fence", "n2").code == 1
+    (detail,) = [event["detail"] for event in failover(first, "history") if event["event"] == "failed"]
+    assert detail.startswith("fencing n2, by uid") and "Unable to log in" in detail

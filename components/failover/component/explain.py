@@ -93,8 +93,23 @@ def summary(situation: Situation) -> Summary:
     if not situation.defined:
         return Summary("stopped", reason="it was undefined")
     if choice := situation.choice:
-        return Summary("waiting", reason=situation.obstacle(choice) or f"{choice} is about to start it")
+        return Summary("waiting", reason=situation.obstacle(choice) or _describe_next_step(situation, choice))
     return _summarize_without_candidate(situation)
+
+
+def _describe_next_step(situation: Situation, node: str) -> str:
+    owner = situation.state.owner
+    if _lost(situation) and situation.can_fence(owner):
+        return _with_fence_problem(situation, f"{node} must fence {owner} first")
+    return f"{node} is about to start it"
+
+
+def _with_fence_problem(situation: Situation, reason: str) -> str:
+    """Add a recent failure of any node's attempt."""
+    for node in sorted(situation.members):
+        if (status := situation.status(node)) and status.fence_problem:
+            return f"{reason}; on {node}, {status.fence_problem}"
+    return reason
 
 
 def _summarize_unconfirmed_stop(situation: Situation, cause: str) -> Summary:
@@ -121,8 +136,9 @@ def _summarize_holder(situation: Situation) -> Summary:
         reason = f"{holder} holds its lock but does not report; it moves when the lease expires"
         return Summary("unknown", holder, reason)
     if state.active and state.owner != holder:
-        reason = f"{holder} is fencing {state.owner}" if situation.can_fence(state.owner) else ""
-        return Summary("starting", holder, reason)
+        if situation.can_fence(state.owner):
+            return Summary("waiting", reason=_with_fence_problem(situation, f"{holder} is fencing {state.owner}"))
+        return Summary("starting", holder)
     if status.phase == "running" and status.failing:
         return Summary("failing", holder, status.failing)
     if status.phase == "running" and status.unstarted:
@@ -452,8 +468,9 @@ def _node_findings(
     situation: Situation, node: str, status: Status, *, report_failures: bool
 ) -> Iterator[covey.Finding]:
     name, definition = situation.name, situation.definition
-    if report_failures and (status.failed or status.failures):
-        message = f"the service {name} failed on {node}: {status.failed or status.problem}"
+    failed = "" if status.fence_problem else status.failed
+    if report_failures and (failed or status.failures):
+        message = f"the service {name} failed on {node}: {failed or status.problem}"
         hint = f"fix it, then run `covey failover clear {name}`"
         yield covey.Finding("doctor.failover_degraded", "warning", None, message, hint)
     if status.stop_seconds > definition.stop_timeout:

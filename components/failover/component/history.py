@@ -37,6 +37,10 @@ def describe_change(before: Status, after: Status) -> Iterator[tuple[str, str]]:
         yield "requirement lost", after.unmet
     if after.killed and not before.killed:
         yield "killed", after.killed
+    is_active = before.phase in ("starting", "running", "stopping") and after.phase in ("starting", "running")
+    if is_active and after.fingerprint != before.fingerprint:
+        yield "changed", "it has another list of resources"
+        return
     if after.phase == before.phase:
         return
     if after.phase == "running":

@@ -181,7 +181,7 @@ class Manager:
                 host = dataclasses.replace(host, has_fence=True)
             status = replace(status, hazards=collect_hazards(host, status, link.report.watchdog_problem))
             if agent.fence_problem and not status.failed:
-                status = replace(status, failed=agent.fence_problem, retry=False)
+                status = replace(status, failed=agent.fence_problem, fence_problem=agent.fence_problem, retry=False)
             statuses[name] = replace(status, failing="its guard does not respond") if link.late else status
         return statuses
 

@@ -123,13 +123,18 @@ class FailoverService:
         if not test and request.role < covey.Role.ADMIN:
             raise covey.Denied("fencing a node requires the admin role")
         node = await self._node_name(name)
-        devices = (await self._load()).devices_of(node)
+        mirror = await self._load()
+        devices = mirror.devices_of(node)
         if not devices:
             raise covey.NotFound(f"{node} has no fence device", "add one to the section `fencing` of a cluster file")
         if test:
             ranked = sorted(devices, key=lambda each: (devices[each].level, each))
             return FenceResult(node, False, [await self._checks.check(each, devices[each], node) for each in ranked])
-        used = await self._fencer.by_hand(node)
+        try:
+            used = await self._fencer.by_hand(node)
+        except covey.Failed as error:  # The device may have acted all the same.
+            await self._record_failed_fencing(request, mirror, node, error.message)
+            raise
         await self._audit(request, "fence", node=node)
         return FenceResult(node, True, [DeviceStatus(each, devices[each].level, "off") for each in used])
 
@@ -468,10 +473,19 @@ class FailoverService:
         with suppress(covey.CoveyError):  # The change is made.
             await append_event(self._bus, name, new_event(self._context.local.node_name, "command", detail))
 
-    async def _audit(self, request: covey.Request, what: str, **about: Any) -> None:
+    async def _record_failed_fencing(self, request: covey.Request, mirror: Mirror, node: str, problem: str) -> None:
+        """Write to the audit log, and to the history of the services that may be active on the node."""
+        await self._audit(request, "fence", outcome="failed", node=node)
+        detail = f"fencing {node}, by uid {request.uid}, failed: {problem}"
+        for name, state in sorted(mirror.states.items()):
+            if node in state.blocked or _is_active_on(mirror.situation(name), node):
+                with suppress(covey.CoveyError):  # The caller is told of the failure.
+                    await append_event(self._bus, name, new_event(self._context.local.node_name, "failed", detail))
+
+    async def _audit(self, request: covey.Request, what: str, outcome: str = "done", **about: Any) -> None:
         with suppress(covey.CoveyError):  # the change is made
             await call_dcm(self._bus).audit(
-                who=request.source, uid=request.uid, what=f"failover_{what}", outcome="done", about=about
+                who=request.source, uid=request.uid, what=f"failover_{what}", outcome=outcome, about=about
             )
 
 

@@ -275,7 +275,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     `proven` names the resources of a running service that have worked, and `unstarted` says why an addition has not.
     `stalled` says why the stop in progress counts as an outage. `misconfigured` means that a stop has failed for a
     reason that is no fault of the host, and `recovered` that it has succeeded with corrected settings. `prepared`
-    means that a node that is expected to take the service over has loaded its controllers.
+    means that a node that is expected to take the service over has loaded its controllers. `fence_problem` says
+    why the node could not fence another. It is repeated in `failed`, so that all versions pass over the node.
     """
 
     phase: Phase = "probing"
@@ -303,6 +304,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     misconfigured: bool = False
     recovered: bool = False
     prepared: bool = False
+    fence_problem: str = ""
 
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -88,6 +88,8 @@ class Situation:
             return f"a resource is not available there ({status.missing})"
         if status.unmet:
             return f"a requirement is not met there ({status.unmet})"
+        if status.fence_problem:
+            return f"it waits to try again, after {status.fence_problem}"
         failed = status.failed and not (retrying and status.retry)
         return f"the service failed there ({status.failed})" if failed else ""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from covey.components.failover.component import explain
 from covey.components.failover.component.hazards import collect_hazards, inspect_host
+from covey.components.failover.component.history import describe_change
 from covey.components.failover.model.messages import VERSION, Definition, Member, ResourceRef, SlowStart, State, Status
 from covey.components.failover.model.placement import Situation
 from covey.components.failover.model.resources import narrow_source, only_adds_files
@@ -128,3 +129,20 @@ def test_other_exec_classes_and_files_do_not_outdate_a_resource():
     assert source(classes={"Job": 1}) != source(classes={"Job": 2})
     assert only_adds_files(source(files=["job"]), source(files=["job", "x"], classes={"Report": 2}))
     assert not only_adds_files(source(files=["job"]), source(files=["x"]))
+
+
+@pytest.mark.parametrize(("holder", "step"), [("", "n3 must fence n1 first"), ("n3", "n3 is fencing n1")])
+def test_a_failed_fencing_is_neither_a_start_nor_a_failure_of_the_service(holder, step):
+    stopped, problem = Status("stopped", WEB.fingerprint), "fencing n1 failed: no route"
+    statuses = {"n2": replace(stopped, failed=problem, fence_problem=problem), "n3": stopped}
+    members = {node: Member({"web": status}, version=VERSION) for node, status in statuses.items()}
+    state = State("n1", 1, WEB.fingerprint, active=True)
+    situation = Situation("web", WEB, state, members, holder, fenceable=frozenset(["n1"]))
+    assert explain.summary(situation) == ("waiting", "", f"{step}; on n2, {problem}")
+    assert situation.unfit("n2") == f"it waits to try again, after {problem}"
+    assert [each.code for each in explain.findings(situation, ())] == ["doctor.failover_down"]
+
+
+def test_the_removal_of_a_resource_is_recorded_as_a_change():
+    changes = describe_change(Status("stopping", "longer"), Status("running", WEB.fingerprint))
+    assert [event for event, _ in changes] == ["changed"]
