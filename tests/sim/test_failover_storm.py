@@ -416,7 +416,7 @@ def skip_the_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Situation, "obstacle", lambda situation, *_, **__: "paused" * situation.state.paused)
 
 
-FIRST_SEEDS = {drop_the_margin: 0, skip_the_stop: 1, never_kill_for_the_lease: 35, trust_the_stop_action: 25}
+FIRST_SEEDS = {drop_the_margin: 0, skip_the_stop: 1, never_kill_for_the_lease: 35}
 """The seed at which the search for each mutant starts. An outdated one only makes the search longer."""
 
 
@@ -426,6 +426,19 @@ def test_mutants_are_caught(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(AssertionError, match="active on"):
         for seed in range(FIRST_SEEDS[mutant], 200):
             storm(seed)
+
+
+def test_a_stop_without_effect_is_noticed_only_by_its_verification(monkeypatch: pytest.MonkeyPatch) -> None:
+    def move() -> list[str]:
+        world = calm(ADDRESS, SERVER)
+        world.hosts["n2"].stop_fault, world.hosts["n2"].unkillable = "has no effect", True
+        world.state = replace(world.state, target="n1")
+        return observe(world, 30)
+
+    assert f"start n1.{SERVER.key}" in move()
+    trust_the_stop_action(monkeypatch)
+    with pytest.raises(AssertionError, match="active on"):
+        move()
 
 
 @pytest.mark.parametrize("resources", [WEB.resources, (ADDRESS,), (ADDRESS, PROXY, SERVER)])
