@@ -429,13 +429,14 @@ def test_mutants_are_caught(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_stop_without_effect_is_noticed_only_by_its_verification(monkeypatch: pytest.MonkeyPatch) -> None:
-    def move() -> list[str]:
+    def move() -> World:
         world = calm(ADDRESS, SERVER)
         world.hosts["n2"].stop_fault, world.hosts["n2"].unkillable = "has no effect", True
         world.state = replace(world.state, target="n1")
-        return observe(world, 30)
+        world.run(30)
+        return world
 
-    assert f"start n1.{SERVER.key}" in move()
+    assert move().fenced_after_failed_stop == 1
     trust_the_stop_action(monkeypatch)
     with pytest.raises(AssertionError, match="active on"):
         move()
