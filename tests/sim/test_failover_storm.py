@@ -285,11 +285,11 @@ def test_random_faults_reach_kills_and_the_fencing_of_failed_stops() -> None:
     assert any(world.kills and world.fenced_after_failed_stop for world in map(storm, range(25, 100, 4)))
 
 
-def calm(*resources: ResourceRef, nodes: tuple[str, ...] = WEB.nodes) -> World:
+def calm(*resources: ResourceRef, nodes: tuple[str, ...] = WEB.nodes, kill: bool = True) -> World:
     """Return a world with a fence command and without faults, where n2 runs the service because of a move."""
     world = World(1)
     world.stormy = False
-    world.definition = replace(world.definition, resources=resources, nodes=nodes, failure_window=600)
+    world.definition = replace(world.definition, resources=resources, nodes=nodes, kill=kill, failure_window=600)
     world.state = State(target="n2")
     for host in world.hosts.values():
         host.boot()
@@ -430,8 +430,8 @@ def test_mutants_are_caught(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_stop_without_effect_is_noticed_only_by_its_verification(monkeypatch: pytest.MonkeyPatch) -> None:
     def move() -> World:
-        world = calm(ADDRESS, SERVER)
-        world.hosts["n2"].stop_fault, world.hosts["n2"].unkillable = "has no effect", True
+        world = calm(ADDRESS, SERVER, kill=False)
+        world.hosts["n2"].stop_fault = "has no effect"
         world.state = replace(world.state, target="n1")
         world.run(30)
         return world
