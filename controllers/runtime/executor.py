@@ -24,7 +24,7 @@ from types import FrameType
 from typing import Any
 
 from ...bus.threads import thread_policy
-from ...errors import CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
+from ...errors import Cancelled, CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
 from ...plugins import debugger, log_handlers
 from ...plugins.tracebacks import PluginRoot, format_failure, locate_exception, locate_frame
 from ..api.base import MAX_RESOURCES
@@ -139,6 +139,8 @@ class Executor:
             raise
         if call.error is None:
             return call.result
+        if isinstance(call.error, asyncio.CancelledError) and is_async and self._loop is None:
+            raise Cancelled(f"{label}: the controller was closed")
         if isinstance(call.error, CoveyError):
             location = "" if isinstance(call.error, DELIBERATE_ERRORS) else locate_exception(call.error, self.root)
             call.error.message += f" (at {location})" if location else ""

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import threading
 
+import pytest
 from covey.controllers.runtime.executor import Executor
+from covey.errors import Cancelled
 from covey.plugins.tracebacks import PluginRoot
 
 
@@ -26,3 +28,18 @@ async def test_a_call_is_cancelled_after_its_loop_was_closed() -> None:
     reading.cancel()
     (outcome,) = await asyncio.gather(reading, return_exceptions=True)
     assert isinstance(outcome, asyncio.CancelledError)
+
+
+async def test_a_call_that_ends_with_its_loop_is_not_reported_as_a_bug() -> None:
+    started = threading.Event()
+
+    async def read() -> None:
+        started.set()
+        await asyncio.sleep(60)
+
+    executor = Executor("gpu", PluginRoot("gpu"))
+    reading = asyncio.ensure_future(executor.call(read, deadline=60.0))
+    await asyncio.to_thread(started.wait, 10)
+    executor.close()
+    with pytest.raises(Cancelled, match="the controller was closed"):
+        await reading
