@@ -52,7 +52,9 @@ def pages() -> Iterator[tuple[str, str]]:
         text = program_page(source, text) if source.endswith(".py") else rewrite_links(text, source, site_paths)
         component = Path(source).parent
         if component.parent.name == "components":
-            text += "\n" + code_reference.messages(f"covey.components.{component.name}.messages")
+            messages = min((ROOT / component).glob("**/messages.py"), key=lambda path: len(path.parts))
+            module = ".".join(messages.relative_to(ROOT).with_suffix("").parts)
+            text += "\n" + code_reference.messages(f"covey.{module}")
         yield site_path, text
     yield "protocols/wire.md", code_reference.wire()
     for name, text in (*user_reference.pages(), *code_reference.pages()):
