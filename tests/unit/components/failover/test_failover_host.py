@@ -22,7 +22,7 @@ def test_a_kill_is_repeated_without_holding_up_the_remaining_stops() -> None:
     stop.killed(kill, "")
     repeated, verify = stop.advance(8.3, GROUP, order)
     assert repeated.repeated and not repeated.interrupt
-    stop.done(8.3, verify, "stopped", "", GROUP, order)
+    stop.done(8.3, verify, "stopped", "", GROUP, order, ())
     assert [(step.operation, step.ref) for step in stop.advance(8.3, GROUP, order)] == [("stop", DB)]
     stop.killed(repeated, "")
     assert [effect.repeated for effect in stop.advance(8.6, GROUP, order)] == [True]
