@@ -93,6 +93,7 @@ class Procedures(Area):
     @step("membership", commands=["cluster modify"], seconds=(1, 30))
     async def rename_cluster(self, seconds: float) -> None:
         if await self._prepare() and await self._follow("cluster modify --name renamed"):
+            self.world.area(Services).cluster_renamed = True
             await asyncio.sleep(seconds)
             await self._follow(f"cluster modify --name {CLUSTER_NAME}")
 

@@ -50,6 +50,7 @@ class Services(Area):
         super().__init__(world)
         self.announced = Timeline(world.now)
         """The units that a command has said it may stop."""
+        self.cluster_renamed = False  # Controllers are given the name, so a running service has the old one.
         self.edited: dict[str, Timeline] = defaultdict(partial(Timeline, world.now))
         """The units whose settings were changed, by the kind of edit."""
         self._faulty = Timeline(world.now)
@@ -174,7 +175,8 @@ class Services(Area):
                 self.world.report(kind, f"{entry.subject} was stopped on {entry.host}, but no command said so")
         self._unjudged.clear()
         for name, row in self._rows.items():
-            if row.get("pending_restart") and not self.edited["controller"].since(0) & set(units_of(row)):
+            has_new_settings = self.cluster_renamed or self.edited["controller"].since(0) & set(units_of(row))
+            if row.get("pending_restart") and not has_new_settings:
                 self.world.report("needless-restart-pending", f"the settings of {name} have never changed")
 
     async def _read_rows(self) -> None:
