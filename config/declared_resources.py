@@ -2,14 +2,45 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from .fields.field_types import Name
+from .fields.quantities import Duration, between
 from .loading.error_messages import validation_error
 
 ALL_NODES_HINT = "omit 'nodes' to declare the resource on every node that has the class"
+
+
+class TriggerEntry(BaseModel):
+    """An action that a node runs after it has changed the declared resource."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    cls: str = Field(alias="class", description="Class of the resource that has the action.", examples=["Service"])
+    key: str = Field(default="", description="Its key, unless the class has none.", examples=["nginx"])
+    action: str = Field(description="The action.", examples=["Reload"])
+    arguments: dict[str, Any] = Field(default={}, description="The action's arguments.")
+
+
+class RolloutEntry(BaseModel):
+    """How a change of the declaration reaches the nodes."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    at_once: Annotated[int, Field(ge=1)] | Literal["all"] | None = Field(
+        default=None, description="How many nodes change at a time. Default: one first, and then all the others."
+    )
+    check: list[str] | None = Field(
+        default=None,
+        min_length=1,
+        description="A command that must succeed on each node after its changes.",
+        examples=["[curl, -fsS, 'http://localhost/']"],
+    )
+    timeout: Annotated[Duration, between("1s", "1d")] = Field(
+        default=60.0, description="How long a node may take to apply the change and pass the check."
+    )
 
 
 class DeclarationEntry(BaseModel):
@@ -26,6 +57,14 @@ class DeclarationEntry(BaseModel):
     )
     drift: Literal["correct", "report"] = Field(
         default="correct", description="Whether a later change of the resource is undone, or only reported."
+    )
+    per_node: dict[Name, dict[str, Any]] = Field(
+        default={}, description="Values that differ on a node, by its name.", examples=["{n3: {Colour: red}}"]
+    )
+    after: list[str] = Field(default=[], description="The declarations that a node applies before this one.")
+    on_change: list[TriggerEntry] = Field(default=[], description="Actions that follow a change on the same node.")
+    rollout: RolloutEntry | None = Field(
+        default=None, description="With it, a node that fails returns to the previous values, and the rollout halts."
     )
 
     @field_validator("nodes", mode="before")

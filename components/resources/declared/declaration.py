@@ -34,13 +34,34 @@ Secrets = Mapping[str, str | CoveyError]
 F = TypeVar("F", bound=Field)
 
 
+class Trigger(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """An entry of `on_change`: an action of a resource on the same node."""
+
+    cls: str = msgspec.field(name="class")
+    key: str = ""
+    action: str
+    arguments: dict[str, Any] = {}
+
+
+class RolloutPolicy(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """The key `rollout` of a declaration. Without `at_once`, one node goes first and then all the others."""
+
+    at_once: int | Literal["all"] | None = None
+    check: tuple[str, ...] = ()
+    timeout: str = "1m"
+
+
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """An entry of the section, as written. Without `nodes`, it concerns every node that has the class."""
 
     cls: str = msgspec.field(name="class")
     nodes: tuple[str, ...] = ()
     values: dict[str, Any]
+    per_node: dict[str, dict[str, Any]] = {}
     drift: Literal["correct", "report"] = "correct"
+    after: tuple[str, ...] = ()
+    on_change: tuple[Trigger, ...] = ()
+    rollout: RolloutPolicy | None = None
 
     @property
     def digest(self) -> str:
@@ -50,6 +71,16 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     def concerns(self, node_name: str) -> bool:
         """Return whether it applies to a node, provided that the node has the class."""
         return not self.nodes or node_name in self.nodes
+
+    def for_node(self, node_name: str) -> Declaration:
+        """Return it with a node's own values in place of `per_node`. An override of a mapping keeps its other keys."""
+        if not self.per_node:
+            return self
+        values = dict(self.values)
+        for name, value in self.per_node.get(node_name, {}).items():
+            is_merged = isinstance(value, dict) and isinstance(values.get(name), dict)
+            values[name] = values[name] | value if is_merged else value
+        return msgspec.structs.replace(self, values=values, per_node={})
 
 
 class Target(NamedTuple):

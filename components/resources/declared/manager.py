@@ -135,7 +135,7 @@ class DeclaredResources:
         """Give each class's reconciler the declarations that concern this node."""
         # The discoveries of a join are recent enough for the declarations that exist at that time.
         now = -math.inf if is_first else asyncio.get_running_loop().time()
-        by_class = self._group_by_class(self._mirror.declarations)
+        by_class = self._group_by_class(self._mirror.assignment(self._node_name).declarations)
         for cls in by_class.keys() - self._reconcilers.keys():
             self._reconcilers[cls] = ClassReconciler(cls, self._new_planner(), self._surroundings)
             self._tasks.create_task(self._run_reconciler(cls))
@@ -191,7 +191,7 @@ class DeclaredResources:
         by_class: dict[str, dict[str, Declaration]] = {}
         for name, declaration in declarations.items():
             if declaration.concerns(self._node_name):
-                by_class.setdefault(declaration.cls, {})[name] = declaration
+                by_class.setdefault(declaration.cls, {})[name] = declaration.for_node(self._node_name)
         return by_class
 
     def _new_planner(self) -> ClassPlanner:

@@ -15,6 +15,7 @@ from ...registry.client import read_prefix
 from ...registry.watch import RegistryWatch
 from ..messages import APPLIED_PREFIX
 from ..rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
+from .assignment import Assignment, Outcome, Turn
 from .declaration import GUARD_KEY, PREFIX, Declaration
 
 log = logging.getLogger(__name__)
@@ -45,6 +46,14 @@ class DeclarationMirror:
     def failover_items(self) -> list[RegistryEntry]:
         """The definitions and states of the failover services."""
         return [item for key, item in self._items.items() if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]
+
+    def assignment(self, node_name: str) -> Assignment:
+        """Return what this node must enforce now."""
+        concerning = {name: each for name, each in self.declarations.items() if each.concerns(node_name)}
+        return Assignment({name: each.for_node(node_name) for name, each in concerning.items()})
+
+    def report(self, turn: Turn, outcome: Outcome) -> None:
+        """Note how this node's turn went. It is stored as soon as the registry is available."""
 
     async def follow(self, on_change: Callable[[bool], Awaitable[None]]) -> None:
         """Keep the copy current until cancelled. `on_change` learns whether this is the first listing."""

@@ -1,0 +1,38 @@
+"""What a rollout asks of a node, and how the node responds."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from .declaration import Declaration
+
+
+class Turn(NamedTuple):
+    """A node's permission to apply the declarations `names` of a rollout. Each retry has a new `id`."""
+
+    id: str
+    names: frozenset[str]
+
+
+class Assignment(NamedTuple):
+    """The declarations that a node enforces now, with its own values.
+
+    Until its turn, a node has the previous version of each declaration that a rollout changes, and lacks the new ones.
+    """
+
+    declarations: dict[str, Declaration]
+    turn: Turn | None = None
+
+
+class Outcome(NamedTuple):
+    """How a turn went on this node. `failed` names the declaration at fault, or is empty after a success.
+
+    `absent` names those of the turn whose class the node lacks, or that it must leave alone, as a standby does. They
+    prove nothing, so another node must still go first with them. A failure that `is_final` is not retried, and the
+    node has returned to the values that it found; otherwise a later outcome of the same turn replaces it.
+    """
+
+    failed: str = ""
+    message: str = ""
+    is_final: bool = False
+    absent: frozenset[str] = frozenset()
