@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from .config.suggestions import closest_match as closest_match
     from .controllers.api.base import Controller as Controller
     from .controllers.api.base import Found as Found
+    from .controllers.api.base import Member as Member
     from .controllers.api.base import Node as Node
     from .controllers.api.base import Resource as Resource
     from .controllers.api.base import action as action
@@ -77,6 +78,7 @@ if TYPE_CHECKING:
     from .controllers.runtime.standalone_resources import StandaloneResources as StandaloneResources
     from .controllers.runtime.standalone_resources import resource_source as resource_source
     from .controllers.runtime.standalone_resources import resource_test as resource_test
+    from .controllers.schema.content import content_reference as content_reference
     from .errors import *  # noqa: F403  # every exception class
     from .plugins.hookspecs import Component as Component
     from .plugins.hookspecs import IdentitySource as IdentitySource
@@ -126,9 +128,10 @@ _HOMES: dict[str, str] = {
     "closest_match": "config.suggestions",
     "register_secret": "config.known_secrets",
     **dict.fromkeys(("CommandResult", "run_command"), "controllers.commands.subprocesses"),
+    "content_reference": "controllers.schema.content",
     "Reporter": "controllers.api.reporter",
     "Secret": "config.fields.field_types",
-    **dict.fromkeys(("Controller", "Found", "Node", "Resource", "action"), "controllers.api.base"),
+    **dict.fromkeys(("Controller", "Found", "Member", "Node", "Resource", "action"), "controllers.api.base"),
     **dict.fromkeys(("Component", "IdentitySource", "hookimpl"), "plugins.hookspecs"),
 }
 """The module of each name. All other exported names are classes in `errors`."""

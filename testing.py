@@ -42,6 +42,7 @@ from .components.failover.hosted import hosted_guards
 from .components.readiness import ALL_CONTROLLERS_REPORTED_STEP, wait_until_ready
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
+from .controllers.kit.fake_node import FakeNode
 from .controllers.kit.harness import check_controller
 from .controllers.kit.temporary_install import install_for_test
 from .errors import CoveyError
@@ -63,6 +64,7 @@ __all__ = [
     "Answer",
     "Clock",
     "Cluster",
+    "FakeNode",
     "HostedCluster",
     "HostedNode",
     "Link",
@@ -655,16 +657,17 @@ def contract(
     folder: str | Path = "",
     actions: Mapping[str, Mapping[str, Any]] | None = None,
     define: Mapping[str, Mapping[str, Any]] | None = None,
+    node: FakeNode | None = None,
 ) -> Callable[..., None]:
     """Return a parametrized test of a controller against its description: `test_contract = contract(Gpu)`.
 
     `options` are the controller's settings, with paths relative to `folder`. Operations with side effects run only if
     listed: `actions={"GpuDevice.Reset": {"Hard": True}}` runs on the first resource found, and `define={"Note":
-    {"Name": "x", "Text": "y"}}` creates a resource and removes it again.
+    {"Name": "x", "Text": "y"}}` creates a resource and removes it again. `node` supplies declarations and contents.
     """
     import pytest
 
-    suite = contract_of(controller, options, folder, actions, define)
+    suite = contract_of(controller, options, folder, actions, define, node)
 
     @pytest.mark.parametrize("promise", list(suite.promises()), ids=lambda promise: promise.name)
     def test(promise: ContractTest) -> None:

@@ -26,7 +26,15 @@ from ...bus.rpc.service import Request, Seconds, verb
 from ...controllers.api.base import Node
 from ...controllers.schema.classes import for_peer, to_wire
 from ...controllers.schema.key_notation import Key, to_key_text
-from ...controllers.schema.queries import ClassDetails, ControllerSummary, LocalSelection, Row, RowListing
+from ...controllers.schema.queries import (
+    AssignedResources,
+    ClassDetails,
+    ClusterMember,
+    ControllerSummary,
+    LocalSelection,
+    Row,
+    RowListing,
+)
 from ...controllers.schema.selection import compile_selection
 from ...errors import UsageError
 from ...plugins import debugger
@@ -44,6 +52,8 @@ from ..sections.service import OwnerService
 from .boot import Boot
 from .conditions.responses import Responder, log_transition
 from .conditions.transitions import AlertTracker
+from .declared.content_store import read_content
+from .declared.controller_view import list_members
 from .declared.declaration import SECTION, Declaration
 from .declared.manager import DeclaredResources
 from .declared.section import DeclarationSection
@@ -214,6 +224,21 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
     async def declared_start_over(self) -> None:
         """Compare this node's declared resources with a new discovery, and retry failed changes now."""
         self._declared.start_over()
+
+    @verb(Role.COMPONENT)
+    async def declared_local(self, *, cls: str, known: str = "") -> AssignedResources:
+        """Return this node's declared resources of a class as `{version, items}`. A `known` version has no items."""
+        return await self._declared.view.listing(await self._runner.request(DescribeClass(cls)), known)
+
+    @verb(Role.COMPONENT)
+    async def members(self) -> list[ClusterMember]:
+        """Return `{name, address, online, number}` for each node. Raises NoQuorum."""
+        return await list_members(self._bus)
+
+    @verb()
+    async def content(self, *, reference: str) -> bytes:
+        """Return the bytes of a declared value `sha256:HEX` of `type: content`."""
+        return await read_content(self._bus, reference)
 
     @verb(Role.OPERATOR)
     async def refresh(self, request: Request, *, wait: Seconds = 0.0) -> list[DiscoveryOutcome]:

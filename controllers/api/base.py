@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, ClassVar, Self, SupportsFloat, SupportsIndex, TypeVar
+from typing import Any, ClassVar, Protocol, Self, SupportsFloat, SupportsIndex, TypeVar
 
 from ...errors import Failed, Retry, Unsupported
 
@@ -93,24 +93,66 @@ class Resource:
 
 
 @dataclass(frozen=True)
+class Member:
+    """A defined node of the cluster. `address` is the IP address at which other hosts reach it."""
+
+    name: str
+    address: str
+    online: bool = True
+    number: int = 0
+
+
+class ClusterReader(Protocol):
+    """Implements the methods of `Node` that have the same names."""
+
+    def declared(self, class_name: str) -> list[Resource]: ...
+    def members(self) -> list[Member]: ...
+    def content(self, reference: str) -> bytes: ...
+
+
+@dataclass(frozen=True)
 class Node:
-    """The local node at the time the controller was created. `state` is its state directory."""
+    """The local node at the time the controller was created. `state` is its state directory.
+
+    Its methods block, so a coroutine calls them through `asyncio.to_thread`.
+    """
 
     number: int = 1
     name: str = "n1"
     cluster: str = "test"
     state: str = ""
     reader: Callable[[str], list[Resource]] | None = field(default=None, repr=False, compare=False)
+    cluster_reader: ClusterReader | None = field(default=None, repr=False, compare=False)
 
     def resources(self, class_name: str) -> list[Resource]:
         """Return this node's resources of another controller's class that the description names in `depends`.
 
-        Their `attributes` include the dynamic ones as last read, and no sensitive ones. This blocks, so a coroutine
-        calls it through `asyncio.to_thread`. Raises Retry if the class cannot be listed now.
+        Their `attributes` include the dynamic ones as last read, and no sensitive ones. Raises Retry if the class
+        cannot be listed now.
         """
         if self.reader is None:
             raise Failed(f"cannot read {class_name} without a node", "use the fixture `cluster` of covey.testing")
         return self.reader(class_name)
+
+    def declared(self, class_name: str) -> list[Resource]:
+        """Return the resources of one of the controller's own classes that are declared for this node.
+
+        `attributes` has the declared values, without sensitive ones, and is empty for a resource that only `on_change`
+        names. A discovery follows every change. Without quorum, this is the last known list. Raises Retry if there is
+        none: early in a join, and where failover runs the controller outside the daemon.
+        """
+        return self.cluster_reader.declared(class_name) if self.cluster_reader else []
+
+    def members(self) -> list[Member]:
+        """Return the cluster's nodes, sorted by number. Raises Retry without quorum."""
+        alone = Member(self.name, "127.0.0.1", number=self.number)
+        return self.cluster_reader.members() if self.cluster_reader else [alone]
+
+    def content(self, reference: str) -> bytes:
+        """Return the bytes of a value `sha256:HEX` of `type: content`. Raises Retry if they cannot be fetched now."""
+        if self.cluster_reader is None:
+            raise Failed(f"cannot read the content {reference} without a node", "store it in a covey.testing.FakeNode")
+        return self.cluster_reader.content(reference)
 
 
 class Controller:

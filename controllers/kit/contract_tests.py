@@ -16,7 +16,7 @@ from typing import Any
 
 from ...bus.virtual_clock import run_in_real_time
 from ...errors import CoveyError, PluginError, Timeout
-from ..api.base import Controller
+from ..api.base import Controller, Node
 from ..runtime.binding import BoundController, bind
 from ..runtime.lifecycle import has_hooks
 from ..runtime.rpc import CALL_TIMEOUT_SECONDS
@@ -62,6 +62,7 @@ class Contract:
     define: Inputs
     bound: BoundController | None
     problem: str = ""
+    node: Node | None = None
 
     def promises(self) -> Iterator[ContractTest]:
         """Yield all tests, the most basic first."""
@@ -88,7 +89,7 @@ class Contract:
     def open_harness(self) -> Any:
         """Return a context manager for a fresh controller instance."""
         assert self.bound is not None
-        return open_harness(self.bound, self.options, self.folder)
+        return open_harness(self.bound, self.options, self.folder, self.node)
 
 
 def contract_of(
@@ -97,6 +98,7 @@ def contract_of(
     folder: str | Path = "",
     actions: Inputs | None = None,
     define: Inputs | None = None,
+    node: Node | None = None,
 ) -> Contract:
     """Return a controller's contract. If it does not match its description, that is one failing test."""
     bound, problem = None, ""
@@ -104,7 +106,7 @@ def contract_of(
         bound = bind("", controller)
     except CoveyError as error:
         problem = format_covey_error(error)
-    return Contract(controller, options or {}, folder, actions or {}, define or {}, bound, problem)
+    return Contract(controller, options or {}, folder, actions or {}, define or {}, bound, problem, node)
 
 
 def _tests_for_class(cls: ClassDescription, bound: BoundController) -> Iterator[ContractTest]:

@@ -15,7 +15,7 @@ from ...bus.virtual_clock import run_in_real_time
 from ...errors import CoveyError, Unsupported
 from ...plugins.tracebacks import find_plugin_root
 from ..api import partial_discovery
-from ..api.base import MAX_RESOURCE_BYTES, MAX_RESOURCES, Controller
+from ..api.base import MAX_RESOURCE_BYTES, MAX_RESOURCES, Controller, Node
 from ..runtime.binding import BoundController, add_described_classes, bind
 from ..runtime.executor import Executor
 from ..runtime.inventory import TASK_FAILED_CODE
@@ -80,7 +80,7 @@ class Harness:
 
 @asynccontextmanager
 async def open_harness(
-    bound: BoundController, options: Mapping[str, Any], directory: str | Path
+    bound: BoundController, options: Mapping[str, Any], directory: str | Path, node: Node | None = None
 ) -> AsyncIterator[Harness]:
     """Create a controller with validated options, and clean up on exit."""
     root = find_plugin_root(bound.controller.__module__)
@@ -88,7 +88,7 @@ async def open_harness(
     executor.single_threaded = is_single_threaded(bound.controller)
     try:
         instance = await executor.call(
-            create_controller, bound.controller, options, directory, deadline=CREATE_TIMEOUT_SECONDS
+            create_controller, bound.controller, options, directory, node, deadline=CREATE_TIMEOUT_SECONDS
         )
         if bound.describes:
             bound = add_described_classes(
@@ -107,18 +107,21 @@ async def open_harness(
 
 
 def check_controller(
-    controller: type[Controller], options: Mapping[str, Any] | None = None, folder: str | Path = ""
+    controller: type[Controller],
+    options: Mapping[str, Any] | None = None,
+    folder: str | Path = "",
+    node: Node | None = None,
 ) -> list[dict[str, Any]]:
     """Discover and read all resources, and check them against the description.
 
     `options` has the format of the node configuration, with paths relative to `folder`. Returns the resources as
     `{class, id, key, attributes}`, including dynamic attributes. Raises AssertionError with one line per finding: an
     invalid description or class, an undeclared, mistyped or unreported value, or a method or hook that raises or
-    hangs. Values that the controller pushes meanwhile are checked too.
+    hangs. Values that the controller pushes meanwhile are checked too. `node` may be a `FakeNode`.
     """
     try:
         bound = bind("", controller)
-        resources, problems = run_in_real_time(_discover_and_read(bound, options or {}, folder))
+        resources, problems = run_in_real_time(_discover_and_read(bound, options or {}, folder, node))
     except CoveyError as error:
         raise AssertionError(format_covey_error(error)) from error
     assert_no_problems(controller, problems)
@@ -126,9 +129,9 @@ def check_controller(
 
 
 async def _discover_and_read(
-    bound: BoundController, options: Mapping[str, Any], directory: str | Path
+    bound: BoundController, options: Mapping[str, Any], directory: str | Path, node: Node | None
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    async with open_harness(bound, options, directory) as harness:
+    async with open_harness(bound, options, directory, node) as harness:
         resources = await harness.discover()
         for resource in resources:
             if is_dynamic(harness.bound.description.get(resource["class"])):

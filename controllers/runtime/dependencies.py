@@ -1,15 +1,16 @@
-"""Lets a controller's code read the local resources of the classes that it depends on."""
+"""Lets a controller's code read the resources that it depends on, its declarations, contents and the members."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import TYPE_CHECKING, TypeVar
 
-from ...errors import CoveyError, Failed, Retry
-from ..api.base import Resource
+from ...errors import BadAttribute, CoveyError, Failed, KeyNotFound, Retry
+from ..api.base import Member, Resource
+from ..schema.classes import ClassDescription, resource_id
 from ..schema.code_values import attributes_for_code
-from ..schema.queries import query_resources
+from ..schema.queries import ResourceQueries, query_resources
 
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
     from ...bus.rpc.client import Client
@@ -17,12 +18,19 @@ if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need 
 READ_TIMEOUT_SECONDS = 4.0
 """The timeout of a listing, which is shorter than the default deadline of the `read` that may be waiting for it."""
 
+REFRESH_TIMEOUT_SECONDS = 2.0
+"""How long to wait for the declarations before the last known ones are used."""
+
+T = TypeVar("T")
+
 
 class Dependencies:
-    """Lists resources for any thread of a controller. `classes` are those that its description names in `depends`."""
+    """Serves any thread of a controller. `classes` are those that its description names in `depends`."""
 
     def __init__(self, bus: Client | None) -> None:
         self.classes: Collection[str] = ()
+        self.own_classes: Mapping[str, ClassDescription] = {}
+        self._declared: dict[str, tuple[str, list[Resource]]] = {}  # With the version of each list.
         self._bus = bus
         self._loop = asyncio.get_running_loop()
 
@@ -39,6 +47,59 @@ class Dependencies:
                 "failover runs a controller outside the daemon: take these settings from its options",
             )
         return asyncio.run_coroutine_threadsafe(_list_resources(self._bus, class_name), self._loop).result()
+
+    def declared(self, class_name: str) -> list[Resource]:
+        """Implement `Node.declared`."""
+        if (description := self.own_classes.get(class_name)) is None:
+            hint = "name one of the controller's own classes, and read it after `__init__`"
+            raise Failed(f"cannot read the declarations of {class_name}", hint)
+        version, resources = self._declared.get(class_name, ("", []))
+        try:
+            listing = self._query(
+                f"the declarations of {class_name}",
+                lambda queries: queries.declared_local(cls=class_name, known=version),
+                REFRESH_TIMEOUT_SECONDS,
+            )
+        except Retry:
+            if not version:
+                raise
+            return list(resources)
+        if self._bus is not None and listing.items is not None:
+            resources = [
+                Resource(
+                    class_name,
+                    attributes_for_code(description, item.key),
+                    resource_id(self._bus.node.number, item.key),
+                    attributes_for_code(description, item.values),
+                )
+                for item in listing.items
+            ]
+            self._declared[class_name] = (listing.version, resources)
+        return list(resources)
+
+    def members(self) -> list[Member]:
+        """Implement `Node.members`."""
+        members = self._query("the cluster's nodes", lambda queries: queries.members())
+        return [Member(each.name, each.address, each.online, each.number) for each in members]
+
+    def content(self, reference: str) -> bytes:
+        """Implement `Node.content`."""
+        return self._query("a content", lambda queries: queries.content(reference=reference))
+
+    def _query(
+        self, subject: str, call: Callable[[ResourceQueries], Awaitable[T]], timeout: float = READ_TIMEOUT_SECONDS
+    ) -> T:
+        async def query() -> T:
+            if self._bus is None:
+                raise Retry("the controller runs outside the daemon")
+            return await call(query_resources(self._bus, timeout=timeout))
+
+        try:
+            return asyncio.run_coroutine_threadsafe(query(), self._loop).result()
+        except (BadAttribute, Failed, KeyNotFound) as error:
+            raise Failed(error.message, error.hint) from None
+        except CoveyError as error:
+            raise Retry(f"cannot read {subject}: {error.message}") from None
 
 
 async def _list_resources(bus: Client, class_name: str) -> list[Resource]:

@@ -193,6 +193,7 @@ async def load_service(
         return ControllerService(name, node, root=root, reason=error.message, detail=detail)
     own_classes = {cls.name for cls in bound.classes}  # Their first discovery could never wait for itself.
     dependencies.classes = {dependency for cls in bound.classes for dependency in cls.depends} - own_classes
+    dependencies.own_classes = {cls.name: cls for cls in bound.classes}
     poll = ((local.settings.get("controllers") or {}).get(name) or {}).get("poll") if local else None
     operations = Operations(name, send_progress, local.state_dir if local else "")
     service = ControllerService(
@@ -215,5 +216,5 @@ def instantiate(name: str, controller: type[Controller], local: Local | None, de
     if local is None:
         return options.create_controller(controller)
     configured = ((local.settings.get("controllers") or {}).get(name) or {}).get("options")
-    node = Node(local.node, local.node_name, local.cluster_name, local.state_dir, dependencies)
+    node = Node(local.node, local.node_name, local.cluster_name, local.state_dir, dependencies, dependencies)
     return options.create_controller(controller, configured, local.settings.get("folder", ""), node)

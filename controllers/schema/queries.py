@@ -99,6 +99,29 @@ class Progress(Result, frozen=True):
     fraction: float | None
 
 
+class AssignedResource(Result, frozen=True):
+    """A declared resource of one node, with its values in normal form."""
+
+    key: dict[str, Any]
+    values: dict[str, Any]
+
+
+class AssignedResources(Result, frozen=True):
+    """The declared resources of a class. `items` is None if the caller has this `version` already."""
+
+    version: str
+    items: list[AssignedResource] | None = None
+
+
+class ClusterMember(Result, frozen=True):
+    """The fields of a `covey.Member`."""
+
+    name: str
+    address: str
+    online: bool
+    number: int
+
+
 class ResourceQueries(Protocol):
     """The handlers are in `components/resources/`: `service.py` and `rpc/action_rpc.py`."""
 
@@ -109,6 +132,9 @@ class ResourceQueries(Protocol):
     async def show(self, *, cls: str, key: Key, of_node: int | None = ..., fresh: bool = ...) -> Row: ...
     async def select_local(self, *, cls: str, select: str, fresh: bool = ..., wait: float = ...) -> LocalSelection: ...
     async def controllers(self) -> list[ControllerSummary]: ...
+    async def declared_local(self, *, cls: str, known: str = ...) -> AssignedResources: ...
+    async def members(self) -> list[ClusterMember]: ...
+    async def content(self, *, reference: str) -> bytes: ...
     async def action_progress(self, *, run: str, reports: list[Progress]) -> None: ...
 
 

@@ -25,6 +25,7 @@ from ..effects import EffectRunner
 from ..machine import ResourcesMachine
 from ..messages import ChangeRequest, ClassesDeclared, DiscoverClass
 from . import reports
+from .controller_view import ControllerView
 from .declaration import Declaration
 from .mirror import DeclarationMirror
 from .planner import ClassPlanner, Entry
@@ -50,6 +51,7 @@ class DeclaredResources:
         self._surroundings = Surroundings(
             context.bus, machine, runner, self._mirror, self._applied_digests, self._corrected.append
         )
+        self.view = ControllerView(lambda cls: runner.feed(DiscoverClass(cls, asyncio.get_running_loop().time())))
         runner.on("class_observed", self._on_class_observed)
 
     async def run(self) -> None:
@@ -134,7 +136,8 @@ class DeclaredResources:
     def _distribute(self, is_first: bool = False) -> None:
         """Give each class's reconciler the declarations that concern this node."""
         # The discoveries of a join are recent enough for the declarations that exist at that time.
-        now = -math.inf if is_first else asyncio.get_running_loop().time()
+        now = -math.inf if is_first and not self.view.too_early else asyncio.get_running_loop().time()
+        self.view.update(self._mirror.assignment(self._node_name).declarations)
         by_class = self._group_by_class(self._mirror.assignment(self._node_name).declarations)
         for cls in by_class.keys() - self._reconcilers.keys():
             self._reconcilers[cls] = ClassReconciler(cls, self._new_planner(), self._surroundings)

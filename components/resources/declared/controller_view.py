@@ -1,0 +1,123 @@
+"""Tells this node's controllers which of their resources are declared, and which nodes the cluster has."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import ipaddress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.conformance import checked_key
+from ....controllers.schema.key_notation import ID_PATTERN, to_key_text
+from ....controllers.schema.queries import AssignedResource, AssignedResources, ClusterMember
+from ....controllers.schema.values import from_text
+from ....errors import CoveyError, NoQuorum, Retry
+from ...interfaces.dcm import call_dcm
+from .declaration import Declaration, interpret
+
+FIRST_LISTING_SECONDS = 1.0
+"""How long a controller waits for the declarations at a join, since both are loaded at the same time."""
+
+
+class _Inputs(NamedTuple):
+    """The declarations of a class, and the keys that `on_change` names."""
+
+    declarations: list[Declaration]
+    trigger_keys: list[str]
+
+
+class _Listing(NamedTuple):
+    description: ClassDescription
+    inputs: _Inputs
+    result: AssignedResources
+
+
+class ControllerView:
+    """The last known assignment by class. `rediscover` is called for a class whose controller has an outdated one."""
+
+    def __init__(self, rediscover: Callable[[str], None]) -> None:
+        self.too_early: set[str] = set()
+        """The classes whose controllers had to discover without the declarations."""
+        self._rediscover = rediscover
+        self._declarations: Mapping[str, Declaration] = {}
+        self._listings: dict[str, _Listing] = {}
+        self._is_known = asyncio.Event()
+
+    def update(self, declarations: Mapping[str, Declaration]) -> None:
+        """Replace the declarations that this node enforces."""
+        self._declarations = declarations
+        self._is_known.set()
+        outdated = {cls for cls, listing in self._listings.items() if listing.inputs != self._inputs(cls)}
+        for cls in outdated | self.too_early:
+            self._listings.pop(cls, None)
+            self._rediscover(cls)
+        self.too_early = set()
+
+    async def listing(self, description: ClassDescription, known: str) -> AssignedResources:
+        """Return the resources of a class, or only their version if it is `known`. Raises Retry."""
+        cls = description.name
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._is_known.wait(), FIRST_LISTING_SECONDS)
+        if not self._is_known.is_set():
+            self.too_early.add(cls)
+            raise Retry("this node has not received the declarations yet")
+        if cls not in self._listings or self._listings[cls].description is not description:
+            inputs = self._inputs(cls)
+            self._listings[cls] = _Listing(description, inputs, _list_resources(description, inputs))
+        result = self._listings[cls].result
+        return AssignedResources(known) if result.version == known else result
+
+    def _inputs(self, cls: str) -> _Inputs:
+        declarations = [declaration for _, declaration in sorted(self._declarations.items())]
+        keys = {trigger.key for each in declarations for trigger in each.on_change if trigger.cls == cls}
+        return _Inputs([each for each in declarations if each.cls == cls], sorted(keys))
+
+
+def _list_resources(description: ClassDescription, inputs: _Inputs) -> AssignedResources:
+    """Leave out what does not fit the class, which `cluster drift` reports."""
+    by_key: dict[bytes, AssignedResource] = {}
+    for declaration in inputs.declarations:
+        with suppress(CoveyError):
+            target = interpret(description, declaration.values)
+            by_key.setdefault(msgspec.json.encode(target.key), AssignedResource(target.key, target.values))
+    for text in inputs.trigger_keys:
+        with suppress(CoveyError, ValueError):
+            key = _parse_key(description, text)
+            by_key.setdefault(msgspec.json.encode(key), AssignedResource(key, {}))
+    items = list(by_key.values())
+    return AssignedResources(hashlib.sha256(msgspec.json.encode(items)).hexdigest(), items)
+
+
+def _parse_key(description: ClassDescription, text: str) -> dict[str, Any]:
+    """Read `VALUE,…` or `NAME=VALUE,…`. Raises BadAttribute or ValueError."""
+    if not text or ID_PATTERN.fullmatch(text):
+        raise ValueError("this can only name a resource that was discovered")
+    words = to_key_text(description.name, text).split(",", len(description.key) - 1)
+    values = {name: value for name, _, value in (word.strip().partition("=") for word in words)}
+    if values.keys() != set(description.key):
+        values = dict(zip(description.key, words, strict=True))
+    fields = [field for field in description.attributes if field.name in values]
+    return checked_key(description, {field.name: from_text(values[field.name], field) for field in fields})
+
+
+async def list_members(bus: Client) -> list[ClusterMember]:
+    """Return the defined nodes. Raises NoQuorum, since a node that is cut off does not know which are online."""
+    status = await call_dcm(bus).cluster_status()
+    if not status.quorate:
+        raise NoQuorum("this node has no quorum")
+    nodes = sorted(status.nodes, key=lambda node: node.number)
+    return [
+        ClusterMember(each.name, _main_address(each.addresses), each.state == "online", each.number) for each in nodes
+    ]
+
+
+def _main_address(addresses: Sequence[str]) -> str:
+    """Return the first address that works from any other host, or else the first one."""
+    hosts = [ipaddress.ip_address(address.partition("/")[0]) for address in addresses]
+    return str(min(hosts, key=lambda host: (host.is_loopback, host.is_link_local), default=""))
