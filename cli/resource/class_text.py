@@ -20,7 +20,8 @@ def class_text(data: dict[str, Any]) -> list[Block]:
     data = data | {"nodes": data["node_names"]} if "node_names" in data else data
     scalars = [(name, value) for name, value in data.items() if name not in ("attributes", "actions", "node_names")]
     head = [
-        (n.replace("_", " "), (format_duration(v) if v else None) if n.endswith("_every") else v) for n, v in scalars
+        (n.replace("_", " "), (format_duration(v) if v else None) if n.endswith(("_every", "_deadline")) else v)
+        for n, v in scalars
     ]
     attributes = [row for entry in data.get("attributes", ()) for row in _attribute_rows(entry["name"], entry)]
     actions = [_action_row(entry) for entry in data.get("actions", ())]

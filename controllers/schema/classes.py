@@ -23,11 +23,14 @@ TypeName = Literal[
     "duration",
     "map",
     "record",
+    "any",
 ]
 STRUCTURED: tuple[TypeName, ...] = ("map", "record")
 """The types that contain other values. They need format 2."""
-TYPES: tuple[TypeName, ...] = tuple(name for name in get_args(TypeName) if name not in STRUCTURED)
-"""The scalar types."""
+FORMAT_4_TYPES: tuple[TypeName, ...] = ("any",)
+"""The types that need format 4. Other nodes receive them as strings: see `for_peer`."""
+TYPES: tuple[TypeName, ...] = tuple(name for name in get_args(TypeName) if name not in STRUCTURED + FORMAT_4_TYPES)
+"""The scalar types of every format."""
 NUMERIC: tuple[TypeName, ...] = ("int32", "uint32", "int64", "uint64", "float32", "float64")
 """The types that may carry a unit; a duration is always in seconds."""
 
@@ -58,6 +61,10 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The type of a map's values."""
     counter: bool = False
     """Whether the value only grows, except for restarts. It affects nothing but metrics, so older nodes may drop it."""
+    unordered: bool = False
+    """Whether the order of a list has no meaning. Its normal form is sorted."""
+    real_type: str = ""
+    """Set only by `for_peer`: the type of format 4 for which `type` stands."""
 
     @property
     def type_text(self) -> str:
@@ -121,6 +128,10 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     depends: tuple[str, ...] = ()
     format: int = 1
     """The format whose rules apply: the class's `format` key, or else the file's `covey` key."""
+    change_deadline: float | None = None
+    """The timeout of `define`, `set` and `undefine` in seconds, or None for the default."""
+    change_role: str = "operator"
+    """The role that `define`, `set` and `undefine` require."""
 
     def attribute(self, name: str) -> Attribute | None:
         """Return the attribute of that name."""
@@ -153,6 +164,8 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
                 for action in sorted(self.actions, key=lambda item: item.name)
             ],
         }
+        if self.change_deadline or self.change_role != "operator":
+            shape["changes"] = [self.change_deadline, self.change_role]
         return hashlib.sha256(_canonical_json(shape)).hexdigest()[:16]
 
 
@@ -170,16 +183,37 @@ def from_wire(data: Mapping[str, Any]) -> ClassDescription:
 def for_peer(data: Mapping[str, Any]) -> dict[str, Any]:
     """Prepare the result of `to_wire` for another node.
 
-    Releases without format 2 ignore unknown keys but reject unknown types, so maps and records are labelled as strings.
+    Older releases ignore unknown keys but reject unknown types, so maps, records and the types of format 4 are labelled
+    as strings.
     """
-    result: dict[str, Any] = _replace_types(data, lambda field: "string")
+    result: dict[str, Any] = _replace_types(_convert_fields(data, _hide_type), lambda field: "string")
     return result
 
 
 def from_peer(data: Mapping[str, Any]) -> dict[str, Any]:
     """The inverse of `for_peer`. Other data is returned as it is."""
-    result: dict[str, Any] = _replace_types(data, lambda field: "record" if field.get("fields") else "map")
+    restored = _convert_fields(data, _restore_type)
+    result: dict[str, Any] = _replace_types(restored, lambda field: "record" if field.get("fields") else "map")
     return result
+
+
+def _hide_type(field: dict[str, Any]) -> dict[str, Any]:
+    return field | {"type": "string", "real_type": field["type"]} if field.get("type") in FORMAT_4_TYPES else field
+
+
+def _restore_type(field: dict[str, Any]) -> dict[str, Any]:
+    real_type = field.pop("real_type", "")
+    return field | {"type": real_type} if real_type in FORMAT_4_TYPES else field
+
+
+def _convert_fields(data: Any, convert: Callable[[dict[str, Any]], dict[str, Any]]) -> Any:
+    """Apply a function to a copy of each field, at any depth."""
+    if isinstance(data, (list, tuple)):
+        return type(data)(_convert_fields(item, convert) for item in data)
+    if not isinstance(data, Mapping):
+        return data
+    nested = ("attributes", "actions", "arguments", "result", "fields", "values")
+    return convert({name: _convert_fields(value, convert) if name in nested else value for name, value in data.items()})
 
 
 def _replace_types(data: Any, type_of: Callable[[Mapping[str, Any]], str]) -> Any:
@@ -224,11 +258,12 @@ def _field_shape(field: Field) -> list[Any]:
 
 
 def _constraints(field: Field) -> list[Any]:
-    """Return what format 2 adds to a fingerprint. It is empty if unused, so format 1 fingerprints stay the same."""
+    """Return what later formats add to a fingerprint. It is empty if unused, so older fingerprints stay the same."""
+    marks = ["unordered"] if field.unordered else []
     if not (field.optional or field.enum or field.parts) and field.min is None and field.max is None:
-        return []
+        return marks
     parts = [_field_shape(part) for part in sorted(field.parts, key=lambda part: part.name)]
-    return [field.optional, sorted(field.enum, key=repr), field.min, field.max, parts]
+    return [field.optional, sorted(field.enum, key=repr), field.min, field.max, parts, *marks]
 
 
 def _canonical_json(value: Any) -> bytes:

@@ -20,9 +20,9 @@ from ...config.loading.fixes import DROP, Repair
 from ...config.loading.loader import load, read, read_bytes
 from ...config.loading.yaml_tree import Limits
 from . import classes
-from .classes import STRUCTURED, ClassDescription
+from .classes import FORMAT_4_TYPES, STRUCTURED, ClassDescription
 from .description_schema import AttributeSection, ClassSection, DescriptionFile, FieldSection
-from .field_reader import FieldReader, KeyPath, as_list, as_mapping, iter_sections
+from .field_reader import LATEST_FORMAT, FieldReader, KeyPath, as_list, as_mapping, iter_sections
 
 MAX_GENERATED_BYTES = 2 * 1024 * 1024
 """Maximum size of the classes that one `describe()` returns, as JSON."""
@@ -97,11 +97,14 @@ def json_schema() -> dict[str, Any]:
 def check_description(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
     """Run the cross-field checks on data of any shape."""
     declared = as_mapping(data).get("covey")
-    file_format = declared if declared in (1, 2) else 3
+    file_format = declared if declared in (1, 2, 3) else LATEST_FORMAT
     for name, section in iter_sections(as_mapping(data).get("classes")):
         path: KeyPath = ("classes", name)
         class_format = 1 if section.get("format") == 1 else file_format
-        reader = FieldReader(class_format, allows_counters=file_format >= 3)
+        reader = FieldReader(class_format, file_format)
+        for key in ("change_deadline", "change_role"):
+            if key in section:
+                reader.require_format(4, (*path, key))
         if "format" in section and file_format < 3:
             yield Problem((*path, "format"), "needs_format_3", "'format' needs format 3", "write covey: 3", at_key=True)
         attributes = dict(iter_sections(section.get("attributes")))
@@ -166,6 +169,9 @@ def _check_key(
             text = f"{quoted(name)} is part of the key and cannot be a list, a map, a record or a float"
             hint, repair = "use string or an integer type", Repair("string")
             yield Problem((*attribute_path, "type"), "bad_key_attribute", text, hint, repair=repair)
+        elif body.get("type") in FORMAT_4_TYPES:
+            text = f"{quoted(name)} is part of the key and cannot have the type {body['type']}"
+            yield Problem((*attribute_path, "type"), "bad_key_attribute", text, "use string or an integer type")
 
 
 def _check_renames(path: KeyPath, attributes: Mapping[str, Mapping[str, Any]]) -> Iterator[Problem]:
@@ -230,6 +236,8 @@ def _build_class(name: str, section: ClassSection, controller: str, file_format:
         poll_every=section.poll.every if section.poll else 0.0,
         depends=tuple(section.depends),
         format=file_format,
+        change_deadline=section.change_deadline,
+        change_role=section.change_role,
     )
 
 

@@ -14,10 +14,10 @@ from ...config.loading.error_messages import closest_repair, suggestion_hint, va
 from ...config.loading.findings import quoted
 from ...config.loading.fixes import Repair
 from ...config.suggestions import closest_match
-from .classes import STRUCTURED, TYPES
+from .classes import FORMAT_4_TYPES, STRUCTURED, TYPES
 
 NAME_PATTERN = r"[A-Za-z][A-Za-z0-9_]{0,63}"
-_ALL_TYPES = (*TYPES, *STRUCTURED)
+_ALL_TYPES = (*TYPES, *STRUCTURED, *FORMAT_4_TYPES)
 _RESERVED = ("key", "self", "resource")
 _ALIASES = {
     "int": "int64",
@@ -131,7 +131,7 @@ class ValueSection(Section):
 
     type: Type = Setting(
         description="bool, int32, uint32, int64, uint64, float32, float64, string, binary, timestamp, "
-        "duration, map or record (both need format 2), or [TYPE] for a list of one of them.",
+        "duration, map or record (both need format 2), any (format 4), or [TYPE] for a list of one of them.",
         examples=["string"],
     )
     unit: str = Setting(default="", description="Unit of a number, as in UCUM: By, s, %, Cel, W.")
@@ -142,6 +142,7 @@ class ValueSection(Section):
     counter: bool = Setting(
         default=False, description="Format 3. The number or duration only grows, except when its source restarts."
     )
+    unordered: bool = Setting(default=False, description="Format 4. The order of the list has no meaning.")
     optional: bool = Setting(default=False, description="Format 2. The value may be null or omitted.")
     enum: list[Any] = Setting(
         default=[], min_length=1, description="Format 2. The allowed values of a string or an integer."
@@ -219,12 +220,18 @@ class ClassSection(Section):
     format: Literal[1] | None = Setting(
         default=None, description="Format 3. With 1, the class keeps the rules of format 1, but may mark counters."
     )
+    change_deadline: Annotated[Duration, between("100ms", "1h")] | None = Setting(
+        default=None, description="Format 4. Timeout of `define`, `set` and `undefine`, 100ms to 1h. Default 10s."
+    )
+    change_role: Literal["operator", "admin"] = Setting(
+        default="operator", description="Format 4. The role that they require: operator (the default) or admin."
+    )
 
 
 class DescriptionFile(Section):
     """A resource description file."""
 
-    covey: Literal[1, 2, 3] = Setting(description="Version of this format, 1 to 3.", examples=["1"])
+    covey: Literal[1, 2, 3, 4] = Setting(description="Version of this format, 1 to 4.", examples=["1"])
     controller: str = Setting(
         pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$",
         description="Controller name. Must match its entry point.",

@@ -11,11 +11,13 @@ from ...config.loading.error_locator import Problem
 from ...config.loading.findings import quoted
 from ...config.loading.fixes import DROP, Repair
 from ...config.loading.yaml_scalars import BOOLEANS, resolve
-from .classes import NUMERIC, STRUCTURED, TYPES, Field
+from .classes import FORMAT_4_TYPES, NUMERIC, STRUCTURED, TYPES, Field
 from .code_values import for_code
 from .values import from_text, is_ascending, normalize
 
 KeyPath = tuple[str | int, ...]
+
+LATEST_FORMAT = 4
 
 MAX_DEPTH = 5
 """Maximum nesting of maps and records."""
@@ -43,17 +45,17 @@ _EXAMPLES = {
 class FieldReader:
     """Reads the fields of one class, and collects `problems`. The data may have any shape."""
 
-    def __init__(self, file_format: int, allows_counters: bool = True) -> None:
+    def __init__(self, class_format: int, file_format: int = LATEST_FORMAT) -> None:
         self.problems: list[Problem] = []
-        self._allows_counters = allows_counters
-        self._format = file_format
+        self._file_format = file_format
+        self._format = class_format
 
     def read(self, path: KeyPath, name: str, body: Mapping[str, Any], depth: int = 0) -> Field | None:
         """Return the field, or None if its type is invalid."""
         raw = body.get("type")
         many = isinstance(raw, list) and len(raw) == 1
         type_name = raw[0] if isinstance(raw, list) and many else raw
-        if type_name not in (*TYPES, *STRUCTURED):
+        if type_name not in (*TYPES, *STRUCTURED, *FORMAT_4_TYPES):
             return None
         if self._format < 2 and not self._fits_format_1(path, type_name, body):
             return None
@@ -67,6 +69,7 @@ class FieldReader:
             summary=_as_text(body.get("summary")),
             optional=body.get("optional") is True,
             counter=body.get("counter") is True,
+            unordered=body.get("unordered") is True,
         )
         field = (
             self._with_parts(path, base_field, body, depth)
@@ -84,10 +87,23 @@ class FieldReader:
             self._report((*path, keys[0]), "needs_format_2", f"{quoted(keys[0])} needs format 2", hint, at_key=True)
         return not keys and type_name not in STRUCTURED
 
+    def require_format(self, needed: int, path: KeyPath, subject: str = "") -> None:
+        """Report the key at `path`, or the `subject` that is its value, if the file's format is older."""
+        if self._file_format >= needed:
+            return
+        text = f"{subject or quoted(str(path[-1]))} needs format {needed}"
+        hint = f"write covey: {needed}" + (", and format: 1 in the class to keep its code" if self._format < 2 else "")
+        self._report(path, f"needs_format_{needed}", text, hint, at_key=not subject)
+
     def _check_keys(self, path: KeyPath, type_name: str, body: Mapping[str, Any]) -> None:
-        if "counter" in body and not self._allows_counters:
-            hint = "write covey: 3" + (", and format: 1 in the class to keep its code" if self._format < 2 else "")
-            self._report((*path, "counter"), "needs_format_3", "'counter' needs format 3", hint, at_key=True)
+        for key, needed in (("counter", 3), ("unordered", 4)):
+            if key in body:
+                self.require_format(needed, (*path, key))
+        if type_name in FORMAT_4_TYPES:
+            self.require_format(4, (*path, "type"), f"the type {type_name}")
+        if "unordered" in body and not isinstance(body.get("type"), list):
+            text = f"'unordered' applies to lists, not to a {type_name}"
+            self._report((*path, "unordered"), "bad_constraint", text, "remove it", at_key=True, repair=DROP)
         if body.get("unit") and type_name not in NUMERIC:
             text = f"a {type_name} has no unit"
             hint = "durations are always in seconds: remove the unit" if type_name == "duration" else "remove it"

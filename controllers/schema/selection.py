@@ -16,6 +16,7 @@ _KINDS: dict[TypeName, Kind] = {
     "duration": "number",
     "map": "map",
     "record": "record",
+    "any": "any",
     **dict.fromkeys(NUMERIC, "number"),
 }
 

@@ -24,9 +24,11 @@ from ...config.known_secrets import REDACTED, scrub
 from ...config.loading.yaml_scalars import BOOLEANS
 from ...config.suggestions import closest_match
 from .classes import NUMERIC, STRUCTURED, Field
+from .sensitive_values import redact_value
 
 _FLOAT32_MAX = (2 - 2**-23) * 2.0**127
 _MAX_DECIMAL_EXPONENT = 308
+_MAX_ANY_DEPTH = 16
 _INTEGER_RANGES = {
     "int32": (-(2**31), 2**31 - 1),
     "uint32": (0, 2**32 - 1),
@@ -72,10 +74,36 @@ def _normalize_items(value: Any, field: Field, reported: bool) -> Any:
             result.append(_normalize_item(item, field, reported))
         except ValueError as error:
             raise ValueError(f"item {index + 1}: {error}") from None
-    return result
+    return sorted(result, key=lambda item: _sort_key(item, field)) if field.unordered else result
+
+
+def _sort_key(item: Any, field: Field) -> Any:
+    """Order the items of a list. Sensitive parts do not count, so the order is the same once they are redacted."""
+    if field.parts or field.type == "any":
+        return json.dumps(redact_value(item, field), sort_keys=True)
+    return item
+
+
+def _normalize_any(value: Any, depth: int = 0) -> Any:
+    """Normalize a value of any type that JSON has."""
+    if depth > _MAX_ANY_DEPTH:
+        raise ValueError(f"lists and mappings are nested more than {_MAX_ANY_DEPTH} deep")
+    if isinstance(value, Mapping):
+        return {_normalize_string(name, "map key"): _normalize_any(item, depth + 1) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_normalize_any(item, depth + 1) for item in value]
+    if value is None or isinstance(value, bool):
+        return value
+    if isinstance(value, int):
+        return _normalize_integer(value, "int64")
+    if isinstance(value, float):
+        return _normalize_float(value, "float64")
+    return _normalize_string(value, "JSON value")
 
 
 def _normalize_item(value: Any, field: Field, reported: bool) -> Any:
+    if field.type == "any":
+        return _normalize_any(value)
     if field.type in STRUCTURED:
         return _normalize_structure(value, field, reported)
     normalized = _NORMALIZERS[field.type](_to_builtin_scalar(value, field.type), field.type)
@@ -289,6 +317,9 @@ def _pair_from_text(pair: str, field: Field) -> tuple[str, Any]:
     if not name or not sign:
         raise ValueError(f"{format_value(pair)} is not NAME=VALUE: write a=1,b=2, or JSON if a value has commas")
     part = field.field(name)
+    if part is not None and part.type == "any":
+        with suppress(ValueError, RecursionError):
+            return name, json.loads(text)
     try:
         return name, text if part is None else from_text(text, part)
     except ValueError as error:
