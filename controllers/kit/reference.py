@@ -14,6 +14,7 @@ from ..schema.values import limits_text
 _EXAMPLES = {
     "bool": True,
     "string": "text",
+    "content": "sha256:HEX",
     "binary": "aGVsbG8=",
     "timestamp": "2026-01-31T12:00:00Z",
     "duration": 30.0,

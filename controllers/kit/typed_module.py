@@ -19,7 +19,7 @@ RESOURCE_SUFFIX = "Resource"
 """Follows the class name in the name of its typed resource."""
 
 _MAX_LINE_LENGTH = 120
-_SCALARS = {"bool": "bool", "float32": "float", "float64": "float", "string": "str", "any": "Any"}
+_SCALARS = {"bool": "bool", "float32": "float", "float64": "float", "string": "str", "any": "Any", "content": "str"}
 _FORMAT_DEPENDENT_TYPES = {
     "timestamp": ("datetime", "str"),
     "duration": ("timedelta", "float"),

@@ -24,10 +24,11 @@ TypeName = Literal[
     "map",
     "record",
     "any",
+    "content",
 ]
 STRUCTURED: tuple[TypeName, ...] = ("map", "record")
 """The types that contain other values. They need format 2."""
-FORMAT_4_TYPES: tuple[TypeName, ...] = ("any",)
+FORMAT_4_TYPES: tuple[TypeName, ...] = ("any", "content")
 """The types that need format 4. Other nodes receive them as strings: see `for_peer`."""
 TYPES: tuple[TypeName, ...] = tuple(name for name in get_args(TypeName) if name not in STRUCTURED + FORMAT_4_TYPES)
 """The scalar types of every format."""

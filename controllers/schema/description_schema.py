@@ -131,7 +131,7 @@ class ValueSection(Section):
 
     type: Type = Setting(
         description="bool, int32, uint32, int64, uint64, float32, float64, string, binary, timestamp, "
-        "duration, map or record (both need format 2), any (format 4), or [TYPE] for a list of one of them.",
+        "duration, map or record (both need format 2), any or content (format 4), or [TYPE] for a list of one of them.",
         examples=["string"],
     )
     unit: str = Setting(default="", description="Unit of a number, as in UCUM: By, s, %, Cel, W.")

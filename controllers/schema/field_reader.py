@@ -35,6 +35,7 @@ _APPLIES_TO = {
 _EXAMPLES = {
     "bool": "true",
     "string": "text",
+    "content": "null",
     "binary": "aGVsbG8=",
     "timestamp": "2026-01-31T12:00:00Z",
     "duration": "30s",
@@ -101,6 +102,9 @@ class FieldReader:
                 self.require_format(needed, (*path, key))
         if type_name in FORMAT_4_TYPES:
             self.require_format(4, (*path, "type"), f"the type {type_name}")
+        if type_name == "content" and (body["type"] != type_name or "kind" not in body or body.get("sensitive")):
+            text = "only an attribute that is neither a list nor sensitive can have the type content"
+            self._report((*path, "type"), "bad_constraint", text, "use string or binary")
         if "unordered" in body and not isinstance(body.get("type"), list):
             text = f"'unordered' applies to lists, not to a {type_name}"
             self._report((*path, "unordered"), "bad_constraint", text, "remove it", at_key=True, repair=DROP)

@@ -17,6 +17,7 @@ _KINDS: dict[TypeName, Kind] = {
     "map": "map",
     "record": "record",
     "any": "any",
+    "content": "text",
     **dict.fromkeys(NUMERIC, "number"),
 }
 

@@ -24,6 +24,7 @@ from ...config.known_secrets import REDACTED, scrub
 from ...config.loading.yaml_scalars import BOOLEANS
 from ...config.suggestions import closest_match
 from .classes import NUMERIC, STRUCTURED, Field
+from .content import FOUND_PREFIX, is_content_reference
 from .sensitive_values import redact_value
 
 _FLOAT32_MAX = (2 - 2**-23) * 2.0**127
@@ -228,6 +229,13 @@ def _normalize_string(value: Any, type_name: str) -> str:
     return text
 
 
+def _normalize_content(value: Any, type_name: str) -> str:
+    text = _normalize_string(value, type_name)
+    if not is_content_reference(text) and not text.startswith(FOUND_PREFIX):
+        raise ValueError("it takes the reference sha256:HEX of a stored content; text can only be in a cluster file")
+    return text
+
+
 def _normalize_binary(value: Any, type_name: str) -> str:
     if isinstance(value, (bytes, bytearray, memoryview)):
         return base64.b64encode(value).decode()
@@ -381,6 +389,7 @@ _NORMALIZERS: dict[str, Callable[[Any, str], Any]] = {
     "float32": _normalize_float,
     "float64": _normalize_float,
     "string": _normalize_string,
+    "content": _normalize_content,
     "binary": _normalize_binary,
     "timestamp": _normalize_timestamp,
     "duration": _normalize_duration,
