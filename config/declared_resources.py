@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, field_validator
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, TypeAdapter, WithJsonSchema, field_validator
 
 from .fields.field_types import Name
-from .fields.quantities import Duration, between
+from .fields.quantities import DURATION_PATTERN, Duration, between
 from .loading.error_messages import validation_error
 
 ALL_NODES_HINT = "omit 'nodes' to declare the resource on every node that has the class"
+
+_TIMEOUT: TypeAdapter[float] = TypeAdapter(Annotated[Duration, between("1s", "1d")])
+
+
+def _check_timeout(value: Any) -> Any:
+    """Validate a duration, and keep it as it is written."""
+    _TIMEOUT.validate_python(value)
+    return value
 
 
 class TriggerEntry(BaseModel):
@@ -38,9 +46,9 @@ class RolloutEntry(BaseModel):
         description="A command that must succeed on each node after its changes.",
         examples=["[curl, -fsS, 'http://localhost/']"],
     )
-    timeout: Annotated[Duration, between("1s", "1d")] = Field(
-        default=60.0, description="How long a node may take to apply the change and pass the check."
-    )
+    timeout: Annotated[
+        str, BeforeValidator(_check_timeout), WithJsonSchema({"type": "string", "pattern": DURATION_PATTERN})
+    ] = Field(default="1m", description="How long a node may take to apply the change and pass the check, 1s to 1d.")
 
 
 class DeclarationEntry(BaseModel):

@@ -16,6 +16,9 @@ from ...sections.plan import GUARDS
 
 SECTION = "resources"
 
+FEATURE = "rollouts"
+"""A node with this feature takes turns, and understands every key of a declaration."""
+
 PREFIX = "/declared/"
 """A `Declaration` for each name."""
 

@@ -1,0 +1,48 @@
+"""The methods and results of the service `resources` for rollouts."""
+
+from typing import Annotated, Protocol
+
+from ...bus.rpc.results import Result, Time, one_of
+
+
+class RolloutNode(Result, frozen=True):
+    """A node's part in a rollout.
+
+    A node that is `failing` retries. One that has `failed`, or was `lost` during its turn, has halted the rollout. An
+    `unsupported` node runs an older release, and takes every change at once. `declaration` names the one at fault.
+    """
+
+    number: int
+    name: str
+    state: Annotated[str, one_of("waiting", "applying", "failing", "done", "failed", "lost", "offline", "unsupported")]
+    declaration: str = ""
+    message: str = ""
+
+
+class RolloutStatus(Result, frozen=True):
+    """The last rollout, its `declarations`, and the nodes that it concerns.
+
+    It is `stuck` while a node is failing, and `waiting` while only offline nodes could try some declaration. Each apply
+    and each retry makes a new `id`. `revision` is that of the last change of the declarations.
+    """
+
+    state: Annotated[str, one_of("none", "running", "stuck", "halted", "waiting", "complete")]
+    id: str
+    started: Time | None
+    revision: int
+    declarations: list[str]
+    nodes: list[RolloutNode]
+    message: str
+    hint: str
+
+    @property
+    def is_open(self) -> bool:
+        """Whether nodes may still have previous values."""
+        return self.state not in ("none", "complete")
+
+
+class RolloutMethods(Protocol):
+    """The handlers are in `components/resources/service.py`."""
+
+    async def rollout_status(self) -> RolloutStatus: ...
+    async def rollout_retry(self) -> RolloutStatus: ...
