@@ -121,6 +121,12 @@ class PredicateFalse(CoveyError):
     exit_code = 3
 
 
+class ChangedMeanwhile(PredicateFalse):
+    """What was confirmed, or named with `--if-version`, has changed since. Nothing was done. Look at it again."""
+
+    code = "core.changed_meanwhile"
+
+
 class RestartPostponed(Refused):
     """The daemon was not restarted, because that could have interrupted a service or the registry, or because it could
     not have started again. It keeps running as before. Remove the cause, and run `covey node restart` again."""

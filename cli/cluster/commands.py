@@ -13,10 +13,11 @@ from ..core.imports import permanent_imports
 from ..core.options import Converter
 from ..core.output import Block, Fields, Table
 from ..core.session import NOT_IN_CLUSTER_HINT, Session, run_query
-from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
+from ..core.waiting import confirm_subject, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
 from ..registry.commands import render_registry_status
 from . import drift, history, secret
 from .balance import parse_local_time, run_balance
+from .confirmation import if_version_option
 from .node_changes import undefine_option
 from .settings_file import apply_file, dump_file
 
@@ -151,7 +152,12 @@ def undefine(name: str, force: bool, yes: bool) -> int:
     Run this on a registry server; that node is removed last. Without --force, the other nodes must be offline. An
     unreachable node keeps its data until you run `covey node forget` on it.
     """
-    confirm(f"Delete cluster {name} and its registry from all nodes?", yes)
+
+    async def read_members(session: Session) -> dict[str, str]:
+        return {node.definition_id: node.name for node in await session.dcm().node_ls()}
+
+    prompt = f"Delete cluster {name} and its registry from all nodes?"
+    confirm_subject(prompt, yes, read_members, lambda members: f"The nodes are {', '.join(members.values())}.")
 
     def render(data: UndefinedCluster) -> list[Block]:
         rows = [(node.number, node.name, "erased" if node.erased else "kept (unreachable)") for node in data.nodes]
@@ -278,8 +284,9 @@ def balance(file: str, plan: bool, at: Any) -> int:
 @click.option("--plan", is_flag=True, help="Only show the changes.")
 @click.option("--prune", is_flag=True, help="Delete the objects that a section of FILE omits.")
 @undefine_option
+@if_version_option
 @yes_option
-def apply(file: str, plan: bool, prune: bool, undefine: bool, yes: bool) -> int:
+def apply(file: str, plan: bool, prune: bool, undefine: bool, if_version: int | None, yes: bool) -> int:
     """Apply networks, conditions, declared resources and other settings from a YAML file.
 
     Use - to read standard input. All changes are made in one transaction, and a second run changes nothing. An invalid
@@ -287,17 +294,20 @@ def apply(file: str, plan: bool, prune: bool, undefine: bool, yes: bool) -> int:
 
     Each entry replaces the object of that name. Objects that FILE omits are kept, unless you pass --prune; sections
     that it omits are never changed. `covey cluster dump` prints the current settings in this format.
+
+    On a terminal, it asks before it interrupts a running service. In a script or with -o json, it warns and proceeds.
     """
-    return apply_file(file, plan, prune, undefine, yes)
+    return apply_file(file, plan, prune, undefine, yes, if_version)
 
 
 @command.subcommand("dump", examples=["covey cluster dump > cluster.yaml"])
-def dump() -> int:
+@click.option("--version", type=history.VERSION, metavar="N", help="Print this version; see `covey cluster history`.")
+def dump(version: int | None) -> int:
     """Print the cluster's settings as a file for `covey cluster apply`.
 
     It has the networks, subnets, priorities, conditions and responses, and the sections that plugins add.
     """
-    return dump_file()
+    return dump_file(version)
 
 
 @command.subcommand("ls", examples=["covey cluster ls", "covey cluster ls -o json"])

@@ -12,7 +12,7 @@ from ..core.node_names import node_number
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Stream, Table, format_cell
 from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import confirm, yes_option
+from ..core.waiting import confirm_subject, yes_option
 
 if TYPE_CHECKING:
     from ...components.groups.client import GroupEvent, GroupEvents
@@ -200,7 +200,12 @@ def expel(name: str, member: str, reason: str, yes: bool) -> int:
     MEMBER is a name from `covey group show`, or NAME@NODE if the name is ambiguous. The member is notified and may
     rejoin. Exits with code 5 if the group votes on expulsions and rejects this one.
     """
-    confirm(f"Expel {member} from the group {name}?", yes)
+
+    async def read_namesakes(session: Session) -> object:
+        members = (await session.groups().show(name=name)).members
+        return [each for each in members if each.member in (member, member.rpartition("@")[0])]
+
+    confirm_subject(f"Expel {member} from the group {name}?", yes, read_namesakes)
 
     async def request(session: Session) -> GroupPosition:
         client, at, node = member.rpartition("@")

@@ -9,16 +9,18 @@ import click
 
 from ..core.command_types import standalone_command
 from ..core.output import Block, Table
-from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import confirm, yes_option
-from .node_changes import apply_and_undefine, undefine_option
-from .settings_file import ACTION_SIGNS, TIMEOUT_SECONDS, render_changes, render_result, take_warnings
+from ..core.session import Session, run_query
+from ..core.waiting import yes_option
+from .confirmation import SettingsChange, if_version_option
+from .node_changes import undefine_option
+from .settings_file import ACTION_SIGNS, TIMEOUT_SECONDS, render_changes, run_change, take_warnings
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import (
         Applied,
         Change,
         ChangeSummary,
+        Conditions,
         RolledBack,
         VersionDiff,
         VersionSummary,
@@ -81,8 +83,9 @@ def diff(old: int, new: int | None) -> int:
 @click.argument("version", type=VERSION)
 @click.option("--plan", is_flag=True, help="Only show the changes.")
 @undefine_option
+@if_version_option
 @yes_option
-def rollback(version: int, plan: bool, undefine: bool, yes: bool) -> int:
+def rollback(version: int, plan: bool, undefine: bool, if_version: int | None, yes: bool) -> int:
     """Restore the settings of an earlier version.
 
     This applies that whole version, with the checks and roles of `covey cluster apply --prune`, and makes a new
@@ -90,32 +93,17 @@ def rollback(version: int, plan: bool, undefine: bool, yes: bool) -> int:
     declaration is deleted stays as it is, unless you pass --undefine.
     """
 
-    async def request(session: Session, plan: bool = plan) -> RolledBack:
-        return take_warnings(session, await session.dcm().cluster_rollback(version=version, plan=plan))
+    async def send(session: Session, plan: bool, conditions: Conditions) -> RolledBack:
+        return take_warnings(session, await session.dcm().cluster_rollback(version=version, plan=plan, **conditions))
 
-    def render(data: Applied) -> Iterator[Block]:
-        return render_result(data, f"version {version}")
+    def describe(planned: Applied) -> str:
+        changes = sorted(planned.changes, key=lambda change: change.action != "delete")
+        count = max(MAX_NAMED_CHANGES, sum(change.action == "delete" for change in changes))
+        return f"Roll back to version {version} ({_name_changes(changes, len(changes), count)})?" if changes else ""
 
-    if undefine:
-        return apply_and_undefine(request, render, plan, yes, f"Roll back to version {version}?")
-    if plan or yes:
-        return run_query(request, render, timeout=TIMEOUT_SECONDS)
-    changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS).changes
-    if changes:
-        changes.sort(key=lambda change: change.action != "delete")
-        confirm(f"Roll back to version {version} ({_name_changes(changes, len(changes))})?", yes)
-        return run_query(request, render, timeout=TIMEOUT_SECONDS)
-
-    async def report_unchanged(session: Session) -> RolledBack:
-        from msgspec.structs import replace
-
-        # Nothing was confirmed, so a change that is made meanwhile must stay.
-        result = await request(session, plan=True)
-        return replace(result, plan=result.changed)
-
-    return run_query(report_unchanged, render, timeout=TIMEOUT_SECONDS)
+    return run_change(SettingsChange(send, ["change"], describe, yes, if_version), f"version {version}", plan, undefine)
 
 
-def _name_changes(changes: Sequence[Change | ChangeSummary], count: int) -> str:
-    named = [f"{ACTION_SIGNS[each.action]}{each.section}/{each.name}" for each in changes[:MAX_NAMED_CHANGES]]
+def _name_changes(changes: Sequence[Change | ChangeSummary], count: int, limit: int = MAX_NAMED_CHANGES) -> str:
+    named = [f"{ACTION_SIGNS[each.action]}{each.section}/{each.name}" for each in changes[:limit]]
     return ", ".join(named) + (f" and {count - len(named)} more" if count > len(named) else "")

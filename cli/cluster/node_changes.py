@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 import click
@@ -11,7 +11,7 @@ from ...errors import CoveyError, Failed, Refused
 from ..core.node_names import number_by_name
 from ..core.output import Block, Table
 from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import confirm
+from .confirmation import SettingsChange
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import Applied, NodeChange
@@ -41,20 +41,11 @@ def _note(row: NodeChange) -> str:
     return "it is no longer declared, and stays as it is" if row.action == "release" else row.note
 
 
-def apply_and_undefine(
-    request: Callable[[Session, bool], Awaitable[Applied]],
-    render: Callable[[Applied], Iterator[Block]],
-    plan: bool,
-    yes: bool,
-    question: str = "",
-) -> int:
-    """Apply settings through `request(session, plan)`, then undefine the resources that they no longer declare.
-
-    `question` is asked in any case, before those about deletions.
-    """
+def apply_and_undefine(change: SettingsChange, render: Callable[[Applied], Iterator[Block]], plan: bool) -> int:
+    """Apply settings, then undefine the resources that they no longer declare."""
 
     async def preview(session: Session) -> Applied:
-        result = await request(session, True)
+        result = await change.plan(session)
         _require_known_resources(result)
         return _mark_undefined(result, _released(result))
 
@@ -62,15 +53,10 @@ def apply_and_undefine(
         return run_query(preview, render, timeout=TIMEOUT_SECONDS)
     planned = run_in_session(preview, timeout=TIMEOUT_SECONDS)
     confirmed = _released(planned)
-    deleted = [f"{change.section}/{change.name}" for change in planned.changes if change.action == "delete"]
-    questions = [question] if question else []
-    questions += [f"Delete {', '.join(deleted)}?"] if deleted else []
-    questions += [f"Undefine {_name_resources(confirmed)}? This destroys their data."] if confirmed else []
-    if questions:
-        confirm(" ".join(questions), yes)
+    change.ask(planned, f"Undefine {_name_resources(confirmed)}? This destroys their data." if confirmed else "")
 
     async def apply(session: Session) -> Applied:
-        result = await request(session, False)
+        result = await change.commit(session)
         removals = _released(result) & confirmed
         failures = await _undefine(session, removals)
         failures |= dict.fromkeys(confirmed - removals, "its node did not confirm that it is still there")
@@ -80,7 +66,7 @@ def apply_and_undefine(
             raise Failed(message, "remove them with `covey resource undefine`")
         return _mark_undefined(result, removals)
 
-    return run_query(apply, render, timeout=TIMEOUT_SECONDS)
+    return change.run(lambda: run_query(apply, render, timeout=TIMEOUT_SECONDS))
 
 
 def _require_known_resources(result: Applied) -> None:

@@ -9,14 +9,15 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ...errors import BadArguments, Refused
 from ..core.output import Block
-from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import confirm
+from ..core.session import Session, run_query
 from ..resource.condition import read_text
+from .confirmation import SettingsChange, ask_about_deletions, effects_table
 from .node_changes import apply_and_undefine, render_node_changes
 
 if TYPE_CHECKING:
-    from ...components.interfaces.cluster_file import Applied, Change, VersionDiff
+    from ...components.interfaces.cluster_file import Applied, Change, Conditions, VersionDiff
 
 WithWarnings = TypeVar("WithWarnings", bound="Applied | VersionDiff")
 
@@ -24,23 +25,27 @@ TIMEOUT_SECONDS = 60.0
 ACTION_SIGNS = {"create": "+", "update": "~", "delete": "-"}
 
 
-def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool) -> int:
+def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool, if_version: int | None) -> int:
     """Apply or plan a file, and print the changes."""
     text, name = read_text(file), "standard input" if file == "-" else file
 
-    async def request(session: Session, plan: bool = plan) -> Applied:
-        return take_warnings(session, await session.dcm().cluster_apply(text=text, file=name, plan=plan, prune=prune))
+    async def send(session: Session, plan: bool, conditions: Conditions) -> Applied:
+        result = await session.dcm().cluster_apply(text=text, file=name, plan=plan, prune=prune, **conditions)
+        return take_warnings(session, result)
+
+    change = SettingsChange(send, ["deletion"] if prune else [], ask_about_deletions, yes, if_version)
+    return run_change(change, "the file", plan, undefine)
+
+
+def run_change(change: SettingsChange, source: str, plan: bool, undefine: bool) -> int:
+    """Apply or plan the settings of `source`, and print the changes."""
+
+    def render(data: Applied) -> Iterator[Block]:
+        return render_result(data, source)
 
     if undefine:
-        return apply_and_undefine(request, lambda data: render_result(data, "the file"), plan, yes)
-    if prune and not plan and not yes:
-        changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS).changes
-        deleted = [f"{change.section}/{change.name}" for change in changes if change.action == "delete"]
-        if deleted:
-            confirm(f"Delete {', '.join(deleted)}?", yes)
-        else:
-            prune = False  # Nothing was confirmed, so an object that appears meanwhile must stay.
-    return run_query(request, lambda data: render_result(data, "the file"), timeout=TIMEOUT_SECONDS)
+        return apply_and_undefine(change, render, plan)
+    return change.run(lambda: run_query(change.plan if plan else change.commit, render, timeout=TIMEOUT_SECONDS))
 
 
 def take_warnings(session: Session, result: WithWarnings) -> WithWarnings:
@@ -65,7 +70,11 @@ def render_result(data: Applied, source: str) -> Iterator[Block]:
     for section, names in data.kept.items():
         yield f"{section} not in the file, kept: {', '.join(names)}"
     yield from render_node_changes(data)
+    if data.effects:
+        yield effects_table(data.effects)
     counts = Counter[str](change.action for change in data.changes)
+    if counts and isinstance(data.current_version, int):
+        yield f"the settings are {'still' if data.plan else 'now'} at version {data.current_version}"
     if not counts:
         yield f"no changes: the cluster already matches {source}"
     elif data.plan:
@@ -98,11 +107,18 @@ def _format_field(fields: dict[str, Any], key: str) -> str:
     return json.dumps(fields[key], ensure_ascii=False) if key in fields else "(unset)"
 
 
-def dump_file() -> int:
-    """Print the cluster's settings as a file."""
-    return run_query(
-        lambda session: session.dcm().cluster_dump(), lambda data: [as_yaml(data)], timeout=TIMEOUT_SECONDS
-    )
+def dump_file(version: int | None) -> int:
+    """Print the cluster's settings, or a version of them, as a file."""
+
+    async def request(session: Session) -> dict[str, Any]:
+        if version is None:
+            return await session.dcm().cluster_dump()
+        try:
+            return await session.dcm().cluster_dump(version=version)
+        except BadArguments:
+            raise Refused("this node runs an older release without --version", "use an upgraded node") from None
+
+    return run_query(request, lambda data: [as_yaml(data)], timeout=TIMEOUT_SECONDS)
 
 
 def as_yaml(data: Any) -> str:

@@ -66,6 +66,12 @@ async def node_number(session: Session, name_or_number: str | None) -> int:
     return number_by_name(await session.dcm().node_ls(), name_or_number)
 
 
+async def identify_node(session: Session, name_or_number: str) -> list[str]:
+    """Return what tells a node from a later one with the same name or number."""
+    number = await node_number(session, name_or_number)
+    return [node.definition_id for node in await session.dcm().node_ls() if node.number == number]
+
+
 async def require_node(session: Session, number: int) -> None:
     """Raise NotFound if no node has this number."""
     if all(node.number != number for node in await session.dcm().node_ls()):

@@ -8,14 +8,27 @@ from typing import Any, TypeVar
 
 import click
 
-from ...errors import ConnectionLost, CoveyError, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied, Timeout
+from ...errors import (
+    ChangedMeanwhile,
+    ConnectionLost,
+    CoveyError,
+    NoDaemon,
+    NoQuorum,
+    NoService,
+    NotOnline,
+    ServiceDied,
+    Timeout,
+)
 from .output import print_note
-from .session import TIMEOUT_HINT, Session
+from .session import TIMEOUT_HINT, Session, run_in_session
 
 T = TypeVar("T")
 
 POLL_INTERVAL_SECONDS = 0.2
 """Polling interval."""
+
+SUBJECT_TIMEOUT_SECONDS = 60.0
+"""Default timeout for reading what a prompt is about."""
 
 TRANSIENT_ERRORS: tuple[type[CoveyError], ...] = (ConnectionLost, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied)
 """Transient errors during a startup, restart or election."""
@@ -100,6 +113,26 @@ def confirm(prompt: str, yes: bool) -> None:
     if not sys.stdin.isatty():
         raise click.UsageError(f"{prompt} Not a terminal: pass --yes to confirm.", click.get_current_context())
     click.confirm(prompt, abort=True, err=True)
+
+
+def confirm_subject(
+    prompt: str, yes: bool, read: Callable[[Session], Awaitable[T]], describe: Callable[[T], str] = lambda _: ""
+) -> None:
+    """Confirm an operation on what `read` returns. Raises ChangedMeanwhile if that changes while the prompt waits.
+
+    `describe` returns a sentence that precedes the prompt.
+    """
+    if yes or not sys.stdin.isatty():
+        confirm(prompt, yes)
+        return
+
+    async def read_with_cluster(session: Session) -> tuple[T, str]:
+        return await read(session), session.bus.node.cluster_id
+
+    subject, cluster = run_in_session(read_with_cluster, timeout=SUBJECT_TIMEOUT_SECONDS)
+    confirm(f"{describe(subject)} {prompt}".lstrip(), yes)
+    if run_in_session(read_with_cluster, timeout=SUBJECT_TIMEOUT_SECONDS) != (subject, cluster):
+        raise ChangedMeanwhile("what you confirmed has changed meanwhile; nothing was done", "run the command again")
 
 
 def yes_option(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 
 from ...errors import LeasesUnavailable, NoService, NotOnline, NoVerb
+from ..cluster.confirmation import SettingsChange
 from ..core.command_types import CommandGroup
+from ..core.node_names import identify_node
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
-from ..core.waiting import confirm, yes_option
+from ..core.waiting import confirm_subject, yes_option
 from ..resource.condition import read_text
 
 if TYPE_CHECKING:
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
         ServiceEvent,
         UndefinedService,
     )
+    from ...components.interfaces.cluster_file import Applied, Conditions
 
 T = TypeVar("T")
 
@@ -83,13 +86,22 @@ def _wait_option(until: str) -> Callable[[Callable[..., int]], Callable[..., int
 
 @command.subcommand("define", examples=["covey failover define web.yaml"])
 @click.argument("file")
-def define(file: str) -> int:
+@yes_option
+def define(file: str, yes: bool) -> int:
     """Define or update the services in a YAML file.
 
     Each service is probed on all nodes and then started on one. Changing the resources of a running service restarts
-    those after the first difference. Use `covey failover ls` to follow the result.
+    those after the first difference. On a terminal, it asks before it interrupts a service. Use `covey failover ls` to
+    follow the result.
     """
     text, name = read_text(file), "standard input" if file == "-" else file
+
+    async def send(session: Session, plan: bool, conditions: Conditions) -> Applied:
+        result = await session.dcm().cluster_apply(text=text, file=name, plan=plan, sections=["failover"], **conditions)
+        session.warnings += result.warnings or ()
+        return result
+
+    definition = SettingsChange(send, [], lambda _: "", yes)
 
     async def apply(session: Session) -> list[DefinedService]:
         from msgspec.structs import asdict
@@ -98,8 +110,7 @@ def define(file: str) -> int:
         from ...components.failover.interface import DefinedService
 
         await _call(session, lambda _: ping(session, "failover"))
-        done = await session.dcm().cluster_apply(text=text, file=name, sections=["failover"])
-        session.warnings += done.warnings or ()
+        done = await definition.commit(session)
         changes = {change.name: f"{change.action}d" for change in done.changes}
         return [
             DefinedService(**asdict(service), change=changes.get(service.name, "unchanged"))
@@ -115,7 +126,7 @@ def define(file: str) -> int:
             for each in services
         ] or ["the file defines no services"]
 
-    return run_query(apply, lines, timeout=60.0)
+    return definition.run(lambda: run_query(apply, lines, timeout=60.0))
 
 
 @command.subcommand("undefine", examples=["covey failover undefine web --yes"])
@@ -123,7 +134,15 @@ def define(file: str) -> int:
 @yes_option
 def undefine(name: str, yes: bool) -> int:
     """Stop a service and remove its definition."""
-    confirm(f"Stop and remove the service {name}?", yes)
+
+    async def read_placement(session: Session) -> tuple[str | None, object]:
+        service = await _call(session, lambda failover: failover.why(name=name))
+        return service.node, service.resources
+
+    def describe(placement: tuple[str | None, object]) -> str:
+        return f"{name} is active on {placement[0]}." if placement[0] else ""
+
+    confirm_subject(f"Stop and remove the service {name}?", yes, read_placement, describe)
 
     def lines(service: UndefinedService) -> list[Block]:
         if service.stopped:
@@ -260,7 +279,7 @@ def fence(node: str, test: bool, yes: bool) -> int:
     Refused if the node runs a paused service, or the registry needs it for a majority. On a terminal, it asks first.
     """
     if not test and sys.stdin.isatty():
-        confirm(f"Turn {node} off without shutting it down?", yes)
+        confirm_subject(f"Turn {node} off without shutting it down?", yes, lambda session: identify_node(session, node))
 
     def render(result: FenceResult) -> list[Block]:
         if result.fenced:

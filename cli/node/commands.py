@@ -15,11 +15,19 @@ from ...errors import BadArguments, CoveyError, IdentityClone, NotOnline, from_w
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
 from ..core.imports import permanent_imports
-from ..core.node_names import NODE, node_number
+from ..core.node_names import NODE, identify_node, node_number
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Table, fields_of, format_cell, print_note
 from ..core.session import Session, print_local_result, run_query
-from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
+from ..core.waiting import (
+    confirm,
+    confirm_subject,
+    ignored_wait_option,
+    poll_until,
+    should_wait,
+    wait_option,
+    yes_option,
+)
 
 if TYPE_CHECKING:
     from ...bus.rpc.results import Result
@@ -330,17 +338,22 @@ def define(
             await _wait_for_state(session, node, "online")
         return msgspec.structs.replace(node, findings=msgspec.UNSET)
 
-    if interactive and not yes:
+    confirmed = None
+    while interactive and not yes:  # The check is repeated after the answer, since another host may be there by then.
         try:
             return run_query(lambda session: request(session, replace=False), _render_defined, timeout=30)
         except IdentityClone as error:
             if "replaces" not in error.details:
                 raise
+            if error.details["replaces"] == confirmed:
+                break
+            confirmed = error.details["replaces"]
             print_note(f"{error.message}\n  hint: {error.hint}")
-            confirm(f"Erase the definition of {error.details['replaces']} and define this host in its place?", yes)
+            confirm(f"Erase the definition of {confirmed} and define this host in its place?", yes)
         except BadArguments as error:  # A daemon of release 0.1.0 cannot check first.
             if "replace" not in error.message:
                 raise
+            break
     return run_query(request, _render_defined, timeout=30)
 
 
@@ -365,7 +378,8 @@ def undefine(node: str, yes: bool) -> int:
     An online node is first taken offline gracefully. An unreachable node erases its data when it reconnects. The last
     registry server cannot be removed.
     """
-    confirm(f"Remove node {node} from the cluster and erase its local data?", yes)
+    prompt = f"Remove node {node} from the cluster and erase its local data?"
+    confirm_subject(prompt, yes, lambda session: identify_node(session, node))
 
     def render(data: UndefinedNode) -> list[Block]:
         erased = "its local data was erased" if data.erased else "it will erase its local data when it reconnects"
@@ -476,7 +490,11 @@ def forget(name: str, yes: bool) -> int:
     CLUSTER is a name or id. Use this only when no member is left to confirm the removal; otherwise an undefined node
     erases its data automatically. Fails if this node is online in the cluster, or if a reachable member still lists it.
     """
-    confirm(f"Erase this node's data for cluster {name}, including its registry replica?", yes)
+
+    async def read_ids(session: Session) -> list[str]:
+        return [cluster.id for cluster in await session.dcm().cluster_ls() if name in (cluster.name, cluster.id)]
+
+    confirm_subject(f"Erase this node's data for cluster {name}, including its registry replica?", yes, read_ids)
 
     def render(data: ForgottenCluster) -> list[Block]:
         basis = "which had undefined this node" if data.proved else "without confirmation from the cluster"

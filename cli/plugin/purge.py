@@ -9,7 +9,7 @@ import click
 from ..core.command_types import standalone_command
 from ..core.output import Block
 from ..core.session import Session, run_query
-from ..core.waiting import confirm, yes_option
+from ..core.waiting import confirm_subject, yes_option
 
 if TYPE_CHECKING:
     from ...components.interfaces.resources import Purged
@@ -30,7 +30,12 @@ def purge(name: str, plan: bool, skip_offline: bool, yes: bool) -> int:
     stay defined. The command refuses while any node has the plugin, or does not respond.
     """
     if not plan:
-        confirm(f"Delete the resources and alerts of {name} on all nodes?", yes)
+        confirm_subject(
+            f"Delete the resources and alerts of {name} on all nodes?",
+            yes,
+            lambda session: session.resources().purge(name=name, skip_offline=skip_offline, plan=True),
+            lambda planned: f"{_format_counts(planned)}.",
+        )
 
     node_names: dict[int, str] = {}
 
@@ -40,8 +45,7 @@ def purge(name: str, plan: bool, skip_offline: bool, yes: bool) -> int:
         return await session.resources().purge(name=name, skip_offline=skip_offline, plan=plan)
 
     def render(data: Purged) -> list[Block]:
-        counts = f"{', '.join(data.classes)}: resources {data.resources}, alert records {data.alerts}"
-        lines: list[Block] = [f"{'would delete' if plan else 'deleted'} {counts}"]
+        lines: list[Block] = [f"{'would delete' if plan else 'deleted'} {_format_counts(data)}"]
         if data.skipped:
             skipped = ", ".join(node_names.get(number, str(number)) for number in data.skipped)
             lines.append(f"kept the resources of unreachable nodes: {skipped}")
@@ -50,3 +54,7 @@ def purge(name: str, plan: bool, skip_offline: bool, yes: bool) -> int:
         return lines
 
     return run_query(request, render, timeout=TIMEOUT_SECONDS)
+
+
+def _format_counts(data: Purged) -> str:
+    return f"{', '.join(data.classes)}: resources {data.resources}, alert records {data.alerts}"

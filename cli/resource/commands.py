@@ -15,7 +15,7 @@ from ..core.node_names import NODE, node_number, require_node
 from ..core.options import settings
 from ..core.output import Block, Fields, Stream, Table, format_cell
 from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import confirm, yes_option
+from ..core.waiting import confirm_subject, yes_option
 from . import actions
 from .assignments import assignment_parameters, read_assignments
 from .class_text import class_text
@@ -300,7 +300,13 @@ def undefine(name: str, key: str, node: str | None, yes: bool, force: bool) -> i
 
     See `covey resource show --help` for KEY.
     """
-    confirm(f"Remove {name} {key}?", yes)
+
+    async def locate(session: Session) -> tuple[str, int]:
+        number = await node_number(session, node) if node else None
+        row = await session.resources().show(cls=name, key=key, of_node=number)
+        return row.id, row.node
+
+    confirm_subject(f"Remove {name} {key}?", yes, locate, lambda found: f"It is on node {found[1]}.")
 
     async def remove(resources: ResourcesMethods, number: int | None) -> Row:
         from ...components.interfaces.resources import only_if_forced

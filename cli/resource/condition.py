@@ -17,7 +17,7 @@ from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
 from ..core.output import Block, Fields, Table, fields_of, format_cell
 from ..core.session import Session, print_local_result, run_query
-from ..core.waiting import confirm, yes_option
+from ..core.waiting import confirm_subject, yes_option
 from .named_nodes import add_names
 
 if TYPE_CHECKING:
@@ -105,7 +105,14 @@ def examples() -> int:
 @yes_option
 def undefine(name: str, yes: bool) -> int:
     """Remove a condition and its history."""
-    confirm(f"Remove condition {name}?", yes)
+
+    async def read_definition(session: Session) -> object:
+        from ...components.interfaces.conditions import ConditionDefinition
+
+        shown = await session.resources().condition_show(name=name)
+        return [getattr(shown, field) for field in ConditionDefinition.__struct_fields__]
+
+    confirm_subject(f"Remove condition {name}?", yes, read_definition)
     return run_query(
         lambda session: session.resources().condition_undefine(name=name),
         lambda _: [f"condition {name}: removed"],

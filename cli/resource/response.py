@@ -10,7 +10,7 @@ from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
-from ..core.waiting import confirm, yes_option
+from ..core.waiting import confirm_subject, yes_option
 from .condition import define_file, definition_fields
 from .named_nodes import add_names
 
@@ -43,7 +43,11 @@ def define(file: str) -> int:
 @yes_option
 def undefine(name: str, yes: bool) -> int:
     """Remove a response that no condition uses."""
-    confirm(f"Remove response {name}?", yes)
+
+    async def read_definition(session: Session) -> object:
+        return [response for response in await session.resources().response_ls() if response.name == name]
+
+    confirm_subject(f"Remove response {name}?", yes, read_definition)
     return run_query(
         lambda session: session.resources().response_undefine(name=name),
         lambda _: [f"response {name}: removed"],

@@ -1,6 +1,7 @@
 """The methods and results of `dcm` for the cluster file, its history and drift."""
 
-from typing import Annotated, Any, Literal, Protocol
+from collections.abc import Collection
+from typing import Annotated, Any, Literal, Protocol, TypedDict
 
 import msgspec
 from msgspec import UNSET
@@ -34,8 +35,44 @@ class NodeChange(Result, frozen=True):
     note: str
 
 
+class Effect(Result, frozen=True):
+    """What a change does to a service, or to a resource such as a unit. Unless it is `certain`, it only may.
+
+    `node` is None if it is not known yet, and `to` is the likely destination of a move. `run` stands for any other
+    action. After `pending_restart`, the service runs with its earlier settings until it is restarted.
+    """
+
+    service: str
+    node: str | None
+    action: Annotated[str, one_of("stop", "restart", "move", "start", "run", "pending_restart")]
+    certain: bool
+    note: str = ""
+    to: str | None = None
+
+    @property
+    def interrupts(self) -> bool:
+        """Whether something that runs now is stopped, if only for a moment."""
+        return self.action in ("stop", "restart", "move")
+
+
+Question = Literal["change", "deletion", "interruption"]
+"""What a caller wants to confirm before it is committed."""
+
+
+class Conditions(TypedDict, total=False):
+    """The arguments that make an apply conditional. Older daemons reject them, so send only those that are used."""
+
+    if_version: int
+    ask: list[Question]
+    confirmed: str
+
+
 class Applied(Result, frozen=True, kw_only=True):
-    """What an apply has changed, or would change. `kept` names the objects that the file omits, by section."""
+    """What an apply has changed, or would change. `kept` names the objects that the file omits, by section.
+
+    `current_version` is that of the settings after the call, or 0. A plan's `digest` identifies its changes and
+    interruptions.
+    """
 
     plan: bool
     changed: bool
@@ -44,6 +81,18 @@ class Applied(Result, frozen=True, kw_only=True):
     kept: dict[str, list[str]]
     revision: int | None
     warnings: Maybe[list[str]] = UNSET
+    effects: Maybe[list[Effect]] = UNSET
+    current_version: Maybe[int] = UNSET
+    digest: Maybe[str] = UNSET
+
+    def raises(self, questions: Collection[Question]) -> bool:
+        """Return whether it has anything that one of these questions is about."""
+        found: dict[Question, bool] = {
+            "change": self.changed,
+            "deletion": any(change.action == "delete" for change in self.changes),
+            "interruption": any(effect.interrupts for effect in self.effects or ()),
+        }
+        return any(found[question] for question in questions)
 
 
 class RolledBack(Applied, frozen=True, kw_only=True):
@@ -146,10 +195,27 @@ class ClusterFileMethods(Protocol):
 
     # apply.py
     async def cluster_apply(
-        self, *, text: str, file: str = ..., plan: bool = ..., prune: bool = ..., sections: list[str] | None = ...
+        self,
+        *,
+        text: str,
+        file: str = ...,
+        plan: bool = ...,
+        prune: bool = ...,
+        sections: list[str] | None = ...,
+        if_version: int | None = ...,
+        ask: list[Question] | None = ...,
+        confirmed: str | None = ...,
     ) -> Applied: ...
-    async def cluster_rollback(self, *, version: int, plan: bool = ...) -> RolledBack: ...
-    async def cluster_dump(self) -> dict[str, Any]: ...
+    async def cluster_rollback(
+        self,
+        *,
+        version: int,
+        plan: bool = ...,
+        if_version: int | None = ...,
+        ask: list[Question] | None = ...,
+        confirmed: str | None = ...,
+    ) -> RolledBack: ...
+    async def cluster_dump(self, *, version: int | None = ...) -> dict[str, Any]: ...
 
     # history/handlers.py
     async def cluster_history(self) -> list[VersionSummary]: ...

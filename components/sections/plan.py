@@ -10,7 +10,7 @@ import msgspec
 from ...bus.messages import Role
 from ...config.loading.findings import Finding
 from ...controllers.schema.key_notation import key_text, names_resource
-from ..interfaces.cluster_file import Change, NodeChange
+from ..interfaces.cluster_file import Change, Effect, NodeChange
 from ..interfaces.registry import RegistryEntry
 
 FUNCTION = "section."
@@ -55,7 +55,8 @@ class ClusterFile(msgspec.Struct, frozen=True):
     """A file to apply. With `prune`, objects that a section of the file omits are to be deleted.
 
     `role` is that of the caller. `classes` has the classes of the controllers whose settings the file changes, and
-    `removed_classes` names those that they will no longer have.
+    `removed_classes` names those that they will no longer have. `binds_effects` means that the caller confirms
+    interruptions, so the transaction must also compare what the effects depend on.
     """
 
     text: str
@@ -64,6 +65,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
     role: Role = Role.OPERATOR
     classes: dict[str, PlannedClass] = {}
     removed_classes: list[str] = []
+    binds_effects: bool = False
 
 
 def hidden_sections(offered_by: Mapping[str, str]) -> dict[str, str]:
@@ -93,6 +95,7 @@ class Plan(msgspec.Struct):
     put: dict[str, Any] = {}
     delete: list[str] = []
     node_changes: list[NodeChange] = []
+    effects: list[Effect] = []
     follow_up: list[str] = []
     """The sections whose owners are told of the apply even if they have no changes."""
     classes: dict[str, PlannedClass] = {}
@@ -142,6 +145,7 @@ class Plan(msgspec.Struct):
         self.warnings += other.warnings
         self.changes += other.changes
         self.node_changes += other.node_changes
+        self.effects += other.effects
         self.follow_up += other.follow_up
         self.kept |= other.kept
         if other.role > Role.OPERATOR:

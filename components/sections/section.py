@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 import msgspec
 from pydantic import BaseModel
@@ -17,7 +17,7 @@ from ...config.cluster_file import Sections
 from ...config.fields.quantities import AS_WRITTEN
 from ...config.loading.error_locator import Problem
 from ..context import ComponentContext
-from ..interfaces.cluster_file import Change, Origin
+from ..interfaces.cluster_file import Change, Effect, Origin
 from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, changes_in
 from .service import OwnerService, commit_settings, read_stored, revision_of
 
@@ -52,6 +52,24 @@ class SectionDraft:
     def warn(self, message: str) -> None:
         """Add a warning to the command's output."""
         self._plan.warnings.append(message)
+
+    def effect(
+        self,
+        service: str,
+        node: str | None,
+        action: Literal["stop", "restart", "move", "start", "run", "pending_restart"],
+        *,
+        certain: bool = True,
+        note: str = "",
+        to: str | None = None,
+    ) -> None:
+        """Announce what the change does to a service. On a terminal, a stop, restart or move must be confirmed."""
+        self._plan.effects.append(Effect(service, node, action, certain, note, to))
+
+    def effects_require(self, key: str, mod_revision: int) -> None:
+        """Like `require`, for a key that only the effects depend on. It applies only if the caller confirms those."""
+        if self._file.binds_effects:
+            self.require(key, mod_revision)
 
     async def entries_of(self, section: type[Section]) -> dict[str, Any]:
         """Return the valid entries that the same file has in another section, by name. Its owner reports the others."""

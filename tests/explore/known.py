@@ -91,7 +91,6 @@ REPRODUCTIONS = {
         """,
         {
             "rollback-leaves-value": "a rollback silently keeps a value that only the later version declared",
-            "unconfirmed-change/at-once": "a confirmation also deletes what a colleague has added meanwhile",
             "drift-not-reported/failed-change": "a `set` that writes and then fails is forgotten",
             "removal-forgotten": "a removal that fails is not retried",
             "drift-never-clean/normal-form": "a value that the host normalizes is corrected for ever",

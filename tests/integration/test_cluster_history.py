@@ -15,7 +15,7 @@ from covey.bus.rpc import service
 from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
 from covey.components.dcm.cluster_file.history import versions
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
-from covey.errors import Denied, NotFound, Refused
+from covey.errors import ChangedMeanwhile, Denied, NotFound, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_components import put_component
 
@@ -222,3 +222,35 @@ def test_old_versions_are_dropped_with_their_keys(
     assert {item["key"].split("/")[3] for item in items} == {"4", "5", "6"}
     with pytest.raises(NotFound, match="version 3 is no longer kept"):
         node.call("dcm", "cluster_diff", old=3)
+
+
+def test_a_confirmed_prune_is_refused_if_it_would_delete_more(node: HostedNode) -> None:
+    node.call("dcm", "cluster_apply", text=condition("a"))
+    prune = {"text": "covey: 1\nconditions: {}", "prune": True}
+    asked = node.call("dcm", "cluster_apply", **prune, ask=["deletion"])
+    assert asked["plan"] and asked["current_version"] == 1
+    node.call("resources", "condition_define", text=condition("b"))
+    with pytest.raises(ChangedMeanwhile):
+        node.call("dcm", "cluster_apply", **prune, confirmed=asked["digest"])
+
+    asked = node.call("dcm", "cluster_apply", **prune, ask=["deletion"])
+    node.call("greeter", "greet", name="unrelated")
+    applied = node.call("dcm", "cluster_apply", **prune, confirmed=asked["digest"])
+    assert (actions(applied), applied["current_version"]) == (["delete conditions/a", "delete conditions/b"], 4)
+
+
+def test_if_version_is_checked_in_the_transaction(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert node.call("dcm", "cluster_apply", text=condition("a"), if_version=0)["current_version"] == 1
+    for method, arguments in (("cluster_apply", {"text": condition("a")}), ("cluster_rollback", {"version": 1})):
+        with pytest.raises(ChangedMeanwhile, match="at version 1, not 2"):
+            node.call("dcm", method, **arguments, if_version=2)
+    plan_file = ClusterFileHandlers._plan_file
+
+    async def plan_and_write_directly(*arguments: Any) -> Any:
+        await node.bus.call("greeter", "write", values={"/greetings/late": {"text": "x"}})
+        return await plan_file(*arguments)
+
+    monkeypatch.setattr(ClusterFileHandlers, "_plan_file", plan_and_write_directly)
+    with pytest.raises(ChangedMeanwhile, match="at version 2, not 1"):
+        node.call("dcm", "cluster_apply", text=condition("b"), if_version=1)
+    assert list(node.call("dcm", "cluster_dump")["conditions"]) == ["a"]

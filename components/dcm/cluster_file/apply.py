@@ -1,9 +1,9 @@
 """Applies a cluster file, or an earlier version of the settings.
 
 1. Parse: find the sections that the file has.
-2. Plan: the owner of each section validates it and plans its part. With `plan`, this is the last step, and the CLI
-   shows the result before it asks the user.
-3. Confirm: check that the caller may make these changes.
+2. Plan: the owner of each section validates it and plans its part. With `plan`, this is the last step. So it is if
+   the plan has something that the caller wants to `ask` the user about.
+3. Confirm: check that the caller may make these changes, and that they are those that the user has confirmed.
 4. Commit: write the parts as one transaction, together with a version of the history. The transaction compares what
    the owners read, and if that has changed, the file is planned again.
 5. Roll out: tell the owners, which wait for the nodes or notify them.
@@ -12,17 +12,17 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import Collection, Sequence
-from functools import partial
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....config.loading.findings import Finding, render_findings, sort_findings
-from ....errors import Busy, CoveyError, Denied, InvalidFile, NoService, Refused, TooLarge
-from ...interfaces.cluster_file import Applied, Change, Origin, RolledBack
+from ....errors import Busy, ChangedMeanwhile, CoveyError, Denied, InvalidFile, NoService, Refused, TooLarge
+from ...interfaces.cluster_file import Applied, Change, Origin, Question, RolledBack
 from ...registry.settings import MAX_OPERATIONS
 from ...sections.plan import ClusterFile, Owner, Plan
 from ..membership.update_driver import compare_and_swap
@@ -30,7 +30,7 @@ from ..model.node_transactions import Transaction
 from ..rpc.context import RpcContext
 from .controller_section import check_failover_services
 from .history import versions
-from .history.recorder import SettingsHistory
+from .history.recorder import SettingsHistory, require_version
 from .owners import SectionOwners, not_running_error
 
 MAX_APPLY_ATTEMPTS = 8
@@ -44,6 +44,14 @@ MAX_KEYS = MAX_OPERATIONS - 1
 
 MAX_AUDITED_CHANGES = 100
 """Changes that an audit record names."""
+
+
+class _Conditions(NamedTuple):
+    """The arguments of `cluster_apply` that make it conditional."""
+
+    if_version: int | None = None
+    ask: Sequence[Question] = ()
+    confirmed: str | None = None
 
 
 class ClusterFileHandlers:
@@ -66,17 +74,34 @@ class ClusterFileHandlers:
         plan: bool = False,
         prune: bool = False,
         sections: list[str] | None = None,
+        if_version: int | None = None,
+        ask: list[Question] | None = None,
+        confirmed: str | None = None,
     ) -> Applied:
         """Apply a cluster file in one transaction.
 
         `plan` only reports the changes. `prune` deletes the objects that a section of the file omits. `sections`
         limits the sections that the file may have. Raises InvalidFile with all findings, and Denied if a change
         requires a higher role.
+
+        If the changes have something that is listed in `ask`, only their plan is returned. Pass its `digest` as
+        `confirmed` to apply it. Raises ChangedMeanwhile if the plan is another by then, or if the settings are not at
+        `if_version`.
         """
-        return await self.apply(request, ClusterFile(text, file, prune), plan=plan, sections=sections)
+        conditions = _Conditions(if_version, ask or (), confirmed)
+        return await self.apply(request, ClusterFile(text, file, prune), conditions, plan=plan, sections=sections)
 
     @verb(Role.OPERATOR)
-    async def cluster_rollback(self, request: Request, *, version: int, plan: bool = False) -> RolledBack:
+    async def cluster_rollback(
+        self,
+        request: Request,
+        *,
+        version: int,
+        plan: bool = False,
+        if_version: int | None = None,
+        ask: list[Question] | None = None,
+        confirmed: str | None = None,
+    ) -> RolledBack:
         """Apply a whole version, deleting the settings that it lacks. Returns and raises like `cluster_apply`."""
         self._rpc.require_online("roll back the settings")
         wanted, current = await self._history.content(version), await self._history.current()
@@ -90,14 +115,26 @@ class ClusterFileHandlers:
             message = f"version {version} changes the section '{missing[0]}', and no component of this node owns it"
             raise Refused(message, "see `covey plugin ls`, or use another node")
         file = ClusterFile(versions.as_cluster_file(sections), f"version {version}", prune=True)
-        applied = await self.apply(request, file, plan=plan, rollback_to=version)
+        conditions = _Conditions(if_version, ask or (), confirmed)
+        try:
+            applied = await self.apply(request, file, conditions, plan=plan, rollback_to=version)
+        except InvalidFile as error:
+            advice = f"to apply a corrected copy, edit the output of `covey cluster dump --version {version}`"
+            raise InvalidFile(error.message, "; ".join(filter(None, (error.hint, advice))), **error.details) from None
         applied = msgspec.structs.replace(applied, warnings=[*warnings, *(applied.warnings or ())])
         return RolledBack(**msgspec.structs.asdict(applied), version=version)
 
     @verb(Role.OPERATOR)
-    async def cluster_dump(self) -> dict[str, Any]:
-        """Return the cluster's settings as the data of a cluster file. Raises NotOnline if an owner is not running."""
+    async def cluster_dump(self, *, version: int | None = None) -> dict[str, Any]:
+        """Return the settings, or a version of them, as the data of a cluster file.
+
+        Raises NotOnline if an owner is not running. A version lacks the sections that it has no record of.
+        """
         data: dict[str, Any] = {"covey": 1}
+        if version is not None:
+            self._rpc.require_online("read the history")
+            content = await self._history.content(version)
+            return data | {section: entries for section, entries in content.items() if entries is not None}
         for owner in await self._owners.find(None):
             try:
                 data |= await owner.dump()
@@ -109,18 +146,22 @@ class ClusterFileHandlers:
         self,
         request: Request,
         file: ClusterFile,
+        conditions: _Conditions,
         *,
         plan: bool,
         sections: Sequence[str] | None = None,
         rollback_to: int | None = None,
     ) -> Applied:
         """Apply or plan a file, which may hold the version `rollback_to`."""
-        file = msgspec.structs.replace(file, role=request.role)
+        binds_effects = "interruption" in conditions.ask or conditions.confirmed is not None
+        file = msgspec.structs.replace(file, role=request.role, binds_effects=binds_effects)
         if plan:
-            planned = await self._plan_file(file, await self._owners.find(sections, file.text))
+            owners = await self._owners.find(sections, file.text)
+            version = await self._read_version(conditions)
+            planned = await self._plan_file(file, owners)
             if request.role < planned.role:
                 planned.warnings.append(f"applying these changes requires the role {planned.role.name.lower()}")
-            return _apply_result(planned, None, plan=True)
+            return _apply_result(planned, None, version, plan=True)
         if rollback_to is None:
             audited = self._rpc.audited(request, "cluster_apply", file=file.name or None, prune=file.prune or None)
             command = "failover define" if sections == ["failover"] else "cluster apply"
@@ -130,11 +171,20 @@ class ClusterFileHandlers:
         async with audited as record:
             owners = await self._owners.find(sections, file.text)
             async with self._apply_lock:
-                planned, revision = await self._commit(request, file, owners, record, command)
-            await self._roll_out(planned, owners)
-            return _apply_result(planned, revision, plan=False)
+                planned, result = await self._commit(request, file, owners, record, command, conditions)
+            if not result.plan:
+                await self._roll_out(planned, owners)
+            return msgspec.structs.replace(result, warnings=planned.warnings)
 
     # --- the steps --------------------------------------------------------------------------------------------
+
+    async def _read_version(self, conditions: _Conditions) -> int:
+        """Return the version of the settings. Call this before planning, so that a plan is never older than that."""
+        if conditions.if_version is not None:
+            await self._history.catch_up()
+        version = await self._history.newest()
+        require_version(version, conditions.if_version)
+        return version
 
     async def _parse(self, file: ClusterFile, owners: list[Owner]) -> tuple[Collection[str], list[Finding]]:
         """Return the sections that a file has, and the findings of its outline. The owners read the rest."""
@@ -181,12 +231,21 @@ class ClusterFileHandlers:
             raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
 
     async def _commit(
-        self, request: Request, file: ClusterFile, owners: list[Owner], record: dict[str, Any], command: str
-    ) -> tuple[Plan, int | None]:
-        """Plan and write until no concurrent change intervenes. Return the plan, and the revision if it wrote."""
+        self,
+        request: Request,
+        file: ClusterFile,
+        owners: list[Owner],
+        record: dict[str, Any],
+        command: str,
+        conditions: _Conditions,
+    ) -> tuple[Plan, Applied]:
+        """Plan and write until no concurrent change intervenes. The result is a plan if the caller must ask first."""
         changes: list[Change] = []
+        version, must_ask = 0, False
 
         async def plan_transaction() -> tuple[Transaction | None, Plan]:
+            nonlocal version, must_ask
+            version = await self._read_version(conditions)
             plan = await self._plan_file(file, owners)
             changes[:] = plan.changes
             record["count"] = len(plan.changes)
@@ -196,7 +255,23 @@ class ClusterFileHandlers:
             if not plan.changes:
                 return None, plan
             self._confirm(request, plan)
+            if conditions.confirmed is not None and conditions.confirmed != _digest(plan):
+                message = "the changes or their effects are no longer those that were confirmed; nothing was changed"
+                raise ChangedMeanwhile(message, "run the command again to see the new ones")
+            must_ask = _apply_result(plan, None, version, plan=False).raises(conditions.ask)
+            if must_ask:
+                record.update(count=0, changes=[], asked=True)
+                return None, plan
             return cast(Transaction, plan.transaction()), plan
+
+        async def submit(transaction: Transaction) -> int | None:
+            nonlocal version
+            origin = Origin(command, request.uid, request.node)
+            commit = await self._history.commit_version(transaction, changes, origin, conditions.if_version)
+            if commit is None:
+                return None
+            version = commit.version
+            return commit.revision
 
         plan, revision = await compare_and_swap(
             self._bus,
@@ -204,11 +279,11 @@ class ClusterFileHandlers:
             Busy("the settings keep changing concurrently; nothing was changed", "try again"),
             max_attempts=MAX_APPLY_ATTEMPTS,
             retry_delay=RETRY_DELAY_SECONDS,
-            submit=partial(self._history.commit, changes=changes, origin=Origin(command, request.uid, request.node)),
+            submit=submit,
         )
         if revision is not None:
             record["revision"] = revision
-        return plan, revision
+        return plan, _apply_result(plan, revision, version, plan=must_ask)
 
     async def _roll_out(self, plan: Plan, owners: list[Owner]) -> None:
         """Tell the owners of their committed changes, and add their warnings to the plan."""
@@ -230,7 +305,14 @@ def _without_duplicates(findings: list[Finding]) -> list[Finding]:
     return sort_findings(first.values())
 
 
-def _apply_result(planned: Plan, revision: int | None, *, plan: bool) -> Applied:
+def _digest(plan: Plan) -> str:
+    """Identify what a user confirms: the changes, with the values that they replace, and the interruptions."""
+    changes = sorted(plan.changes, key=lambda change: (change.section, change.name))
+    interruptions = [effect for effect in plan.effects if effect.interrupts]
+    return hashlib.sha256(msgspec.json.encode([changes, interruptions], order="sorted")).hexdigest()
+
+
+def _apply_result(planned: Plan, revision: int | None, version: int, *, plan: bool) -> Applied:
     return Applied(
         plan=plan,
         changed=bool(planned.changes),
@@ -239,4 +321,7 @@ def _apply_result(planned: Plan, revision: int | None, *, plan: bool) -> Applied
         kept=planned.kept,
         revision=revision,
         warnings=planned.warnings,
+        effects=planned.effects,
+        current_version=version,
+        digest=_digest(planned) if plan else msgspec.UNSET,
     )

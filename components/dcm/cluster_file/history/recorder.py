@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from .....bus.rpc.retry_delay import RetryDelay
-from .....errors import Busy, CoveyError, NotFound
+from .....errors import Busy, ChangedMeanwhile, CoveyError, NotFound
 from ....interfaces.cluster_file import Change, Origin, VersionSummary
 from ....registry.client import read_prefix
 from ....registry.watch import RegistryBatch, RegistryWatch
@@ -60,6 +60,13 @@ class _Snapshot(NamedTuple):
     content: Settings
 
 
+class Commit(NamedTuple):
+    """The revision of a transaction, and the version of the settings after it."""
+
+    revision: int
+    version: int
+
+
 class SettingsHistory:
     """The history of the current cluster. `read_settings` dumps the sections, after a wait for starting plugins."""
 
@@ -73,10 +80,18 @@ class SettingsHistory:
 
     async def commit(self, transaction: Transaction, changes: Sequence[Change], origin: Origin) -> int | None:
         """Submit a transaction that makes `changes`. Return its revision, or None if one of its comparisons failed."""
+        commit = await self.commit_version(transaction, changes, origin, None)
+        return commit.revision if commit else None
+
+    async def commit_version(
+        self, transaction: Transaction, changes: Sequence[Change], origin: Origin, if_version: int | None
+    ) -> Commit | None:
+        """Like `commit`. Raises ChangedMeanwhile if the settings are not at `if_version` when it would be written."""
         cluster_id, author = self._cluster_id(), await asyncio.to_thread(self._author, origin)
         async with self._lock:
             for _ in range(MAX_COMMIT_ATTEMPTS):
                 if last := await self._record_unnoticed(cluster_id, PLUGIN_WAIT_SECONDS[0]):
+                    require_version(last.head.newest, if_version)  # The transaction compares this head.
                     content, effective = versions.with_changes(last.content, changes)
                     steps = [transaction["then"]]
                     # A transaction that leaves the settings as they are adds no version.
@@ -85,7 +100,7 @@ class SettingsHistory:
                         steps = versions.append_version(last.head, summary, content, transaction["then"])
                     succeeded, revision = await self._submit(cluster_id, last.revision, steps, transaction["compare"])
                     if succeeded:
-                        return revision
+                        return Commit(revision, last.head.newest + bool(effective))
                     # If nobody else wrote the head, it was one of the caller's comparisons that failed.
                     if (await read_value(self._bus, HEAD_KEY, cluster_id))[1] == revision:
                         return None
@@ -168,6 +183,11 @@ class SettingsHistory:
 
     # --- reading ----------------------------------------------------------------------------------------------
 
+    async def newest(self) -> int:
+        """Return the number of the last recorded version, or 0."""
+        head, _ = await self._read_head(self._cluster_id())
+        return head.newest
+
     async def summaries(self) -> list[VersionSummary]:
         """Return the retained versions, oldest first."""
         head, _ = await self._read_head(self._cluster_id())
@@ -209,6 +229,13 @@ class SettingsHistory:
 
     def _cluster_id(self) -> str:
         return self._local_node.require_replica().cluster.id
+
+
+def require_version(current: int, expected: int | None) -> None:
+    """Raise ChangedMeanwhile if a version is expected, and the settings are at another."""
+    if expected is not None and current != expected:
+        message = f"the settings are at version {current}, not {expected}; nothing was changed"
+        raise ChangedMeanwhile(message, "see `covey cluster history`, and plan again")
 
 
 def _may_be_unrecorded(batch: RegistryBatch) -> bool:

@@ -56,6 +56,11 @@ class Head(msgspec.Struct, frozen=True):
     versions: tuple[Retained, ...] = ()
     garbage: tuple[str, ...] = ()
 
+    @property
+    def newest(self) -> int:
+        """The number of the last version, or 0."""
+        return self.versions[-1].version if self.versions else 0
+
     def put(self) -> Operation:
         """Return the operation that stores it."""
         return {"op": "put", "key": HEAD_KEY, "value": msgspec.to_builtins(self)}
@@ -105,8 +110,7 @@ def summarize(head: Head, at: str, by: str, command: str, changes: Sequence[Chan
     listed = [ChangeSummary(change.section, change.name, change.action) for change in changes]
     while _size(listed) > MAX_SUMMARY_BYTES:
         del listed[len(listed) * 3 // 4 :]
-    version = head.versions[-1].version + 1 if head.versions else 1
-    return VersionSummary(version, at, by, command, len(changes), listed)
+    return VersionSummary(head.newest + 1, at, by, command, len(changes), listed)
 
 
 def append_version(

@@ -1,0 +1,165 @@
+"""Asks before settings are applied, and then applies exactly what was shown."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import click
+
+from ...errors import BadArguments, ChangedMeanwhile, Refused
+from ..core.options import settings
+from ..core.output import Table, align_table, print_note, print_warning
+from ..core.session import Session
+from ..core.waiting import confirm
+
+if TYPE_CHECKING:
+    from ...components.interfaces.cluster_file import Applied, Conditions, Effect, Question
+
+MAX_WARNED_EFFECTS = 20
+
+EFFECT_PHRASES = {"run": "run an action", "pending_restart": "need a restart"}
+
+if_version_option = click.option(
+    "--if-version",
+    type=click.IntRange(0, 2**63 - 1),
+    metavar="N",
+    help="Fail with exit code 3 unless the settings are at this version, which --plan shows.",
+)
+
+
+class _Unconfirmed(Exception):
+    """Ends a command whose changes the user must confirm first."""
+
+    def __init__(self, planned: Applied, warnings: list[str]) -> None:
+        self.planned = planned
+        self.warnings = warnings
+
+
+@dataclass
+class SettingsChange:
+    """An apply or a rollback. `send(session, plan, conditions)` calls the daemon.
+
+    The user is asked about the kinds of changes in `questions`, and on a terminal about interruptions, unless `yes`
+    is set. `describe` words the question about a plan's changes, or returns "".
+    """
+
+    send: Callable[[Session, bool, Conditions], Awaitable[Applied]]
+    questions: Sequence[Question]
+    describe: Callable[[Applied], str]
+    yes: bool
+    if_version: int | None = None
+    _confirmed: Applied | None = None
+
+    async def plan(self, session: Session) -> Applied:
+        """Return the plan."""
+        return await self._call(session, True, {})
+
+    async def commit(self, session: Session) -> Applied:
+        """Apply the changes, and warn of interruptions that the user was not asked about.
+
+        Within `run`, this asks first if necessary.
+        """
+        questions = self._open_questions()
+        if self._confirmed is not None:
+            digest = self._confirmed.digest
+            result = await (self._call(session, False, {"confirmed": digest}) if digest else self._emulate(session))
+        elif questions:
+            try:
+                result = await self._call(session, False, {"ask": questions})
+            except BadArguments:
+                result = await self._emulate(session)
+        else:
+            result = await self._call(session, False, {})
+        if result.plan:
+            raise _Unconfirmed(result, session.warnings)
+        if "interruption" not in questions:
+            session.warnings += _warn_of_interruptions(result)
+        return result
+
+    def run(self, command: Callable[[], int]) -> int:
+        """Run a command that calls `commit`. If that needs a confirmation, ask and run the command again.
+
+        The question is asked between two sessions, so that no timeout runs while it waits.
+        """
+        try:
+            return command()
+        except _Unconfirmed as unconfirmed:
+            planned, warnings = unconfirmed.planned, unconfirmed.warnings
+        for warning in warnings if sys.stdin.isatty() else ():
+            print_warning(warning)
+        self.ask(planned)
+        return command()
+
+    def ask(self, planned: Applied, further_question: str = "") -> None:
+        """Ask about a plan, if there is anything to ask. After that, `commit` applies this plan or nothing."""
+        questions = [self.describe(planned), further_question]
+        if "interruption" in self._open_questions() and planned.raises(["interruption"]):
+            names = dict.fromkeys(effect.service for effect in planned.effects or () if effect.interrupts)
+            questions.append(f"Interrupt {', '.join(names)}?")
+        if self.yes or not any(questions):
+            return
+        if planned.effects and sys.stdin.isatty():
+            print_note("\n".join(align_table(effects_table(planned.effects))))
+        confirm(" ".join(filter(None, questions)), self.yes)
+        self._confirmed = planned
+
+    async def _emulate(self, session: Session) -> Applied:
+        """Check the plan of an older daemon, which takes no conditions, just before the apply."""
+        from msgspec.structs import replace
+
+        planned = await self.plan(session)
+        if not planned.changed:
+            return replace(planned, plan=False)
+        if self._confirmed is None and planned.raises(self.questions):
+            return planned
+        if self._confirmed is not None and planned.changes != self._confirmed.changes:
+            raise ChangedMeanwhile("the changes are no longer those that were confirmed; nothing was changed")
+        session.warnings.clear()  # The apply repeats those of the plan.
+        return await self._call(session, False, {})
+
+    def _open_questions(self) -> list[Question]:
+        if self.yes:
+            return []
+        is_interactive = sys.stdin.isatty() and settings().output not in ("json", "yaml")
+        return [*self.questions, "interruption"] if is_interactive else list(self.questions)
+
+    async def _call(self, session: Session, plan: bool, conditions: Conditions) -> Applied:
+        if self.if_version is None:
+            return await self.send(session, plan, conditions)
+        try:
+            return await self.send(session, plan, {**conditions, "if_version": self.if_version})
+        except BadArguments:
+            hint = "nothing was changed; run the command on an upgraded node"
+            raise Refused("this node runs an older release without --if-version", hint) from None
+
+
+def ask_about_deletions(planned: Applied) -> str:
+    """Return the question about the objects that a plan deletes, or ""."""
+    deleted = [f"{change.section}/{change.name}" for change in planned.changes if change.action == "delete"]
+    return f"Delete {', '.join(deleted)}?" if deleted else ""
+
+
+def effects_table(effects: Iterable[Effect]) -> Table:
+    """Render effects."""
+    rows = [(effect.service, effect.node, _describe_effect(effect), effect.note) for effect in effects]
+    return Table(("service", "node", "effect", "note"), rows)
+
+
+def _describe_effect(effect: Effect) -> str:
+    verb = "will" if effect.certain else "may"
+    destination = f", probably to {effect.to}" if effect.to else ""
+    return f"{verb} {EFFECT_PHRASES.get(effect.action, effect.action)}{destination}"
+
+
+def _warn_of_interruptions(result: Applied) -> list[str]:
+    interruptions = [effect for effect in result.effects or () if effect.interrupts]
+    warnings = [
+        f"{effect.service} on {effect.node} {_describe_effect(effect)}" + (f": {effect.note}" if effect.note else "")
+        for effect in interruptions[:MAX_WARNED_EFFECTS]
+    ]
+    if more := len(interruptions) - len(warnings):
+        warnings.append(f"there are {more} more interruptions")
+    return warnings

@@ -1,0 +1,89 @@
+"""A command that asks acts on what it showed, or does nothing."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from covey.errors import BadArguments
+
+DELETION = {"section": "failover", "name": "web", "action": "delete"}
+ADDED_MEANWHILE = DELETION | {"name": "db"}
+STOP = {"service": "web", "node": "n1", "action": "stop", "certain": True}
+
+
+def result(plan: bool, *changes: Any, **fields: Any) -> dict[str, Any]:
+    return {"plan": plan, "changed": bool(changes), "changes": list(changes), "kept": {}, "revision": 7} | fields
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> str:
+    (tmp_path / "c.yaml").write_text("covey: 1\n")
+    return str(tmp_path / "c.yaml")
+
+
+@pytest.fixture
+def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("cluster.confirmation", "core.waiting"):
+        monkeypatch.setattr(f"covey.cli.{module}.sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+
+
+def stopping(ask: Any = (), **_: Any) -> dict[str, Any]:
+    return result("interruption" in ask, DELETION | {"action": "update"}, effects=[STOP], digest="d1")
+
+
+@pytest.mark.usefixtures("terminal")
+@pytest.mark.parametrize(("answer", "confirmed"), [("y\n", [None, "d1"]), ("n\n", [None])])
+def test_a_terminal_is_asked_before_an_interruption(
+    covey: Any, bus: Any, file: str, answer: str, confirmed: list[Any]
+) -> None:
+    bus.responses["dcm", "cluster_apply"] = stopping
+    outcome = covey("cluster", "apply", file, input=answer)
+    assert "will stop" in outcome.stderr and "Interrupt web?" in outcome.stderr
+    assert [arguments.get("confirmed") for *_, arguments in bus.calls] == confirmed
+
+
+@pytest.mark.usefixtures("terminal")
+def test_an_apply_that_interrupts_nothing_is_one_call(covey: Any, bus: Any, file: str) -> None:
+    bus.responses["dcm", "cluster_apply"] = result(False, DELETION | {"action": "create"}, current_version=4)
+    assert "now at version 4" in covey("cluster", "apply", file, "--prune").stdout
+    assert len(bus.calls) == 1
+
+
+def test_a_script_is_warned_of_an_interruption_and_sends_no_conditions(covey: Any, bus: Any, file: str) -> None:
+    bus.responses["dcm", "cluster_apply"] = stopping
+    outcome = covey("cluster", "apply", file)
+    assert (outcome.exit_code, outcome.stderr) == (0, "warning: web on n1 will stop\n")
+    assert [sorted(arguments) for *_, arguments in bus.calls] == [["file", "plan", "prune", "text"]]
+
+
+@pytest.mark.usefixtures("terminal")
+@pytest.mark.parametrize(("added", "code"), [([], 0), ([ADDED_MEANWHILE], 3)])
+def test_the_plan_of_an_older_daemon_is_compared_after_the_answer(
+    covey: Any, bus: Any, file: str, added: list[Any], code: int
+) -> None:
+    plans, applied = iter([[DELETION], [DELETION, *added]]), []
+
+    def apply(text: str, file: str, plan: bool, prune: bool, **unknown: Any) -> Any:
+        if unknown:
+            return BadArguments("unknown argument")
+        if not plan:
+            applied.append(text)
+        return result(plan, *(next(plans) if plan else [DELETION]))
+
+    bus.responses["dcm", "cluster_apply"] = apply
+    assert covey("cluster", "apply", file, "--prune", input="y\n").exit_code == code
+    assert bool(applied) == (code == 0)
+    assert "without --if-version" in covey("cluster", "apply", file, "--if-version", "3").stderr
+
+
+@pytest.mark.usefixtures("terminal")
+def test_a_node_that_was_replaced_at_the_prompt_is_not_undefined(covey: Any, bus: Any) -> None:
+    node = {"number": 3, "name": "n3", "id": "x", "boot_id": None, "state": "offline", "addresses": [], "port": 1}
+    definitions = iter(["old", "new"])
+    bus.responses["dcm", "node_ls"] = lambda: [node | {"definition_id": next(definitions)}]
+    outcome = covey("node", "undefine", "3", input="y\n")
+    assert outcome.exit_code == 3 and "core.changed_meanwhile" in outcome.stderr
+    assert {verb for _, verb, _ in bus.calls} == {"node_ls"}
