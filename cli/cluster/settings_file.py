@@ -23,6 +23,7 @@ WithWarnings = TypeVar("WithWarnings", bound="Applied | VersionDiff")
 
 TIMEOUT_SECONDS = 60.0
 ACTION_SIGNS = {"create": "+", "update": "~", "delete": "-"}
+_UNSET = object()
 
 
 def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool, if_version: int | None) -> int:
@@ -84,14 +85,24 @@ def render_result(data: Applied, source: str) -> Iterator[Block]:
 
 
 def _changed_fields(before: Any, after: Any) -> Iterator[str]:
+    from ...config.text_diff import is_long_text, unified_diff
+
     if not (isinstance(before, dict) and isinstance(after, dict)):
         before, after = {"value": before}, {"value": after}
     for path, old, new in _differences(before, after):
-        yield f"    {path}: {old} -> {new}" if before else f"    {path}: {new}"
+        texts = [value for value in (old, new) if value is not _UNSET]
+        if any(map(is_long_text, texts)) and all(isinstance(value, str) for value in texts):
+            yield f"    {path}:" + " (unset)" * (new is _UNSET)
+            old_text, new_text = ("" if value is _UNSET else value for value in (old, new))
+            yield from (f"      {line}" for line in unified_diff(old_text, new_text))
+        elif before:
+            yield f"    {path}: {_format_value(old)} -> {_format_value(new)}"
+        else:
+            yield f"    {path}: {_format_value(new)}"
 
 
-def _differences(before: dict[str, Any], after: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str, str]]:
-    """Yield the dotted path and both texts of each value that differs. A list is one value."""
+def _differences(before: dict[str, Any], after: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any, Any]]:
+    """Yield the dotted path and both values of each field that differs. A list is one value."""
     for key in after | before:
         if before.get(key) == after.get(key) and (not prefix or (key in before) == (key in after)):
             continue
@@ -100,11 +111,11 @@ def _differences(before: dict[str, Any], after: dict[str, Any], prefix: str = ""
         if isinstance(old, dict) and isinstance(new, dict) and (old or new):
             yield from _differences(old, new, f"{path}.")
         else:
-            yield path, _format_field(before, key), _format_field(after, key)
+            yield path, before.get(key, _UNSET), after.get(key, _UNSET)
 
 
-def _format_field(fields: dict[str, Any], key: str) -> str:
-    return json.dumps(fields[key], ensure_ascii=False) if key in fields else "(unset)"
+def _format_value(value: Any) -> str:
+    return "(unset)" if value is _UNSET else json.dumps(value, ensure_ascii=False)
 
 
 def dump_file(version: int | None) -> int:

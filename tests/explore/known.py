@@ -53,7 +53,6 @@ REPRODUCTIONS = {
         wait seconds=60
         """,
         {
-            "interrupted/definition": "an apply restarts or moves a service without saying so",
         },
     ),
     "misspelt-stop": Reproduction(

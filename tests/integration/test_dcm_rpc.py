@@ -36,6 +36,7 @@ ROLES = {
         network_try doctor_report
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
         locate step extend_stop component_assignment component_raised component_started drift_report settings_commit
+        controllers_dependents
         controllers_try controllers_wait controllers_catch_up controller_is_current applications_catch_up
     """,
 }

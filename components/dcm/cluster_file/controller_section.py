@@ -16,7 +16,7 @@ from ....controllers.runtime.trial import SECTION, OptionProblem, read_section
 from ....errors import CoveyError, Refused
 from ....plugins.manager import PluginManager
 from ...features import require_feature
-from ...interfaces.cluster_file import Change
+from ...interfaces.cluster_file import Change, Effect
 from ...interfaces.dcm import call_dcm
 from ...registry.client import read_prefix
 from ...resources.rpc.failover_rules import DEFINITIONS_PREFIX
@@ -70,6 +70,9 @@ class ControllerSection:
         if changes and not problems and not any(finding.severity == "error" for finding in parsed.findings(())):
             problems = await self._check_with_nodes(file, changes, plan)
         plan.findings += await asyncio.to_thread(parsed.findings, problems)
+        is_valid = not any(finding.severity == "error" for finding in plan.findings)
+        if changes and is_valid and file.role >= Role.ADMIN:  # The nodes read the files that the options name.
+            plan.effects = await self._find_pending_restarts(after)
         return plan
 
     async def applied(self, changes: list[Change]) -> list[str]:
@@ -127,6 +130,18 @@ class ControllerSection:
             _add_classes(trials, plan.classes)
         plan.removed_classes = sorted(current_classes - plan.classes.keys())
         return problems
+
+    async def _find_pending_restarts(self, entries: ControllerEntries) -> list[Effect]:
+        async def find(node: int) -> list[str]:
+            peer = call_trials(self._bus, node=node, timeout=INSPECT_TIMEOUT_SECONDS)
+            try:
+                return [service.name for service in await peer.controllers_dependents(entries=entries)]
+            except CoveyError:
+                return []  # The node names them after the apply.
+
+        note = "it keeps running with the controller settings that it was started with"
+        found = await self._call_online_nodes(find)
+        return [Effect(name, node, "pending_restart", False, note) for node, names in found.items() for name in names]
 
     async def _run_trials(
         self, file: ClusterFile, entries: ControllerEntries, plan: Plan

@@ -19,7 +19,7 @@ from ....config.overrides import merge_settings
 from ....controllers.api.base import Node
 from ....controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
 from ....errors import CoveyError, NoService
-from ...failover.interface import call_failover
+from ...failover.interface import Dependent, call_failover
 from ...interfaces.cluster_file import SettingsStatus
 from ...sections.plan import ClusterFile
 from ...sections.service import read_stored
@@ -56,6 +56,7 @@ class NodeTrial(msgspec.Struct, frozen=True):
 
 class _TrialMethods(Protocol):
     async def controllers_try(self, *, entries: ControllerEntries) -> dict[str, NodeTrial]: ...
+    async def controllers_dependents(self, *, entries: ControllerEntries) -> list[Dependent]: ...
 
 
 call_trials = Interface("dcm", _TrialMethods)
@@ -120,6 +121,15 @@ class ControllerSettingsHandlers:
         """Try these settings of the cluster, with this node's overrides. Nothing is changed."""
         trials = await asyncio.gather(*(self.try_entry(name, entry) for name, entry in entries.items()))
         return dict(zip(entries, trials, strict=True))
+
+    @verb(Role.COMPONENT)
+    async def controllers_dependents(self, *, entries: ControllerEntries) -> list[Dependent]:
+        """Return the failover services that run here with settings that this section `controllers` would change."""
+        changed = await self._reload.changed_controller_settings(self._local_node.config, entries)
+        try:
+            return await call_failover(self._local_node.bus).dependents(settings=changed, controllers=[])
+        except NoService:
+            return []  # The component has no process while no service is defined.
 
     @verb(Role.COMPONENT)
     async def controllers_wait(self, *, digest: str, names: list[str]) -> list[str]:
@@ -190,12 +200,8 @@ class ControllerSettingsHandlers:
 
     async def _find_dependent_services(self) -> list[str]:
         """Return a warning for each failover service that runs here with settings that are about to change."""
-        local_node = self._local_node
-        changed = await self._reload.changed_controller_settings(local_node.config, local_node.newest_controllers)
         try:
-            services = await call_failover(local_node.bus).dependents(settings=changed, controllers=[])
-        except NoService:
-            return []  # The component has no process while no service is defined.
+            services = await self.controllers_dependents(entries=self._local_node.newest_controllers)
         except CoveyError as error:
             return [f"it is unknown whether a failover service needs a restart: {error.message}"]
         return [

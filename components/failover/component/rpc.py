@@ -147,11 +147,13 @@ class FailoverService:
         mirror, node = await self._load(), self._context.local.node_name
         listed = await call_resources(self._bus).controllers()
         controller_of = {cls: controller.name for controller in listed for cls in controller.classes}
+        exec_settings = (self._context.local.settings.get("controllers") or {}).get("exec") or {}
+        inline = (exec_settings.get("options") or {}).get("classes") or ()
         rows = []
         for name, state in sorted(mirror.states.items()):
             refs = state.resources if state.active and state.owner == node else ()
             used = [(ref, controller_of[ref.cls]) for ref in refs if ref.cls in controller_of]
-            used_settings = [each for each in settings if any(depends_on(*pair, each) for pair in used)]
+            used_settings = [each for each in settings if any(depends_on(*pair, each, inline) for pair in used)]
             used_controllers = sorted({controller for _, controller in used}.intersection(controllers))
             if used_settings or used_controllers:
                 rows.append(Dependent(name, used_settings, used_controllers, explain.restart_hint(name)))

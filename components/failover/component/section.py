@@ -17,10 +17,11 @@ from ..model.resources import is_unit, state_attribute
 from ..model.settings import compare_settings
 from .definition import MAX_SERVICES, ServiceEntry, fits, shortest_lease, stored, written
 from .device_section import FencingSection
+from .effects import predict
 from .explain import OLD_RELEASE, majority_hint, new_terms_hint, old_terms
 from .expressions import find_misspelling
 from .inspection import inspect_nodes
-from .mirror import Mirror
+from .mirror import UNDEFINED, Mirror
 from .requirements import suggest_requirement
 
 Path = Sequence[str | int]
@@ -51,8 +52,11 @@ class FailoverSection(covey.Section):
         if len(draft.after) > MAX_SERVICES:
             draft.error((), f"there would be {len(draft.after)} services; the limit is {MAX_SERVICES}")
             return
-        if deleted := draft.before.keys() - draft.after.keys():
-            await self._retire(draft, deleted)
+        if not draft.changed:
+            return
+        mirror = await Mirror(self._bus).load()
+        _retire(draft, mirror, draft.before.keys() - draft.after.keys())
+        _announce_effects(draft, mirror)
         changed = [name for name in draft.changed if name in draft.entries]
         if not changed:
             return
@@ -61,7 +65,6 @@ class FailoverSection(covey.Section):
         classes = [entry.cls for entry in (await self._resources.classes()).items]
         classes += draft.classes
         owners = {ref.identity: name for name in definitions.keys() - changed for ref in definitions[name].resources}
-        mirror = await Mirror(self._bus).load()
         await mirror.load_cluster()
         inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
         await _check_versions(draft, mirror, {name: definitions[name].version for name in changed})
@@ -124,17 +127,29 @@ class FailoverSection(covey.Section):
         except covey.Ambiguous:
             pass  # several nodes have it
 
-    async def _retire(self, draft: covey.SectionDraft, names: Iterable[str]) -> None:
-        """Delete the states of deleted services, except for the knowledge that one may still run."""
-        mirror = await Mirror(self._bus).load()
-        for name in names:
-            for comparison in mirror.unchanged(name):
-                draft.require(**comparison)
-            if retained := mirror.situation(name).state.retired():
-                draft.put(STATES + name, msgspec.to_builtins(retained))
-            else:
-                draft.delete(STATES + name)
-            draft.delete(HISTORY + name)
+
+def _retire(draft: covey.SectionDraft, mirror: Mirror, names: Iterable[str]) -> None:
+    """Delete the states of deleted services, except for the knowledge that one may still run."""
+    for name in names:
+        for comparison in mirror.unchanged(name):
+            draft.require(**comparison)
+        if retained := mirror.situation(name).state.retired():
+            draft.put(STATES + name, msgspec.to_builtins(retained))
+        else:
+            draft.delete(STATES + name)
+        draft.delete(HISTORY + name)
+
+
+def _announce_effects(draft: covey.SectionDraft, mirror: Mirror) -> None:
+    """Say which services will stop, restart, move or start."""
+    for name in draft.changed:
+        definition = msgspec.convert(draft.after[name], Definition) if name in draft.after else UNDEFINED
+        formers = {other for ref in definition.resources for other in mirror.users(ref)} - {name}
+        current = mirror.situation(name)
+        for each in predict(current.definition, replace(current, definition=definition, formers=tuple(formers))):
+            draft.effect(name, each.node, each.action, certain=each.certain, note=each.note, to=each.to)
+        for comparison in mirror.unchanged(name):
+            draft.effects_require(**comparison)
 
 
 async def _check_versions(draft: covey.SectionDraft, mirror: Mirror, versions: dict[str, int]) -> None:

@@ -12,11 +12,10 @@ cannot be read never leads to a stop of a resource that was last seen stopped.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from itertools import takewhile
 
 import msgspec
 
-from ..model.messages import Definition, Order, Phase, ResourceRef, Status
+from ..model.messages import Definition, Order, Phase, ResourceRef, Status, common_prefix
 from ..model.steps import Effect, Kill, Operation, Outcome, Step
 from .checks import Check, Failures, Setback
 from .stopping import RECOVERY_STOP_SECONDS, StopSequence
@@ -294,7 +293,7 @@ class Runner:
         """Stop the resources from the first difference on, and then continue with the upcoming definition."""
         upcoming = self.upcoming
         if upcoming is not None and self.phase in ("starting", "running") and self._may_run(now):
-            unchanged = _common_prefix(self.definition.resources, upcoming.resources)
+            unchanged = common_prefix(self.definition.resources, upcoming.resources)
             if any(ref not in unchanged for ref in self.active):
                 self._begin_stop(now, "its resources have changed", keep=unchanged)
             elif self._pending is None:
@@ -481,7 +480,7 @@ class Runner:
         give_up_at: float | None = None,
     ) -> None:
         """Stop all resources, except for as many of `keep` as are running without a gap."""
-        kept = _common_prefix(keep, [ref for ref in keep if self._known.get(ref) == "running"])
+        kept = common_prefix(keep, [ref for ref in keep if self._known.get(ref) == "running"])
         stopping = [ref for ref in self.active if ref not in kept]
         start = self._pending if self._pending is not None and self._pending.operation == "start" else None
         self._stop = StopSequence(now, stopping[::-1], start, give_up_at, failed=failed, partial=bool(kept))
@@ -545,8 +544,3 @@ class Runner:
         if self.order.mode == "leave" or self.phase == "blocked" or is_stopping:
             return []
         return [step for check in self._checks for step in check.begin_if_due(now)]
-
-
-def _common_prefix(left: Sequence[ResourceRef], right: Sequence[ResourceRef]) -> tuple[ResourceRef, ...]:
-    pairs = takewhile(lambda pair: pair[0] == pair[1], zip(left, right, strict=False))
-    return tuple(ref for ref, _ in pairs)

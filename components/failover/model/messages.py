@@ -6,6 +6,8 @@ Nodes are identified by name. Deadlines are seconds on `covey.lease_clock()`, an
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
+from itertools import takewhile
 from typing import Any, Literal
 
 import msgspec
@@ -63,6 +65,12 @@ class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
         """The class and the full key. The suffix of a systemd unit may be omitted in a definition."""
         short = self.cls == "Service" and not self.key.endswith((".service", *OTHER_UNIT_SUFFIXES))
         return self.cls, f"{self.key}.service" if short else self.key
+
+
+def common_prefix(left: Sequence[ResourceRef], right: Sequence[ResourceRef]) -> tuple[ResourceRef, ...]:
+    """Return the leading resources that two lists share. They keep running when a service changes between the two."""
+    pairs = takewhile(lambda pair: pair[0] == pair[1], zip(left, right, strict=False))
+    return tuple(ref for ref, _ in pairs)
 
 
 class Definition(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from .messages import Digests, Hazard, ResourceRef
@@ -41,10 +41,11 @@ def compare_settings(
             yield Hazard("takeover", message, f"unless that is intended, {hint}" if optional else hint)
 
 
-def depends_on(ref: ResourceRef, controller: str, setting: str) -> bool:
+def depends_on(ref: ResourceRef, controller: str, setting: str, inline_classes: Collection[str] = ()) -> bool:
     """Return whether a resource of a controller is started with a setting, given by its dotted name in the node file.
 
-    This leaves out the same options as `resources.narrow_source`.
+    This leaves out the same options as `resources.narrow_source`. `inline_classes` are the exec classes that are
+    defined in the options. A name that ends in `(PATH)` stands for the content of that file.
     """
     prefix = f"controllers.{controller}.options."
     if not setting.startswith(prefix):
@@ -52,6 +53,10 @@ def depends_on(ref: ResourceRef, controller: str, setting: str) -> bool:
     option = setting.removeprefix(prefix)
     if controller == "ocf" and option.startswith("agents."):
         return option.startswith(f"agents.{ref.key}.")
+    if controller == "exec" and option.partition(" ")[0] == "files":
+        return ref.cls not in inline_classes
+    if controller == "exec" and option.endswith(")"):
+        return False  # A script is read anew for each command.
     if controller == "exec" and option.startswith("classes."):
         return option.split(".")[1] == ref.cls
     return (controller, option) != ("service", "units")

@@ -11,6 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from ....config.known_secrets import scrub
+from ....config.text_diff import differing_excerpts
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....controllers.schema.key_notation import key_text, names_resource
 from ....controllers.schema.values import format_value
@@ -18,6 +20,9 @@ from ....errors import BadAttribute, CoveyError
 from ..messages import ChangeRequest
 from ..rpc.failover_rules import ManagedResource
 from .declaration import Declaration, Secrets, Target, interpret, resolve
+
+MAX_WHOLE_TEXT_CHARACTERS = 75
+"""Of a longer text, a message quotes only the part that differs."""
 
 ATTEMPT_MEMORY_SECONDS = 180.0
 """The back-off starts over after this long without an attempt. A success does not reset it, so that covey does not
@@ -263,4 +268,10 @@ def _paths(entry: Entry) -> list[str]:
 def _describe_difference(name: str, actual: Any, wanted: Any) -> str:
     if isinstance(wanted, list | dict):
         return f"{name} is not as declared"
+    if (
+        isinstance(actual, str)
+        and isinstance(wanted, str)
+        and max(len(actual), len(wanted)) > MAX_WHOLE_TEXT_CHARACTERS
+    ):
+        return "{} has {!r}, not {!r}".format(name, *differing_excerpts(scrub(actual), wanted))
     return f"{name} is {format_value(actual)}, not {format_value(wanted)}"

@@ -33,6 +33,7 @@ from .declaration import (
     has_reference,
     interpret,
 )
+from .effects import declared_effects
 
 if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
@@ -99,6 +100,7 @@ class DeclarationSection:
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
             plan.node_changes = await self._preview(file, changes, after, nodes)
+            plan.effects = declared_effects(_declarations(stored.values), _declarations(after), plan.node_changes)
         return plan
 
     async def applied(self, changes: list[Change]) -> None:

@@ -9,6 +9,7 @@ import pytest
 from covey.cli.cluster.history import VERSION
 from covey.cli.cluster.settings_file import render_changes
 from covey.components.interfaces.cluster_file import Change
+from covey.config.text_diff import differing_excerpts
 
 
 def rendered(before: Any, after: Any) -> list[Any]:
@@ -30,6 +31,22 @@ def test_only_the_changed_values_are_printed_by_path() -> None:
 
 def test_a_new_entry_lists_its_values_by_path() -> None:
     assert rendered(None, {"options": {"a": {"b": 1}}}) == ["    options.a.b: 1"]
+
+
+def test_long_texts_are_printed_as_a_diff_without_control_characters() -> None:
+    same = "".join(f"line {number}\n" for number in range(9))
+    assert rendered({"Text": same + "old\n"}, {"Text": same + "\x1b[2J\rnew"}) == [
+        "    Text:",
+        *(f"      {line}" for line in ("@@ -7,4 +7,4 @@", " line 6", " line 7", " line 8", "-old")),
+        "      +\\x1b[2J\\rnew",
+        "      \\ no line break at the end",
+    ]
+    assert rendered({"A": "x" * 99 + "1"}, {"A": "x" * 99 + "2"})[2:] == [f"      -{'x' * 99}1", f"      +{'x' * 99}2"]
+    assert rendered(None, {"Text": "a\n" * 600})[-1] == "      … and 101 more lines"
+
+
+def test_excerpts_of_long_texts_show_the_difference() -> None:
+    assert differing_excerpts("x" * 99 + "1", "x" * 99) == (f"…{'x' * 20}1", f"…{'x' * 20}")
 
 
 @pytest.mark.parametrize("text", ["0", "last", str(2**63)])

@@ -1,0 +1,68 @@
+"""The effects that failover and the declared resources predict."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from covey.components.failover.component.effects import predict
+from covey.components.failover.model.messages import Definition, Member, ResourceRef, State, Status
+from covey.components.failover.model.placement import Situation
+from covey.components.failover.model.settings import depends_on
+from covey.components.interfaces.cluster_file import NodeChange
+from covey.components.resources.declared.declaration import Declaration, Trigger
+from covey.components.resources.declared.effects import declared_effects
+
+A, B, C = (ResourceRef("Job", key) for key in "abc")
+BEFORE = Definition((A, B))
+
+
+def predicted(definition: Definition, version: int = 3, **flags: Any) -> list[tuple[str, bool, str]]:
+    state = State("n1", 7, BEFORE.fingerprint, active=True, resources=BEFORE.resources, **flags)
+    members = {"n1": Member({"web": Status("running", BEFORE.fingerprint)}, version=version)}
+    situation = Situation("web", definition, state, members, "n1")
+    return [(each.action, each.certain, each.note) for each in predict(BEFORE, situation)]
+
+
+@pytest.mark.parametrize(
+    ("definition", "expected"),
+    [
+        (Definition((A, B, C)), ("start", True, "only Job c")),
+        (Definition((A,)), ("stop", True, "only Job b")),
+        (Definition((A, C, B)), ("restart", True, "stops Job b; starts Job c, Job b")),
+        (Definition((A, B), nodes=("n2",)), ("stop", True, "no node can run it now")),
+        (Definition((A, B), requires=(C,)), ("move", False, "if the new requirement on Job c is not met")),
+    ],
+)
+def test_an_edit_affects_only_what_it_must(definition: Definition, expected: tuple[str, bool, str]) -> None:
+    assert predicted(definition) == [expected]
+    assert predicted(definition, paused=True) == []
+
+
+def test_an_older_guard_restarts_the_whole_service() -> None:
+    assert predicted(Definition((A,)), version=2) == [
+        ("restart", True, "its resources cannot be changed while it runs")
+    ]
+
+
+@pytest.mark.parametrize(
+    ("option", "expected"),
+    [("classes.Job.exec.read", True), ("classes.Job.exec.read (./job.sh)", False), ("files (other.yaml)", False)],
+)
+def test_an_edited_script_needs_no_restart(option: str, expected: bool) -> None:
+    assert depends_on(A, "exec", f"controllers.exec.options.{option}", ["Job"]) == expected
+
+
+def test_declared_changes_name_each_action_once_for_each_node_that_changes() -> None:
+    restart = (Trigger(cls="Service", key="nginx", action="Restart"),)
+    after = {
+        "a": Declaration(cls="File", values={}, on_change=restart),
+        "b": Declaration(cls="File", values={}, on_change=restart),
+        "cron": Declaration(cls="Service", values={"Name": "cron"}, per_node={"n2": {"ShouldRun": False}}),
+    }
+    changes = [("a", ["n1"], "set"), ("b", ["n1"], "define"), ("b", ["n2"], "skip"), ("cron", ["n1", "n2"], "set")]
+    rows = [NodeChange("resources", name, nodes, "", "", action, "") for name, nodes, action in changes]
+    assert [(each.service, each.node, each.action) for each in declared_effects({}, after, rows)] == [
+        ("Service cron", "n2", "stop"),
+        ("Service nginx", "n1", "restart"),
+    ]
