@@ -39,7 +39,8 @@ class Component:
     the component is expected to report, so its findings are unknown rather than resolved if it does not.
 
     `public_settings` are the paths in its sections of the cluster file whose values a support bundle shows, such as
-    `greetings.*.every,text`. Each covers everything below it. The generated reference links to `manual`.
+    `greetings.*.every,text`. Each covers everything below it. The generated reference links to `manual`. `sections`
+    names its `Section` classes as `package.module:Class`, so that `covey cluster check` can validate their entries.
     """
 
     name: str
@@ -57,6 +58,7 @@ class Component:
     in_use: tuple[str, ...] = ()
     public_settings: tuple[str, ...] = ()
     manual: str = ""
+    sections: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from ..core.output import Block, Fields, Table
 from ..core.session import NOT_IN_CLUSTER_HINT, Session, run_query
 from ..core.waiting import confirm_subject, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
 from ..registry.commands import render_registry_status
-from . import drift, history, secret
+from . import check, drift, history, secret
 from .balance import parse_local_time, run_balance
 from .confirmation import if_version_option
 from .node_changes import undefine_option
@@ -39,7 +39,7 @@ command = CommandGroup(
     "on a numbered sequence of membership lists, called views. Changing the view requires a quorum.",
 )
 
-for subcommand in (drift.command, history.history, history.diff, history.rollback, secret.command):
+for subcommand in (check.check, drift.command, history.history, history.diff, history.rollback, secret.command):
     command.add_command(subcommand)
 
 

@@ -221,6 +221,7 @@ answers:
   plugin.types: [{file: text, changed: bool}]
   plugin.schema: {<keyword>: any}
   config.check: *findings
+  cluster.check: {valid: bool, findings: *findings, unchecked: [{section: text, what: text}]}
   config.show: {<section>: any}
   config.show --origin: [{setting: text, value: any, origin: text}]
   config.schema: {<keyword>: any}

@@ -35,5 +35,6 @@ def covey_component() -> covey.Component:
         findings=FINDINGS,
         in_use=(SCHEDULES_PREFIX,),
         public_settings=("backups",),
+        sections=("covey.components.backups.section:BackupSection",),
         manual="../backups.md",
     )

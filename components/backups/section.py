@@ -52,6 +52,7 @@ class BackupSection(covey.Section):
     name = "backups"
     entry = ScheduleEntry
     prefix = SCHEDULES_PREFIX
+    left_to_the_cluster = "the directories"
 
     def __init__(self, context: covey.ComponentContext) -> None:
         self._context = context

@@ -54,5 +54,9 @@ def covey_component() -> covey.Component:
             "failover.*.fence.0",
             "fencing.*.nodes,agent,level,after,timeout,monitor",
         ),
+        sections=(
+            "covey.components.failover.component.section:FailoverSection",
+            "covey.components.failover.component.device_section:FencingSection",
+        ),
         manual="../failover.md",
     )

@@ -16,10 +16,17 @@ from ...bus.rpc.service import Request
 from ...config.cluster_file import Sections
 from ...config.fields.quantities import AS_WRITTEN
 from ...config.loading.error_locator import Problem
+from ...config.loading.findings import Finding
 from ..context import ComponentContext
 from ..interfaces.cluster_file import Change, Effect, Origin
 from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, changes_in
 from .service import OwnerService, commit_settings, read_stored, revision_of
+
+
+def unverified(path: Sequence[str | int], subject: str, hint: str = "") -> Problem:
+    """Return the warning about something that is unknown without a cluster."""
+    message = f"{subject} is not known here, so the cluster must have it; what depends on it was not checked"
+    return Problem(tuple(path), "cluster.unverified", message, hint, "warning")
 
 
 class SectionDraft:
@@ -52,6 +59,10 @@ class SectionDraft:
     def warn(self, message: str) -> None:
         """Add a warning to the command's output."""
         self._plan.warnings.append(message)
+
+    def unverified(self, path: Sequence[str | int], subject: str, hint: str = "") -> None:
+        """In `Section.check_file`, warn that only a cluster can tell whether `subject` exists."""
+        self._problems.append(unverified((self._section, *path), subject, hint))
 
     def effect(
         self,
@@ -95,6 +106,7 @@ class Section:
     A subclass sets `name`, the pydantic model of an `entry`, the registry `prefix` under which entries are stored by
     name, and the `role` that may change them (default: admin). The component must offer the function `section.NAME`.
     With `omit_if_empty`, a dump lacks the section while it has no entries, so that nodes without it can apply the dump.
+    `left_to_the_cluster` says what `covey cluster check` cannot validate.
     """
 
     name: ClassVar[str]
@@ -102,6 +114,7 @@ class Section:
     prefix: ClassVar[str]
     role: ClassVar[Role] = Role.ADMIN
     omit_if_empty: ClassVar[bool] = False
+    left_to_the_cluster: ClassVar[str] = "anything but the form of its entries"
 
     @property
     def guard(self) -> str:
@@ -110,6 +123,13 @@ class Section:
 
     async def check(self, draft: SectionDraft) -> None:
         """Override to validate the resulting section. It also runs for `--plan` and on retries, so must not write."""
+
+    @classmethod
+    def check_file(cls, draft: SectionDraft) -> None:
+        """Override to validate `draft.entries` for `covey cluster check`, without a cluster and without side effects.
+
+        `draft.classes` has all classes that are known there, and `before` and `after` are empty.
+        """
 
     def encode(self, entry: Any) -> Any:
         """Return the registry value of an entry. By default it is the entry as written, without default values."""
@@ -146,6 +166,16 @@ class Section:
                 await stack.enter_async_context(context.bus.serve(SERVICE + self.name, owner))
             await context.ready(FUNCTION + self.name)
             yield
+
+
+def check_without_cluster(section: type[Section], file: ClusterFile) -> list[Finding]:
+    """Return the findings of a section's model and of its `check_file`."""
+    parsed = Sections(file.text, file.name, {section.name: section.entry})
+    draft = SectionDraft(section.name, parsed.entries[section.name], {}, {})
+    draft.classes, draft._file = file.classes, file
+    section.check_file(draft)
+    warnings = [Problem((section.name,), "refused", each, "", "warning", at_key=True) for each in draft._plan.warnings]
+    return parsed.findings([*draft._problems, *warnings])
 
 
 class SectionOwner:

@@ -107,6 +107,7 @@ FINDINGS: dict[str, str] = {
     "cluster.bad_name": "A name has up to 63 letters, digits, `-`, `_` and `.`, and cannot be all digits. A subnet can "
     "also be named by its prefix.",
     "cluster.unknown_service": "No component or client provides the service, so it cannot have a priority.",
+    "cluster.unverified": "`covey cluster check` does not know this name. `covey cluster apply --plan` checks it.",
     "cluster.unknown_network": "The network is not defined in this file or the cluster. See `covey network ls`.",
     "cluster.unknown_subnet": "The subnet is not defined in this file or the cluster. Write its prefix instead.",
     "cluster.overlap": "Two subnets would overlap. One of them may be in the cluster and not in the file.",

@@ -92,6 +92,26 @@ def try_controller(request: TrialRequest) -> Trial:
         return Trial(problems=[OptionProblem((), scrub(reason))], validated=validated)
 
 
+def inspect_controller(request: TrialRequest) -> Trial:
+    """Like `try_controller`, but run and open nothing that the options name. `problems` say what is left unknown."""
+    try:
+        bound = _load(request.controller)
+        model = options_model(bound.controller)
+        if request.text and (findings := _validate_entry(request, model)):
+            return Trial(findings)
+        if not bound.describes:
+            return Trial(classes=[to_wire(cls) for cls in bound.description.classes])
+        # Only the inline classes of `exec` are known to be described without running or reading anything.
+        inline = {"classes": request.options.get("classes", {})} if request.controller == "exec" else {}
+        trial = _describe(msgspec.structs.replace(request, options=inline), bound, model) if inline else Trial()
+        is_complete = bool(inline) and not request.options.get("files")
+        problems = [] if is_complete else [OptionProblem((), "the classes that it finds on the nodes")]
+        return Trial(problems=problems, classes=trial.classes, keys=trial.keys)
+    except Exception as error:
+        reason = error.message if isinstance(error, CoveyError) else format_error(error)
+        return Trial(problems=[OptionProblem((), f"its classes, which cannot be loaded here: {scrub(reason)}")])
+
+
 def _load(name: str) -> BoundController:
     plugins = PluginManager()
     loaded = plugins.load(GROUP, only=[name])

@@ -52,6 +52,8 @@ def test_repeated_commands_change_nothing(nodes: Callable[..., Cluster], tmp_pat
     refused = first.covey("cluster", "apply", str(file))
     assert refused.code == 10 and f"{file}:5:39: error[cluster.unknown_network]" in refused.err
     file.write_text(FILE)
+    assert first.covey("-o", "json", "cluster", "check", str(file)).data["valid"]
+    assert first.covey("cluster", "apply", str(file), "--if-version", "1").code == 3
     assert "plan: 4 to create" in first.covey("cluster", "apply", str(file), "--plan").out
     with ThreadPoolExecutor() as pool:
         done = list(pool.map(lambda node: node.covey("-o", "json", "cluster", "apply", str(file)).data, lab))

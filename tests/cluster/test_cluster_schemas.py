@@ -31,7 +31,7 @@ TESTED_ELSEWHERE = {
     "web": "unit/cli/test_cli_web.py",
     "node.move": "cluster/test_cluster_move.py",
     "node.restart": "netns/debian_package.py",
-    **dict.fromkeys(("cluster.apply", "cluster.dump"), "cluster/test_cluster_apply.py"),
+    **dict.fromkeys(("cluster.apply", "cluster.check", "cluster.dump"), "cluster/test_cluster_apply.py"),
     **{f"cluster.{verb}": "cluster/test_cluster_apply.py" for verb in ("history", "diff", "rollback")},
     "cluster.drift": "cluster/test_cluster_drift.py",
     "node.readmit": "cluster/test_cluster_enrolment.py",

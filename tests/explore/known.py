@@ -52,8 +52,7 @@ REPRODUCTIONS = {
         edit_services edit=misspell-read
         wait seconds=60
         """,
-        {
-        },
+        {},
     ),
     "misspelt-stop": Reproduction(
         """

@@ -29,7 +29,7 @@ WITHOUT_STEP = {
     **dict.fromkeys(("lab cut", "lab heal", "lab run"), _LAB),
     **dict.fromkeys(("lab clone", "lab swap-disk"), "It boots copies of a lab's disks, and leaves the cluster alone."),
     **dict.fromkeys(("node init", "node install", "cluster secret new", "config check"), _FILES),
-    **dict.fromkeys(("plugin new", "plugin types"), _FILES),
+    **dict.fromkeys(("plugin new", "plugin types", "cluster check"), _FILES),
     **dict.fromkeys(("plugin dev", "plugin test"), "It runs a throwaway node of its own."),
     **dict.fromkeys(("registry adopt", "registry accept-rollback"), "It needs the etcd engine; see `make etcd-test`."),
     "node start": "Every boot of a host runs it, or in this process the function behind it.",

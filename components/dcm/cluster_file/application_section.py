@@ -121,6 +121,7 @@ class ApplicationSection(Section):
     name = APPLICATIONS_SECTION
     entry = ApplicationEntry
     prefix = APPLICATIONS_PREFIX
+    left_to_the_cluster = "the users, and the names that the plugins of the nodes reserve"
 
     def __init__(self, local_node: LocalNode, plugins: PluginList) -> None:
         self._local_node = local_node
@@ -138,27 +139,27 @@ class ApplicationSection(Section):
             await require_feature(self._local_node.bus, FEATURE, f"the section `{self.name}`")
         except Refused as error:
             draft.error((), error.message, error.hint)
-        reserved = await self._reserved_patterns()
-        for name, entry in changed.items():
-            for field in ("services", "calls", "topics"):
-                for index, pattern in enumerate(getattr(entry, field)):
-                    if reached := next((other for other in reserved if _overlap(pattern, other)), None):
-                        message = f"{quoted(pattern)} reaches '{reached}', which is reserved for covey's components"
-                        draft.error((name, field, index), message, f"use a narrower pattern, such as '{name}.*'")
+        _check_patterns(draft, changed, await self._component_names())
         user_warnings = await asyncio.to_thread(self._check_users, changed)
         for warning in (*user_warnings, *_check_prefixes(changed), *_find_shared(draft.after, changed)):
             draft.warn(warning)
 
-    async def _reserved_patterns(self) -> list[str]:
-        """Return the patterns of the services and topics of the components, on any node that responds."""
-        names = {*RESERVED, *(plugin.name for plugin in self._plugins.components())}
+    @classmethod
+    def check_file(cls, draft: SectionDraft) -> None:
+        """Check the patterns against the names of the core components."""
+        _check_patterns(draft, draft.entries, ())
+        for warning in _check_prefixes(draft.entries):
+            draft.warn(warning)
+
+    async def _component_names(self) -> set[str]:
+        """Return the names of the components on any node that responds."""
+        names = {plugin.name for plugin in self._plugins.components()}
         bus, nodes = self._local_node.bus, await _online_nodes(self._local_node)
         queries = (call_dcm(bus, node=node, timeout=QUERY_TIMEOUT_SECONDS).contributions() for node in nodes)
         for components in await asyncio.gather(*queries, return_exceptions=True):
             if not isinstance(components, BaseException):
                 names.update(component.name for component in components)
-        prefixes = [*(f"{name}." for name in sorted(names)), *RESERVED_PREFIXES]
-        return [*sorted(names), *(f"{prefix}*" for prefix in prefixes)]
+        return names
 
     def _check_users(self, entries: dict[str, ApplicationEntry]) -> list[str]:
         """Warn of the users for whom an entry has no effect on this node. Blocks."""
@@ -172,6 +173,18 @@ class ApplicationSection(Section):
                 elif uids & privileged:
                     warnings.append(f"{subject}, whose role on {self._local_node.name} is not limited by the entry")
         return warnings
+
+
+def _check_patterns(draft: SectionDraft, entries: dict[str, ApplicationEntry], components: Iterable[str]) -> None:
+    """Refuse the patterns that reach the services or topics of components."""
+    names = sorted({*RESERVED, *components})
+    reserved = [*names, *(f"{name}.*" for name in names), *(f"{prefix}*" for prefix in RESERVED_PREFIXES)]
+    for name, entry in entries.items():
+        for field in ("services", "calls", "topics"):
+            for index, pattern in enumerate(getattr(entry, field)):
+                if reached := next((other for other in reserved if _overlap(pattern, other)), None):
+                    message = f"{quoted(pattern)} reaches '{reached}', which is reserved for covey's components"
+                    draft.error((name, field, index), message, f"use a narrower pattern, such as '{name}.*'")
 
 
 def _check_prefixes(entries: dict[str, ApplicationEntry]) -> Iterator[str]:

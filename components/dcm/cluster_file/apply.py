@@ -212,7 +212,7 @@ class ClusterFileHandlers:
                 raise not_running_error(owner.sections[0]) from None
         if not any(finding.severity == "error" for finding in combined.findings):
             combined.findings += await check_failover_services(self._bus, file, combined)
-        findings = _without_duplicates(combined.findings)
+        findings = without_duplicates(combined.findings)
         if any(finding.severity == "error" for finding in findings):
             hint = "; ".join(message for name, message in hidden.items() if name in present)
             raise InvalidFile(render_findings(findings), hint, findings=[finding.as_dict() for finding in findings])
@@ -297,7 +297,7 @@ class ClusterFileHandlers:
                 plan.warnings.append(f"the changes were committed, but cleaning up after them failed: {error.message}")
 
 
-def _without_duplicates(findings: list[Finding]) -> list[Finding]:
+def without_duplicates(findings: list[Finding]) -> list[Finding]:
     """Drop the repeats of syntax findings, which every reader of the file reports."""
     first: dict[tuple[int, int, str], Finding] = {}
     for finding in findings:

@@ -32,6 +32,7 @@ class Declaration(msgspec.Struct, frozen=True):
     findings: dict[str, str] = {}
     in_use: tuple[str, ...] = ()
     public_settings: tuple[str, ...] = ()
+    sections: tuple[str, ...] = ()
 
     @property
     def needs(self) -> set[str]:

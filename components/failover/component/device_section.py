@@ -73,17 +73,23 @@ class FencingSection(covey.Section):
     entry = DeviceEntry
     prefix = DEVICES
     omit_if_empty = True
+    left_to_the_cluster = "the names of nodes, the agents and their parameters, and secret files"
 
     def __init__(self, bus: covey.Connection) -> None:
         self._bus = bus
 
     def encode(self, entry: DeviceEntry) -> Any:
-        parameters = {name: each if isinstance(each, str) else dict(each) for name, each in entry.parameters.items()}
-        device = msgspec.convert(dict(entry) | {"parameters": parameters}, Device)
-        return msgspec.json.decode(msgspec.json.encode(device))
+        return msgspec.json.decode(msgspec.json.encode(_as_device(entry)))
 
     def decode(self, value: Any) -> Any:
         return {name: f"{each:g}s" if name in _DURATIONS else each for name, each in value.items()}
+
+    @classmethod
+    def check_file(cls, draft: covey.SectionDraft) -> None:
+        """Check what does not depend on the nodes or the agents."""
+        for name, entry in draft.entries.items():
+            for problem in _check_entry(name, _as_device(entry), list(entry.nodes)):
+                draft.error(problem.path, problem.message, problem.hint)
 
     async def check(self, draft: covey.SectionDraft) -> None:
         """Check the changed devices. Unchanged ones pass, so that a dump applies while an agent is missing."""
@@ -132,6 +138,11 @@ class FencingSection(covey.Section):
                     draft.error(problem.path, problem.message, problem.hint)
                 else:
                     draft.warn(f"the fence device {name} on {', '.join(nodes)}: {problem.message}")
+
+
+def _as_device(entry: DeviceEntry) -> Device:
+    parameters = {name: each if isinstance(each, str) else dict(each) for name, each in entry.parameters.items()}
+    return msgspec.convert(dict(entry) | {"parameters": parameters}, Device)
 
 
 def _check_entry(name: str, device: Device, nodes: list[str]) -> Iterator[DeviceProblem]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -36,6 +36,7 @@ class FailoverSection(covey.Section):
     name = "failover"
     entry = ServiceEntry
     prefix = SERVICES
+    left_to_the_cluster = "the names of nodes, the keys that a discovery finds, and what the hosts need to run them"
 
     def __init__(self, bus: covey.Connection) -> None:
         self._bus = bus
@@ -77,21 +78,24 @@ class FailoverSection(covey.Section):
                 draft.warn(f"{note}; {new_terms_hint(name)}")
             if suggestion := await suggest_requirement(self._bus, name, definition):
                 draft.warn(suggestion)
-            for index, entry in enumerate(draft.entries[name].resources):
-                path, ref = (name, "resources", index), entry.ref()
-                if entry.check_only:
-                    await self._check_resource(draft, path, ref, classes, managed=False)
-                    continue
-                if ref.identity in owners:
-                    draft.error(path, f"{ref} already belongs to the service {owners[ref.identity]}")
-                elif former := _unsettled(mirror, name, ref):
+            for path, ref, managed in _list_uses(draft, name, owners):
+                if managed and (former := _unsettled(mirror, name, ref)):
                     message = f"{ref} may still be active as part of the service {former}"
                     draft.error(path, message, f"see `covey failover why {former}`")
                 else:
-                    await self._check_resource(draft, path, ref, classes, managed=True)
-                owners.setdefault(ref.identity, name)
-            for index, ref in enumerate(definition.requires):
-                await self._check_resource(draft, (name, "requires", index), ref, classes, managed=False)
+                    await self._check_resource(draft, path, ref, classes, managed=managed)
+
+    @classmethod
+    def check_file(cls, draft: covey.SectionDraft) -> None:
+        """Check the services against each other, and against the classes that are known without a cluster."""
+        owners: dict[tuple[str, str], str] = {}
+        for name, entry in draft.entries.items():
+            _check_settings(draft, name, entry.definition(), entry.nodes)
+            for path, ref, managed in _list_uses(draft, name, owners):
+                if planned := draft.classes.get(ref.cls):
+                    _check_against_class(draft, path, ref, planned.description, managed=managed)
+                else:
+                    draft.unverified((*path, "class"), f"the class '{ref.cls}'", _suggestion(ref.cls, [*draft.classes]))
 
     async def _check_resource(
         self, draft: covey.SectionDraft, path: Path, ref: ResourceRef, classes: Sequence[str], *, managed: bool
@@ -101,21 +105,9 @@ class FailoverSection(covey.Section):
             return
         planned = draft.classes.get(ref.cls)
         described = planned.description if planned else msgspec.to_builtins(await self._resources.class_(cls=ref.cls))
-        if managed:
-            _check_actions(draft, path, ref, described)
-        if ref.running:
-            _check_expression(draft, (*path, "when" if path[1] == "requires" else "running"), ref, described)
-        elif not state_attribute(described):
-            hint = "add `running:` with an expression that tells if it runs"
-            if managed:
-                draft.warn(f"{ref} is neither probed nor monitored, and its stop cannot be verified: {hint}")
-            else:
-                draft.error(path, f"nothing tells whether {ref} runs", hint)
+        _check_against_class(draft, path, ref, described, managed=managed)
         if planned is None:
             await self._check_key(draft, path, ref, ref.stop if managed else "")
-        elif planned.has_key(ref.key) is False:
-            message = f"the section `controllers` has no {ref.cls} '{ref.key}'"
-            draft.error((*path, "key"), message, _suggestion(ref.key, planned.key_texts()))
 
     async def _check_key(self, draft: covey.SectionDraft, path: Path, ref: ResourceRef, action: str) -> None:
         if is_unit(ref):  # disabled units are not listed
@@ -126,6 +118,42 @@ class FailoverSection(covey.Section):
             draft.error((*path, "key"), error.message, error.hint)
         except covey.Ambiguous:
             pass  # several nodes have it
+
+
+def _list_uses(
+    draft: covey.SectionDraft, name: str, owners: dict[tuple[str, str], str]
+) -> Iterator[tuple[Path, ResourceRef, bool]]:
+    """Yield a service's resources and whether it manages them. Refuse those that have `owners`, and add the others."""
+    service = draft.entries[name]
+    for index, entry in enumerate(service.resources):
+        path, ref = (name, "resources", index), entry.ref()
+        if entry.check_only:
+            yield path, ref, False
+        elif ref.identity in owners:
+            draft.error(path, f"{ref} already belongs to the service {owners[ref.identity]}")
+        else:
+            owners[ref.identity] = name
+            yield path, ref, True
+    for index, ref in enumerate(service.definition().requires):
+        yield (name, "requires", index), ref, False
+
+
+def _check_against_class(
+    draft: covey.SectionDraft, path: Path, ref: ResourceRef, described: Mapping[str, Any], *, managed: bool
+) -> None:
+    if managed:
+        _check_actions(draft, path, ref, described)
+    if ref.running:
+        _check_expression(draft, (*path, "when" if path[1] == "requires" else "running"), ref, described)
+    elif not state_attribute(described):
+        hint = "add `running:` with an expression that tells if it runs"
+        if managed:
+            draft.warn(f"{ref} is neither probed nor monitored, and its stop cannot be verified: {hint}")
+        else:
+            draft.error(path, f"nothing tells whether {ref} runs", hint)
+    if (planned := draft.classes.get(ref.cls)) and planned.has_key(ref.key) is False:
+        message = f"the section `controllers` has no {ref.cls} '{ref.key}'"
+        draft.error((*path, "key"), message, _suggestion(ref.key, planned.key_texts()))
 
 
 def _retire(draft: covey.SectionDraft, mirror: Mirror, names: Iterable[str]) -> None:

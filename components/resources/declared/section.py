@@ -37,6 +37,7 @@ from .effects import declared_effects
 
 if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
+    from ....config.loading.findings import Finding
 
 PREVIEW_TIMEOUT_SECONDS = 10.0
 """How long a node may take to tell what it would change."""
@@ -172,6 +173,27 @@ class DeclarationSection:
                     grouped[identity] = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, row.note)
                 grouped[identity].nodes.append(node)
         return [grouped[identity] for identity in sorted(grouped)]
+
+
+def check_declarations(file: ClusterFile) -> list[Finding]:
+    """Validate the section without a cluster. The nodes that it names are taken to exist."""
+    from ....config.cluster_file import Sections
+    from ....config.declared_resources import DeclarationEntry
+    from ...sections.section import unverified
+
+    parsed = Sections(file.text, file.name, {SECTION: DeclarationEntry})
+    wanted = {
+        name: entry.model_dump(by_alias=True, exclude_defaults=True) for name, entry in parsed.entries[SECTION].items()
+    }
+    declarations = _declarations(wanted)
+    nodes = {node for each in declarations.values() for node in (*each.nodes, *each.per_node)} - {"all"}
+    classes = {cls: [(from_wire(planned.description), nodes)] for cls, planned in file.classes.items()}
+    unknown = {(SECTION, name, "class"): each.cls for name, each in declarations.items() if each.cls not in classes}
+    problems = [
+        unverified(each.path, f"the class '{unknown[each.path]}'", each.hint) if each.path in unknown else each
+        for each in _find_problems(declarations, list(declarations), classes, list(classes), sorted(nodes))
+    ]
+    return parsed.findings(problems)
 
 
 def _declarations(entries: Mapping[str, Any]) -> dict[str, Declaration]:

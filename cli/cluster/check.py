@@ -1,0 +1,43 @@
+"""`covey cluster check`: validate a cluster file without a cluster."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+
+import click
+
+from ...errors import InvalidFile
+from ..core.command_types import standalone_command
+from ..core.output import Block
+from ..core.session import print_local_result
+from ..resource.condition import read_text
+
+
+@standalone_command("check", examples=["covey cluster check cluster.yaml", "covey cluster check cluster.yaml --strict"])
+@click.argument("file")
+@click.option("--strict", is_flag=True, help="Fail on warnings too.")
+def check(file: str, strict: bool) -> int:
+    """Validate a cluster file without a cluster, and list what could not be checked.
+
+    It uses the plugins that are installed here, needs no privileges, and runs nothing that the file names. A class,
+    response or other name that only the cluster can have is a warning. Exits with code 10 on errors.
+    """
+    from ...components.dcm.cluster_file.offline_check import OfflineCheck
+    from ...config.loading.findings import render_findings
+
+    text, name = read_text(file), "standard input" if file == "-" else file
+    result = OfflineCheck(text, name)
+    with redirect_stdout(sys.stderr):  # A plugin may print when it is imported.
+        result.run()
+    is_valid = not any(strict or finding.severity == "error" for finding in result.findings)
+    unchecked = [{"section": section, "what": what} for section, items in result.unchecked.items() for what in items]
+
+    def render(_: object) -> Iterator[Block]:
+        yield render_findings(result.findings) if result.findings else f"{name}: ok"
+        yield from (f"not checked in {each['section']}: {each['what']}" for each in unchecked)
+        yield "not checked: the cluster's other settings, its limits, and the releases of its nodes"
+
+    data = {"valid": is_valid, "findings": [finding.as_dict() for finding in result.findings], "unchecked": unchecked}
+    return print_local_result(data, render, code=0 if is_valid else InvalidFile.exit_code)

@@ -1,0 +1,81 @@
+"""`covey cluster check` validates a file without a daemon."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+FILE = """\
+covey: 1
+controllers:
+  exec:
+    options:
+      classes:
+        Job:
+          version: 1
+          key: [Name]
+          attributes: {Name: {type: string, kind: persistent}, Running: {type: bool, kind: dynamic}}
+          actions: {Start: {summary: Start.}, Stop: {summary: Stop.}}
+          exec: {resources: [{Name: a}], command: [touch, MARKER], actions: {Start: ['true'], Stop: ['true']}}
+networks: {fast: {priorities: {registry: 3}}}
+subnets: {front: {prefix: 10.1.0.0/16, network: fast}}
+conditions:
+  full: {class: FileSystem, event: PercentUsed > 90, responses: [note]}
+responses: {note: {log: warning}}
+resources:
+  job: {class: Job, values: {Name: a}}
+failover:
+  web: {resources: [{class: Service, key: nginx}, {class: Job, key: a}], nodes: [n1]}
+fencing: {bmc: {nodes: [n1], agent: fence_ipmilan, parameters: {ip: 192.0.2.1}}}
+applications: {shop: {users: [shop], services: [shop]}}
+backups: {daily: {directory: /var/backups/covey}}
+"""
+
+
+@pytest.fixture
+def check(covey: Any, bus: Any, tmp_path: Path) -> Any:
+    def run(text: str, *options: str) -> tuple[int, Any]:
+        (tmp_path / "c.yaml").write_text(text.replace("MARKER", str(tmp_path / "ran")))
+        result = covey("-o", "json", "cluster", "check", str(tmp_path / "c.yaml"), *options)
+        assert not bus.calls and not (tmp_path / "ran").exists()
+        return result.exit_code, json.loads(result.stdout)["data"]
+
+    return run
+
+
+def test_a_valid_file_passes_and_each_section_says_what_was_not_checked(check: Any) -> None:
+    code, data = check(FILE)
+    assert (code, [each for each in data["findings"] if each["severity"] == "error"]) == (0, [])
+    assert len({each["section"] for each in data["unchecked"]}) == 10
+
+
+def test_the_errors_of_all_sections_are_found_in_one_run(check: Any) -> None:
+    text = FILE
+    for right, wrong in (
+        ("/16", "/99"),
+        ("PercentUsed", "PercentUsd"),
+        ("values: {Name: a}", "values: {Nam: a}"),
+        ("key: a}", "key: b}"),
+        ("ip: 192", "password: x192"),
+        ("services: [shop]", "services: [registry]"),
+        ("/var/backups", "backups"),
+    ):
+        text = text.replace(right, wrong)
+    code, data = check(text)
+    lines = {each["line"] for each in data["findings"] if each["severity"] == "error"}
+    assert (code, data["valid"], sorted(lines)) == (10, False, [13, 15, 18, 20, 21, 22, 23])
+
+
+def test_a_name_that_the_cluster_may_have_fails_only_with_strict(check: Any) -> None:
+    text = "covey: 1\nresources: {a: {class: Lamp, values: {}}}\nconditions: {b: {class: Lamp, event: Lit}}\n"
+    code, data = check(text)
+    assert (code, [each["severity"] for each in data["findings"]]) == (0, ["warning", "warning"])
+    assert check(text, "--strict")[0] == 10
+
+
+@pytest.mark.parametrize("text", ["", "covey: 1\nfailovr: {}\n", "covey: 1\nfailover: [\n", "covey: 1\nresources: 3\n"])
+def test_a_malformed_file_is_an_error(check: Any, text: str) -> None:
+    assert check(text)[0] == 10
