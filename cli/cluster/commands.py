@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -300,14 +301,22 @@ def apply(file: str, plan: bool, prune: bool, undefine: bool, if_version: int | 
     return apply_file(file, plan, prune, undefine, yes, if_version)
 
 
-@command.subcommand("dump", examples=["covey cluster dump > cluster.yaml"])
+@command.subcommand(
+    "dump", examples=["covey cluster dump > cluster.yaml", "covey cluster dump --files files > cluster.yaml"]
+)
 @click.option("--version", type=history.VERSION, metavar="N", help="Print this version; see `covey cluster history`.")
-def dump(version: int | None) -> int:
+@click.option(
+    "--files",
+    type=click.Path(file_okay=False, readable=False, path_type=Path),
+    metavar="DIR",
+    help="Write the declared contents into DIR, and refer to them as sources.",
+)
+def dump(version: int | None, files: Path | None) -> int:
     """Print the cluster's settings as a file for `covey cluster apply`.
 
     It has the networks, subnets, priorities, conditions and responses, and the sections that plugins add.
     """
-    return dump_file(version)
+    return dump_file(version, files)
 
 
 @command.subcommand("ls", examples=["covey cluster ls", "covey cluster ls -o json"])

@@ -7,6 +7,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...errors import BadArguments, Refused
@@ -28,10 +29,16 @@ _UNSET = object()
 
 def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool, if_version: int | None) -> int:
     """Apply or plan a file, and print the changes."""
+    from .sources import Sources
+
     text, name = read_text(file), "standard input" if file == "-" else file
+    sources = Sources(text, file)
 
     async def send(session: Session, plan: bool, conditions: Conditions) -> Applied:
-        result = await session.dcm().cluster_apply(text=text, file=name, plan=plan, prune=prune, **conditions)
+        arguments = await sources.send(session)
+        result = await session.dcm().cluster_apply(
+            text=text, file=name, plan=plan, prune=prune, **conditions, **arguments
+        )
         return take_warnings(session, result)
 
     change = SettingsChange(send, ["deletion"] if prune else [], ask_about_deletions, yes, if_version)
@@ -118,10 +125,14 @@ def _format_value(value: Any) -> str:
     return "(unset)" if value is _UNSET else json.dumps(value, ensure_ascii=False)
 
 
-def dump_file(version: int | None) -> int:
-    """Print the cluster's settings, or a version of them, as a file."""
+def dump_file(version: int | None, directory: Path | None) -> int:
+    """Print the cluster's settings, or a version of them, as a file. Its contents go into `directory`, if given."""
+    from .sources import expand_dump
 
     async def request(session: Session) -> dict[str, Any]:
+        return await expand_dump(session, await fetch(session), directory)
+
+    async def fetch(session: Session) -> dict[str, Any]:
         if version is None:
             return await session.dcm().cluster_dump()
         try:
@@ -144,6 +155,8 @@ def as_yaml(data: Any) -> str:
 
     def represent(dumper: yaml.SafeDumper, text: str) -> yaml.Node:
         style = '"' if not text.isprintable() else None if isinstance(resolve(text), str) else "'"
+        if "\n" in text and text.replace("\n", "").isprintable() and text.strip() and not text.endswith("\n\n"):
+            style = "|"
         return dumper.represent_scalar("tag:yaml.org,2002:str", text, style)
 
     Dumper.add_representer(str, represent)

@@ -20,6 +20,7 @@ from .cluster_file.controller_section import ControllerSection
 from .cluster_file.controller_settings import ControllerSettingsHandlers
 from .cluster_file.drift.handlers import DriftHandlers
 from .cluster_file.drift.local_report import LocalReporter
+from .cluster_file.history.contents import ContentCollector
 from .cluster_file.history.handlers import HistoryHandlers
 from .cluster_file.history.recorder import SettingsHistory
 from .cluster_file.network_sections import NetworkSections
@@ -157,6 +158,7 @@ async def main(context: DcmContext) -> None:
             watcher.run(),
             status.absences.run(),
             history.run(daemon),
+            ContentCollector(local_node, history).run(daemon),
             mover.run(),
             relocator.run(),
             adapters.run(),

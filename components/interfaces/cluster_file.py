@@ -19,6 +19,14 @@ class Change(Result, frozen=True):
     after: Any = None
 
 
+class ContentSource(Result, frozen=True, omit_defaults=True):
+    """The file of a value `{source: PATH}` as the client has read it, or the `problem` that prevented that."""
+
+    reference: str = ""
+    is_private: bool = False
+    problem: str = ""
+
+
 class NodeChange(Result, frozen=True):
     """What some nodes will do to a resource because of the entry `name`.
 
@@ -202,6 +210,7 @@ class ClusterFileMethods(Protocol):
         plan: bool = ...,
         prune: bool = ...,
         sections: list[str] | None = ...,
+        sources: dict[str, ContentSource] | None = ...,
         if_version: int | None = ...,
         ask: list[Question] | None = ...,
         confirmed: str | None = ...,

@@ -15,6 +15,8 @@ from ..interfaces.registry import Prefix
 from .settings import MAX_KEY_BYTES, MAX_PREFIXES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, MAX_VALUE_DEPTH, MIN_TTL_SECONDS
 
 USER_PREFIX = "/app/"
+CONTENT_PREFIX = "/content/"
+"""Declared contents. Only components write them, but they count against the quota like the users' keys."""
 SERVERS_KEY = "/cluster/servers"
 QUOTA_KEY = "/registry/quota"
 _pack = msgspec.msgpack.Encoder().encode

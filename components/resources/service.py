@@ -38,6 +38,7 @@ from ...controllers.schema.queries import (
 from ...controllers.schema.selection import compile_selection
 from ...errors import UsageError
 from ...plugins import debugger
+from ..interfaces.cluster_file import Change
 from ..interfaces.resources import (
     ActionOutcome,
     ClassListing,
@@ -52,7 +53,7 @@ from ..sections.service import OwnerService
 from .boot import Boot
 from .conditions.responses import Responder, log_transition
 from .conditions.transitions import AlertTracker
-from .declared.content_store import read_content
+from .declared.content_store import ContentStore, read_content
 from .declared.controller_view import list_members
 from .declared.declaration import SECTION, Declaration
 from .declared.manager import DeclaredResources
@@ -104,8 +105,10 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         alerts: AlertTracker,
         declared: DeclaredResources,
         health: HealthQueries,
+        contents: ContentStore,
     ) -> None:
         self._health = health
+        self._contents = contents
         self._declared = declared
         self._bus = bus
         self._responder = responder
@@ -239,6 +242,26 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
     async def content(self, *, reference: str) -> bytes:
         """Return the bytes of a declared value `sha256:HEX` of `type: content`."""
         return await read_content(self._bus, reference)
+
+    @verb(Role.OPERATOR)
+    async def content_missing(self, *, references: list[str]) -> list[str]:
+        """Return those of the contents that must be staged before a plan or an apply can use them."""
+        return await self._contents.missing(references)
+
+    @verb(Role.OPERATOR)
+    async def content_stage(self, *, contents: list[bytes]) -> None:
+        """Keep contents in this node's memory for a few minutes. An apply stores those that it uses."""
+        self._contents.stage(contents)
+
+    @verb(Role.COMPONENT)
+    async def content_commit(self, *, references: list[str]) -> None:
+        """Write staged contents to the registry."""
+        await self._contents.commit(references)
+
+    @verb(Role.COMPONENT)
+    async def content_show(self, *, changes: list[Change]) -> list[Change]:
+        """Return changes of the settings with the text of the changed contents, or else their size."""
+        return await self._contents.show(changes)
 
     @verb(Role.OPERATOR)
     async def refresh(self, request: Request, *, wait: Seconds = 0.0) -> list[DiscoveryOutcome]:
@@ -426,10 +449,11 @@ async def main(context: ComponentContext) -> None:
     runner.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))
     declared = DeclaredResources(context, machine, runner)
     router.note_change = declared.note_manual_change
+    contents = ContentStore(context.bus, cluster.variants)
     handlers = ResourcesService(
-        context.bus, runner, cluster, router, settings, responder, machine.alerts, declared, health
+        context.bus, runner, cluster, router, settings, responder, machine.alerts, declared, health, contents
     )
-    section = DeclarationSection(context.bus, cluster.variants)
+    section = DeclarationSection(context.bus, cluster.variants, contents)
     try:
         async with (
             context.bus.serve(context.name, handlers) as service,

@@ -10,7 +10,7 @@ import msgspec
 from ...bus.messages import Role
 from ...config.loading.findings import Finding
 from ...controllers.schema.key_notation import key_text, names_resource
-from ..interfaces.cluster_file import Change, Effect, NodeChange
+from ..interfaces.cluster_file import Change, ContentSource, Effect, NodeChange
 from ..interfaces.registry import RegistryEntry
 
 FUNCTION = "section."
@@ -65,6 +65,8 @@ class ClusterFile(msgspec.Struct, frozen=True):
     role: Role = Role.OPERATOR
     classes: dict[str, PlannedClass] = {}
     removed_classes: list[str] = []
+    sources: dict[str, ContentSource] = {}
+    """The files that the client has read, by their paths as written."""
     binds_effects: bool = False
 
 
@@ -100,6 +102,8 @@ class Plan(msgspec.Struct):
     """The sections whose owners are told of the apply even if they have no changes."""
     classes: dict[str, PlannedClass] = {}
     removed_classes: list[str] = []
+    contents: list[str] = []
+    """The references of the staged contents that must be stored before the transaction."""
     privileged: list[str] = []
     """The changed sections of the merged plans that require more than the role of an operator."""
 
@@ -154,6 +158,7 @@ class Plan(msgspec.Struct):
         self.compare |= {key: min(revision, self.compare.get(key, revision)) for key, revision in other.compare.items()}
         self.put |= other.put
         self.delete += other.delete
+        self.contents += other.contents
         self.classes |= other.classes
         self.removed_classes += other.removed_classes
 

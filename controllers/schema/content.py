@@ -7,12 +7,17 @@ import re
 
 MAX_CONTENT_BYTES = 256 * 1024
 
+MAX_STAGED_BYTES = 64 * 1024 * 1024
+"""The contents that one apply can add."""
+
 REFERENCE_PREFIX = "sha256:"
 
 FOUND_PREFIX = "found:"
 """Begins a controller's own name for a content that it found on its host."""
 
-_REFERENCE_PATTERN = re.compile(REFERENCE_PREFIX + "[0-9a-f]{64}")
+REFERENCE_PATTERN = re.compile(REFERENCE_PREFIX + "[0-9a-f]{64}")
+
+_CONTROL_CHARACTER_PATTERN = re.compile(r"[\x00-\x08\x0b\x0e-\x1f\x7f]")
 
 
 def content_reference(data: bytes) -> str:
@@ -22,4 +27,13 @@ def content_reference(data: bytes) -> str:
 
 def is_content_reference(value: object) -> bool:
     """Return whether a value has the form `sha256:HEX`."""
-    return isinstance(value, str) and _REFERENCE_PATTERN.fullmatch(value) is not None
+    return isinstance(value, str) and REFERENCE_PATTERN.fullmatch(value) is not None
+
+
+def as_text(data: bytes) -> str | None:
+    """Return a content as text, or None if it is binary."""
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        return None
+    return None if _CONTROL_CHARACTER_PATTERN.search(text) else text

@@ -22,14 +22,17 @@ from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....config.loading.findings import Finding, render_findings, sort_findings
 from ....errors import Busy, ChangedMeanwhile, CoveyError, Denied, InvalidFile, NoService, Refused, TooLarge
-from ...interfaces.cluster_file import Applied, Change, Origin, Question, RolledBack
+from ...interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack
+from ...interfaces.resources import call_resources
 from ...registry.settings import MAX_OPERATIONS
 from ...sections.plan import ClusterFile, Owner, Plan
+from ...sections.service import TIMEOUT_SECONDS
 from ..membership.update_driver import compare_and_swap
 from ..model.node_transactions import Transaction
 from ..rpc.context import RpcContext
 from .controller_section import check_failover_services
 from .history import versions
+from .history.contents import show_contents
 from .history.recorder import SettingsHistory, require_version
 from .owners import SectionOwners, not_running_error
 
@@ -77,6 +80,7 @@ class ClusterFileHandlers:
         if_version: int | None = None,
         ask: list[Question] | None = None,
         confirmed: str | None = None,
+        sources: dict[str, ContentSource] | None = None,
     ) -> Applied:
         """Apply a cluster file in one transaction.
 
@@ -86,10 +90,11 @@ class ClusterFileHandlers:
 
         If the changes have something that is listed in `ask`, only their plan is returned. Pass its `digest` as
         `confirmed` to apply it. Raises ChangedMeanwhile if the plan is another by then, or if the settings are not at
-        `if_version`.
+        `if_version`. `sources` describes the file of each `{source: PATH}`; see `resources.content_stage`.
         """
         conditions = _Conditions(if_version, ask or (), confirmed)
-        return await self.apply(request, ClusterFile(text, file, prune), conditions, plan=plan, sections=sections)
+        cluster_file = ClusterFile(text, file, prune, sources=sources or {})
+        return await self.apply(request, cluster_file, conditions, plan=plan, sections=sections)
 
     @verb(Role.OPERATOR)
     async def cluster_rollback(
@@ -161,7 +166,8 @@ class ClusterFileHandlers:
             planned = await self._plan_file(file, owners)
             if request.role < planned.role:
                 planned.warnings.append(f"applying these changes requires the role {planned.role.name.lower()}")
-            return _apply_result(planned, None, version, plan=True)
+            result = _apply_result(planned, None, version, plan=True)
+            return msgspec.structs.replace(result, changes=await show_contents(self._bus, result.changes))
         if rollback_to is None:
             audited = self._rpc.audited(request, "cluster_apply", file=file.name or None, prune=file.prune or None)
             command = "failover define" if sections == ["failover"] else "cluster apply"
@@ -174,7 +180,8 @@ class ClusterFileHandlers:
                 planned, result = await self._commit(request, file, owners, record, command, conditions)
             if not result.plan:
                 await self._roll_out(planned, owners)
-            return msgspec.structs.replace(result, warnings=planned.warnings)
+            changes = await show_contents(self._bus, result.changes)
+            return msgspec.structs.replace(result, changes=changes, warnings=planned.warnings)
 
     # --- the steps --------------------------------------------------------------------------------------------
 
@@ -262,6 +269,8 @@ class ClusterFileHandlers:
             if must_ask:
                 record.update(count=0, changes=[], asked=True)
                 return None, plan
+            if plan.contents:
+                await call_resources(self._bus, timeout=TIMEOUT_SECONDS).content_commit(references=plan.contents)
             return cast(Transaction, plan.transaction()), plan
 
         async def submit(transaction: Transaction) -> int | None:

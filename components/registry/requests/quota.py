@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ....bus.messages import Role
 from ....errors import QuotaExceeded
-from ..keys import QUOTA_KEY, USER_PREFIX, unpack_value
+from ..keys import CONTENT_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
 from ..locks.queue import LOCKS_PREFIX, MAX_LOCK_VALUE_BYTES
 from ..settings import DEFAULT_QUOTA_BYTES, MIB
 from ..state.entries import LeasedTransaction, Transaction
@@ -63,10 +63,10 @@ def admit(store: Store, body: Transaction, pending_growth: int) -> int:
 
 
 def _measure_growth(store: Store, operations: PackedOperations) -> int:
-    """Return the change in size of the users' keys. covey's own keys are never refused."""
+    """Return the change in size of the users' keys and contents. covey's other keys are never refused."""
     growth = 0
     for key, value in operations:
-        if key.startswith(USER_PREFIX):
+        if key.startswith((USER_PREFIX, CONTENT_PREFIX)):
             if value is not None:
                 growth += KEY_OVERHEAD_BYTES + len(key) + len(value)
             if (item := store.get(key)) is not None:

@@ -111,10 +111,12 @@ async def list_members(bus: Client) -> list[ClusterMember]:
     status = await call_dcm(bus).cluster_status()
     if not status.quorate:
         raise NoQuorum("this node has no quorum")
-    nodes = sorted(status.nodes, key=lambda node: node.number)
-    return [
-        ClusterMember(each.name, _main_address(each.addresses), each.state == "online", each.number) for each in nodes
-    ]
+    members = []
+    for node in sorted(status.nodes, key=lambda node: node.number):
+        # This node counts as online while it joins, so that what is derived from the list does not change twice.
+        is_online = node.state == "online" or node.number == bus.node.number
+        members.append(ClusterMember(node.name, _main_address(node.addresses), is_online, node.number))
+    return members
 
 
 def _main_address(addresses: Sequence[str]) -> str:

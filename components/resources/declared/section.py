@@ -23,6 +23,7 @@ from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored, revision_of
 from ..messages import SERVICE
 from ..rpc.class_variants import ClassVariants
+from .content_store import ContentStore
 from .declaration import (
     GUARD_KEY,
     MAX_DECLARATIONS,
@@ -41,11 +42,6 @@ if TYPE_CHECKING:
 
 PREVIEW_TIMEOUT_SECONDS = 10.0
 """How long a node may take to tell what it would change."""
-
-CLASS_REPORT_TIMEOUT_SECONDS = 5.0
-"""How long to wait for the classes of other nodes, which are unknown for a moment after a join."""
-
-CLASS_REPORT_POLL_SECONDS = 0.1
 
 CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`controllers.ocf.options.agents`"}
 """The controllers that have neither `define` nor `set`, and where their resources are listed instead."""
@@ -69,7 +65,8 @@ class DeclarationSection:
 
     sections = (SECTION,)
 
-    def __init__(self, bus: Client, variants: ClassVariants) -> None:
+    def __init__(self, bus: Client, variants: ClassVariants, contents: ContentStore) -> None:
+        self._contents = contents
         self._bus = bus
         self._variants = variants
 
@@ -83,12 +80,15 @@ class DeclarationSection:
             name: entry.model_dump(by_alias=True, exclude_defaults=True)
             for name, entry in parsed.entries[SECTION].items()
         }
+        resolved, content_plan = await self._contents.resolve(file, wanted, stored.values)
+        wanted = resolved.entries
         after = stored.updated(wanted, parsed.written.get(SECTION), file.prune)
         plan = Plan(follow_up=[SECTION] if after else [])
         changes = plan.describe(SECTION, stored.values, after, parsed.written.get(SECTION))
         plan.write(stored, after)
         plan.compare.clear()  # Only an apply writes declarations, so the guard covers them all.
         plan.guard(GUARD_KEY, guard_revision)
+        plan.merge(content_plan)
         if any(change.after and has_reference(list(change.after["values"].values())) for change in changes):
             plan.role = Role.ADMIN
 
@@ -96,7 +96,7 @@ class DeclarationSection:
         nodes = {entry.value["name"]: entry.value["number"] for entry in await read_prefix(self._bus, NODES_PREFIX)}
         changed = [change.name for change in changes if change.after]
         problems = await self._check(file, changed, after, nodes) if changed else []
-        plan.findings = await asyncio.to_thread(parsed.findings, problems)
+        plan.findings = await asyncio.to_thread(parsed.findings, [*resolved.problems, *problems])
         if any(finding.severity == "error" for finding in plan.findings):
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
@@ -127,10 +127,7 @@ class DeclarationSection:
         except Refused as error:
             return [_problem((), error.message, error.hint)]
         declarations = _declarations(after)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(CLASS_REPORT_TIMEOUT_SECONDS):
-                while self._variants.table.unreported_nodes:  # noqa: ASYNC110  (the table has no event)
-                    await asyncio.sleep(CLASS_REPORT_POLL_SECONDS)
+        await self._variants.wait_for_reports()
         names = {number: name for name, number in nodes.items()}
         classes: dict[str, Variants] = {}
         for cls in {declarations[name].cls for name in changed}:

@@ -5,7 +5,9 @@ During an upgrade, a class can have several *variants*, each with its own attrib
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec import UNSET
@@ -26,6 +28,11 @@ from ..model.class_table import VersionTable
 from ..model.health_classes import HEALTH_CLASSES
 from ..settings import Settings
 from .orphans import representative_item
+
+CLASS_REPORT_TIMEOUT_SECONDS = 5.0
+"""How long to wait for the classes of other nodes, which are unknown for a moment after a join."""
+
+CLASS_REPORT_POLL_SECONDS = 0.1
 
 
 class Variant(NamedTuple):
@@ -49,6 +56,13 @@ class ClassVariants:
     def nodes(self, cls: str) -> list[int]:
         """Return the nodes that have a class."""
         return sorted(node for nodes in self.table.variants().get(cls, {}).values() for node in nodes)
+
+    async def wait_for_reports(self) -> None:
+        """Give the nodes that have not reported their classes a moment to do so."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLASS_REPORT_TIMEOUT_SECONDS):
+                while self.table.unreported_nodes:  # noqa: ASYNC110  (the table has no event)
+                    await asyncio.sleep(CLASS_REPORT_POLL_SECONDS)
 
     def require_nodes(self, cls: str) -> list[int]:
         """Like `nodes`, but raise ResourceNotFound if there are none."""

@@ -9,6 +9,7 @@ from .....bus.rpc.service import verb
 from ....interfaces.cluster_file import Change, Origin, VersionDiff, VersionSummary
 from ...rpc.context import RpcContext
 from . import versions
+from .contents import show_contents
 from .recorder import SettingsHistory
 
 
@@ -36,7 +37,7 @@ class HistoryHandlers:
         unread = {section for side in (before, after) for section, entries in side.items() if entries is None}
         changes = [change for change in versions.differences(before, after) if change.section not in unread]
         warnings = [f"the section '{name}' was not compared: its owner was not running" for name in sorted(unread)]
-        return VersionDiff(old, new, changes, warnings)
+        return VersionDiff(old, new, await show_contents(self._rpc.local_node.bus, changes), warnings)
 
     @verb(Role.COMPONENT)
     async def settings_commit(
