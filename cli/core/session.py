@@ -90,6 +90,13 @@ class Session:
         end = self.timer.when() if self.timer is not None else None
         return max((self.end if end is None else end) - self._now(), 0.0)
 
+    def restart_timeout(self, timeout: float) -> None:
+        """Give the command this many seconds from now."""
+        self.end = self._now() + timeout
+        self.timeout_message = f"no response within {timeout:g} s"
+        if self.timer is not None:
+            self.timer.reschedule(self.end)
+
     @asynccontextmanager
     async def allowing_for_stops(self, *nodes: int | None) -> AsyncIterator[None]:
         """Postpone the default timeout while a component on one of `nodes` extends its stop. None is the local node.

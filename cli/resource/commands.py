@@ -270,7 +270,9 @@ def set_attributes(name: str, key: str, node: str | None, **assignments: tuple[s
     """
     values = read_assignments(**assignments)
     return _change_resource(
-        node, lambda resources, number: resources.set(cls=name, key=key, values=values, of_node=number, as_text=True)
+        name,
+        node,
+        lambda resources, number: resources.set(cls=name, key=key, values=values, of_node=number, as_text=True),
     )
 
 
@@ -285,7 +287,7 @@ def define(name: str, node: str | None, **assignments: tuple[str, ...]) -> int:
     """
     values = read_assignments(**assignments)
     return _change_resource(
-        node, lambda resources, number: resources.define(cls=name, values=values, of_node=number, as_text=True)
+        name, node, lambda resources, number: resources.define(cls=name, values=values, of_node=number, as_text=True)
     )
 
 
@@ -316,7 +318,7 @@ def undefine(name: str, key: str, node: str | None, yes: bool, force: bool) -> i
     def render(data: Row) -> list[Block]:
         return [f"{name} {format_cell(data.key)} on node {data.node_name}: removed"]
 
-    return _change_resource(node, remove, render)
+    return _change_resource(name, node, remove, render)
 
 
 class _RunArguments(TypedDict):
@@ -385,6 +387,7 @@ for _subcommand in actions.COMMANDS:
 
 
 def _change_resource(
+    cls: str,
     node: str | None,
     change: Callable[[ResourcesMethods, int | None], Awaitable[Row]],
     render: Callable[[Row], list[Block]] | None = None,
@@ -393,6 +396,10 @@ def _change_resource(
     declared = Declarations()
 
     async def request(session: Session) -> Row:
+        from ...components.interfaces.resources import change_timeout
+
+        if session.settings.timeout is None:
+            session.restart_timeout(await change_timeout(session.resources(), cls))
         number = await node_number(session, node) if node else None
         return await _complete_row(session, await change(session.resources(), number), declared)
 

@@ -4,6 +4,7 @@
 methods that only Resource Managers call in `components/resources/peers.py`.
 """
 
+from contextlib import suppress
 from typing import Annotated, Any, Protocol, TypedDict
 
 import msgspec
@@ -13,6 +14,7 @@ from ...bus.rpc.interface import Interface
 from ...bus.rpc.results import Maybe, Result, Time, one_of
 from ...controllers.schema.key_notation import Key
 from ...controllers.schema.queries import LastKnown, Progress, ResourceQueries, Row, Scope
+from ...errors import CoveyError
 from .cluster_file import Change
 from .conditions import ConditionMethods
 from .health import Finding
@@ -209,6 +211,21 @@ class Purged(Result, frozen=True):
 
 class _Force(TypedDict, total=False):
     force: bool
+
+
+ANY_CHANGE = "*change"
+"""Stands for `set`, `define` and `undefine` as the `action` of `deadline`. No action can have this name."""
+
+CHANGE_MARGIN_SECONDS = 20.0
+"""The time for a change to reach its controller, and for the result to be stored."""
+
+
+async def change_timeout(resources: "ResourcesMethods", cls: str) -> float:
+    """Return how long a client waits for `set`, `define` or `undefine` by default."""
+    deadline = 10.0
+    with suppress(CoveyError):  # The daemon is older, or the change itself will report the error.
+        deadline = max(deadline, await resources.deadline(cls=cls, action=ANY_CHANGE))
+    return deadline + CHANGE_MARGIN_SECONDS
 
 
 def only_if_forced(force: bool) -> _Force:

@@ -11,13 +11,11 @@ from ...controllers.schema.key_notation import format_named_key, value_text
 from ...controllers.schema.queries import Row
 from ...errors import NoVerb, UnknownNode
 from ..interfaces.dcm import call_dcm
-from ..interfaces.resources import call_resources, only_if_forced
+from ..interfaces.resources import ResourcesMethods, call_resources, change_timeout, only_if_forced
 from .results import ActionResult, ResourceList, ResourceRow
 
 if TYPE_CHECKING:
     from .watch import ResourceWatch
-
-CHANGE_TIMEOUT_SECONDS = 30.0
 
 Key = str | int | Mapping[str, object]
 """A resource's id, its key value, or the `key` of its row."""
@@ -27,8 +25,8 @@ class Resources:
     """The resources of all nodes: `bus.resources`.
 
     `cls` is a class name, and `key` is a resource's id, its key value, or the `key` of its row. `node` is a name or a
-    number, which is needed if the key exists on several nodes. `timeout` is in seconds. By default, actions and fresh
-    reads get as long as their controller allows.
+    number, which is needed if the key exists on several nodes. `timeout` is in seconds. By default, changes, actions
+    and fresh reads get as long as their controller allows.
     """
 
     def __init__(self, bus: Client) -> None:
@@ -70,10 +68,10 @@ class Resources:
         values: Mapping[str, object],
         *,
         node: int | str | None = None,
-        timeout: float = CHANGE_TIMEOUT_SECONDS,
+        timeout: float | None = None,
     ) -> ResourceRow:
         """Set writable attributes and return the resource; raises BadAttribute."""
-        number, resources = await self._node_number(node), call_resources(self._bus, timeout=timeout)
+        number, resources = await self._node_number(node), await self._for_change(cls, timeout)
         return _to_resource_row(await resources.set(cls=cls, of_node=number, key=_format_key(key), values=dict(values)))
 
     async def define(
@@ -82,10 +80,10 @@ class Resources:
         values: Mapping[str, object],
         *,
         node: int | str | None = None,
-        timeout: float = CHANGE_TIMEOUT_SECONDS,
+        timeout: float | None = None,
     ) -> ResourceRow:
         """Create a resource on `node` (default: this node) and return it; raises ResourceExists."""
-        number, resources = await self._node_number(node), call_resources(self._bus, timeout=timeout)
+        number, resources = await self._node_number(node), await self._for_change(cls, timeout)
         return _to_resource_row(await resources.define(cls=cls, of_node=number, values=dict(values)))
 
     async def undefine(
@@ -95,10 +93,10 @@ class Resources:
         *,
         node: int | str | None = None,
         force: bool = False,
-        timeout: float = CHANGE_TIMEOUT_SECONDS,
+        timeout: float | None = None,
     ) -> ResourceRow:
         """Remove a resource and return its last state. One that a failover service manages needs `force`."""
-        number, resources = await self._node_number(node), call_resources(self._bus, timeout=timeout)
+        number, resources = await self._node_number(node), await self._for_change(cls, timeout)
         row = await resources.undefine(cls=cls, of_node=number, key=_format_key(key), **only_if_forced(force))
         return _to_resource_row(row)
 
@@ -140,6 +138,12 @@ class Resources:
             if str(node) in (defined.name, str(defined.number)):
                 return defined.number
         raise UnknownNode(f"unknown node '{node}'", "`covey node ls` lists the nodes")
+
+    async def _for_change(self, cls: str, timeout: float | None) -> ResourcesMethods:
+        """Return the service with `timeout`, or by default with one that covers the class's deadline for changes."""
+        if timeout is None:
+            timeout = await change_timeout(call_resources(self._bus), cls)
+        return call_resources(self._bus, timeout=timeout)
 
     async def _timeout(
         self, timeout: float | None, calls_controller: bool, cls: str, node: int | None, key: str = "", action: str = ""

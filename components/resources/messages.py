@@ -12,6 +12,7 @@ from typing import Any, Literal
 import msgspec
 
 from ...bus.machine import Message
+from ...bus.messages import Role
 from ...controllers.schema.catalog import Versions
 from ...controllers.schema.classes import Field
 from .model.condition_definitions import Condition, Response
@@ -379,6 +380,7 @@ class ChangeRequest(msgspec.Struct, frozen=True):
 
     Returns the `Row`, or an `ActionOutcome` for `run`, with `warnings` about invalid controller output. A change with
     an id in `run` can be withdrawn and announces its `ChangeState`. `force` skips the check against failover services.
+    `role` is that of the caller, and None for the node's own changes.
     """
 
     what: Literal["set", "define", "undefine", "run"]
@@ -389,6 +391,7 @@ class ChangeRequest(msgspec.Struct, frozen=True):
     as_text: bool = False
     run: str = ""
     force: bool = False
+    role: Role | None = None
 
     def __repr__(self) -> str:
         return f"ChangeRequest({self.what!r}, {self.cls!r}, {self.id!r}, …)"  # The values may be sensitive.

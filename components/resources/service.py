@@ -40,6 +40,7 @@ from ...errors import UsageError
 from ...plugins import debugger
 from ..interfaces.cluster_file import Change
 from ..interfaces.resources import (
+    ANY_CHANGE,
     ActionOutcome,
     ClassListing,
     DeclaredChange,
@@ -169,11 +170,17 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
 
     @verb()
     async def deadline(self, *, cls: str = "", key: Key = "", of_node: int | None = None, action: str = "") -> float:
-        """Return the seconds that an action or a fresh read may take, or without `cls`, a discovery on this node."""
+        """Return the seconds that an action or a fresh read may take, or without `cls`, a discovery on this node.
+
+        The action `*change` stands for `set`, `define` and `undefine`, on any node.
+        """
         if not cls:
             return float(await self._runner.request(LocalDeadline()))
         if await self._health.includes(cls):
             return DOCTOR_TIMEOUT_SECONDS
+        if action == ANY_CHANGE:
+            variants = await self._cluster.variants.fetch_variants(cls)
+            return max([self._settings.change_deadline, *(each.description.change_deadline or 0 for each in variants)])
         return await self._cluster.deadline(cls, to_key_text(cls, key), of_node, action)
 
     @verb()
@@ -394,6 +401,8 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
     async def change_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> object:
         """Apply a change forwarded by another node's Resource Manager, and return its row or its action's outcome."""
         self._require_peer(request)
+        if change.role is None:  # An older node does not send the role, and has checked only for that of an operator.
+            change = msgspec.structs.replace(change, role=Role.OPERATOR)
         return await self._changes.execute(change, who, uid, request.cause)
 
     @verb(Role.COMPONENT)

@@ -27,7 +27,7 @@ class Settings(msgspec.Struct, frozen=True):
     """Default timeout for reading one resource."""
 
     change_deadline: float = 10.0
-    """Timeout for set, define and undefine. Actions declare their own."""
+    """Timeout for set, define and undefine, unless the class has its own. Actions declare their own."""
 
     min_deadline: float = 0.0
     """The least that a controller gets for any call, even if it declares less. It is set on a node that is debugged."""

@@ -1,4 +1,4 @@
-"""Name the cause when a file looks right but is not: invisible characters, and variables in shell syntax.
+"""Name the cause when a file looks right but is not: invisible characters, shell variables, leading zeros.
 
 The parser and the model report only the consequences, often on another line, so these findings replace theirs.
 """
@@ -8,12 +8,12 @@ from __future__ import annotations
 import re
 import unicodedata
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import islice
 
 from .findings import Finding, Severity, Source
 from .fixes import Span
-from .yaml_scalars import SHELL_VARIABLE, shell_variable_text
+from .yaml_scalars import SHELL_VARIABLE, octal_warning, shell_variable_text
 from .yaml_tree import Scalar, Section, Tree
 
 MAX_FINDINGS = 100
@@ -42,6 +42,18 @@ def with_invisible_characters(root: Tree | None, source: Source, findings: list[
         fix = source.edit(span, spaces, sure=bool(error_lines))
         invisible.append(source.finding("invisible", position, message, hint, severity, fix))
     return invisible if invisible and error_lines else [*findings, *invisible]
+
+
+def leading_zeros(root: Tree | None, source: Source, sections: Collection[str]) -> list[Finding]:
+    """Warn about the integers in these sections that YAML 1.1 and most programs would read as octal."""
+    items = root.items if isinstance(root, Section) else {}
+    warnings = (
+        source.finding("leading_zero", scalar.position, message, "for text, put it in quotes", "warning")
+        for name in sections
+        for scalar in _scalars(items.get(name))
+        if isinstance(scalar.value, int) and (message := octal_warning(scalar.written))
+    )
+    return list(islice(warnings, MAX_FINDINGS))
 
 
 def _misplaced_spans(root: Tree | None, source: Source, error_lines: set[int]) -> Iterator[Span]:

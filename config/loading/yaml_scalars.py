@@ -57,6 +57,14 @@ def resolve(text: str) -> ScalarValue:
     return text
 
 
+def octal_warning(text: str) -> str:
+    """Name both readings of an integer that looks octal, such as 0644. Return "" for any other text."""
+    if not re.fullmatch(r"0+[1-7][0-7]{1,20}", text):
+        return ""
+    decimal, octal = int(text), int(text, 8)
+    return f"{text} is read as decimal {decimal}, not as octal, which is {octal}: write {decimal} or {octal}"
+
+
 def shell_variable_text(match: re.Match[str]) -> tuple[str, str]:
     """Return the message for a match of `SHELL_VARIABLE`, and what to write instead."""
     replacement = f"${{env:{match[1] or match[2]}}}"

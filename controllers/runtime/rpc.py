@@ -60,7 +60,7 @@ log = logging.getLogger(__name__)
 DISCOVER_TIMEOUT_SECONDS = 10.0
 
 CALL_TIMEOUT_SECONDS = 10.0
-"""The timeout of a read or a change."""
+"""The default timeout of a read or a change."""
 
 REPLY_MARGIN_SECONDS = 0.2
 """How long before the caller's deadline a call is abandoned, which leaves time to report where it hung."""
@@ -290,10 +290,10 @@ class ControllerService:
     ) -> ReportedAttributes:
         """Remove a resource. The returned `attributes` and `findings` are empty."""
         bound, controller, _ = self._require_loaded()
-        resource = self._inventory.resource(self._find_class(bound, cls), key, stored)
-        await self._operate(
-            "undefine", controller.undefine, resource, deadline=_limit_timeout(CALL_TIMEOUT_SECONDS, request)
-        )
+        description = self._find_class(bound, cls)
+        resource = self._inventory.resource(description, key, stored)
+        deadline = _limit_timeout(description.change_deadline or CALL_TIMEOUT_SECONDS, request)
+        await self._operate("undefine", controller.undefine, resource, deadline=deadline)
         self._inventory.forget(resource)
         return ReportedAttributes({})
 
@@ -387,7 +387,7 @@ class ControllerService:
         resource: Resource,
         values: dict[str, Any],
     ) -> ReportedAttributes:
-        deadline = _limit_timeout(CALL_TIMEOUT_SECONDS, request)
+        deadline = _limit_timeout(description.change_deadline or CALL_TIMEOUT_SECONDS, request)
         converted = attributes_for_code(description, values)
         for form in (values, converted):
             register_secrets(description.attributes, form, "caller")

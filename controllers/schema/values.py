@@ -11,7 +11,7 @@ import json
 import math
 import operator
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -21,7 +21,7 @@ from typing import Any, SupportsFloat
 from ...config.fields.quantity_text import parse_bytes, parse_seconds
 from ...config.fields.unit_conversion import accepted_units, conversion_factor
 from ...config.known_secrets import REDACTED, scrub
-from ...config.loading.yaml_scalars import BOOLEANS
+from ...config.loading.yaml_scalars import BOOLEANS, octal_warning
 from ...config.suggestions import closest_match
 from .classes import NUMERIC, STRUCTURED, Field
 from .content import FOUND_PREFIX, is_content_reference
@@ -296,6 +296,17 @@ def from_text(text: str, field: Field) -> Any:
         if field.has_secrets:
             raise ValueError(f"{_redacted_error(field)}: check its fields, or write it as JSON") from None
         raise
+
+
+def octal_warnings(value: Any, field: Field | None) -> Iterator[str]:
+    """Yield a warning for each integer that is written like 0644 in text for `from_text`."""
+    if field is None or field.has_secrets or not isinstance(value, str):
+        return
+    for item in value.split(","):
+        name, _, text = (word.strip() for word in item.rpartition("="))
+        part = field.field(name) if field.parts else field
+        if part is not None and part.type in _INTEGER_RANGES and (warning := octal_warning(text)):
+            yield f"{field.name}: {warning}"
 
 
 def _list_from_text(text: str, field: Field) -> Any:

@@ -33,6 +33,7 @@ CLASSES = {
             "ReadOnly": {"type": "bool", "default": False, **_WRITABLE},
         },
         "discover": {"every": "30s"},
+        "change_deadline": "20s",
     },
     "Sensor": {
         "version": 1,
@@ -51,7 +52,7 @@ class SimulatedHost(covey.Controller):
         self._host = Host(Path(self.node.state))
 
     def describe(self) -> Any:
-        return CLASSES
+        return {"covey": 4, "classes": {name: body | {"format": 1} for name, body in CLASSES.items()}}
 
     async def discover(self) -> list[covey.Found]:
         found = [covey.Found("Unit", key={"Name": unit}) for unit in UNITS]

@@ -149,9 +149,7 @@ REPRODUCTIONS = {
         kill_process node=n4 process=broker
         wait seconds=8
         """,
-        {
-            "not-converged/slow-change": "a `set` that takes more than 10 s never succeeds",
-        },
+        {},
         site="daemons",
     ),
 }

@@ -11,8 +11,9 @@ CORRECTED = {
     "covey/registry.force/1.data.copies[].damaged[]: lost position integer",
     "covey/registry.status/1.data.damaged[]: lost position integer",
     "covey/registry.status/1.data.repaired[]: lost position integer",
+    *(f"covey.Resources.{name}: lost timeout=30.0" for name in ("set", "define", "undefine")),
 }
-"""Released schemas that were wrong about the output. The upgrade guide lists each."""
+"""Released schemas that were wrong about the output, and defaults that were too short. The upgrade guide lists each."""
 
 
 @pytest.mark.parametrize("release", RELEASES)

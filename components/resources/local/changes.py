@@ -6,7 +6,7 @@ exactly one reply. A late controller response still updates the local state.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Literal
 
 import msgspec
@@ -23,6 +23,7 @@ from ....controllers.schema.conformance import (
 )
 from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.queries import Row
+from ....controllers.schema.values import octal_warnings
 from ....errors import (
     Cancelled,
     CoveyError,
@@ -35,6 +36,7 @@ from ....errors import (
 )
 from ...interfaces.resources import ActionOutcome
 from ..messages import CallFailed, Change, Changed, ChangeRequest, ChangeState
+from ..model.change_roles import require_role
 from ..settings import Settings
 from .registry_cache import Resource
 from .supervision import ControllerSupervisor
@@ -200,6 +202,7 @@ class ChangeQueue:
             message = self._build_call(change, description, supervisor)
         except CoveyError as error:
             return self._refuse(change, error)
+        change.warnings = tuple(_octal_warnings(description, change.query))
         if change.announced:
             message = msgspec.structs.replace(message, recheck=change.query)
         change.apply_event("begun")
@@ -213,7 +216,8 @@ class ChangeQueue:
         """Validate the change against the current resource, and return the controller call. Raises CoveyError."""
         query = change.query
         polled = supervisor.poller.resources.get(change.path)
-        deadline = self._settings.change_deadline
+        require_role(query, description)  # The class may have changed while the request was queued.
+        deadline = max(description.change_deadline or self._settings.change_deadline, self._settings.min_deadline)
         if query.what == "define":
             if polled is not None:
                 raise ResourceExists(f"{query.cls} '{key_text(change.key)}' already exists", "nothing was defined")
@@ -257,7 +261,7 @@ class ChangeQueue:
         before: Mapping[str, Any] = polled.resource.attributes if polled is not None else {}
         attributes = {**before, **persistent}
         resource = Resource(change.query.cls, change.resource_id, change.key, attributes, description.version)
-        change.warnings = (*warnings, *supervisor.apply_change(now, resource, dynamic, change.query.values))
+        change.warnings += (*warnings, *supervisor.apply_change(now, resource, dynamic, change.query.values))
 
     def _finish_action(
         self, now: float, change: PendingChange, supervisor: ControllerSupervisor, message: Changed
@@ -286,7 +290,7 @@ class ChangeQueue:
             action=change.query.action,
             result=result,
             secret_fields=list(message.secret_fields) or UNSET,
-            warnings=warnings,
+            warnings=[*change.warnings, *warnings],
         )
         return self._finish(change, outcome)
 
@@ -325,6 +329,13 @@ def _require_action(description: ClassDescription, query: ChangeRequest) -> Acti
     if action is None:
         raise unknown_action_error(description, query.action)
     return action
+
+
+def _octal_warnings(description: ClassDescription, query: ChangeRequest) -> Iterator[str]:
+    action = description.action(query.action)
+    for name, value in query.values.items():
+        field = action.argument(name) if action else description.attribute(description.current_name(name))
+        yield from octal_warnings(value, field)
 
 
 def _awaits_first_discovery(change: PendingChange, owner: ControllerSupervisor | None) -> bool:

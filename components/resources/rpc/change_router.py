@@ -26,11 +26,12 @@ from ....bus.rpc.interface import OneWay
 from ....bus.rpc.service import Request
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.queries import Row
-from ....errors import CoveyError, NoVerb, Overloaded, ResourceManaged, Unsupported
+from ....errors import CoveyError, Denied, NoVerb, Overloaded, ResourceManaged, Unsupported
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import ActionOutcome, ActionRun
 from ..effects import EffectRunner
 from ..messages import ChangeRequest, ChangeState, Withdrawn
+from ..model.change_roles import needs_role_check, require_role
 from ..peers import PeerMethods, call_peer
 from .action_history import ActionHistory, Run
 from .caller_watch import wait_for_disconnect
@@ -99,6 +100,7 @@ class ChangeRouter:
     async def route(self, request: Request, node: int | None, change: ChangeRequest, expected: type[T]) -> T:
         """Apply a change on `node` (None for this node) on behalf of the caller. `expected` is its kind of outcome."""
         outcome: object
+        change = msgspec.structs.replace(change, role=request.role)
         if (peer := self._choose_peer(node, change)) is None:
             outcome = await self.execute(change, request.source, request.uid, request.cause)
         else:
@@ -179,8 +181,11 @@ class ChangeRouter:
 
     async def _check(self, change: ChangeRequest, node: int, caller: str, uid: int) -> None:
         try:
+            if needs_role_check(change):
+                for variant in await self._cluster.variants.fetch_variants(change.cls):
+                    require_role(change, variant.description)
             await check_against_failover(self._bus, self._cluster, change, node)
-        except ResourceManaged as error:
+        except (Denied, ResourceManaged) as error:
             await audit(
                 self._bus, caller, uid, f"resource_{change.what}", error.code, _audit_details(change, change.id)
             )
