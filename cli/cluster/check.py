@@ -26,9 +26,10 @@ def check(file: str, strict: bool) -> int:
     """
     from ...components.dcm.cluster_file.offline_check import OfflineCheck
     from ...config.loading.findings import render_findings
+    from .sources import Sources
 
     text, name = read_text(file), "standard input" if file == "-" else file
-    result = OfflineCheck(text, name)
+    result = OfflineCheck(text, name, Sources(text, file).read({}))
     with redirect_stdout(sys.stderr):  # A plugin may print when it is imported.
         result.run()
     is_valid = not any(strict or finding.severity == "error" for finding in result.findings)

@@ -12,7 +12,13 @@ from typing import Any
 from urllib.parse import quote
 
 from ...components.interfaces.cluster_file import ContentSource
-from ...components.resources.declared.content_values import TOO_LARGE, Place, attribute_type, list_places
+from ...components.resources.declared.content_values import (
+    PRIVATE_KEY_PATTERN,
+    TOO_LARGE,
+    Place,
+    attribute_type,
+    list_places,
+)
 from ...components.resources.declared.declaration import SECTION
 from ...config.atomic_files import write_atomic
 from ...controllers.schema.classes import STRUCTURED, ClassDescription
@@ -85,7 +91,8 @@ class Sources:
         if len(data) > MAX_CONTENT_BYTES:
             return ContentSource(problem=f"the source {str(path)!r} {TOO_LARGE}")
         self.contents[reference := content_reference(data)] = data
-        return ContentSource(reference, is_private=not mode & stat.S_IROTH)
+        has_key = PRIVATE_KEY_PATTERN.search(data) is not None
+        return ContentSource(reference, is_private=not mode & stat.S_IROTH, has_private_key=has_key)
 
 
 def _read_entries(text: str) -> dict[str, Any]:

@@ -24,6 +24,7 @@ class ContentSource(Result, frozen=True, omit_defaults=True):
 
     reference: str = ""
     is_private: bool = False
+    has_private_key: bool = False
     problem: str = ""
 
 

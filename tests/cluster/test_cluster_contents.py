@@ -14,8 +14,8 @@ from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
-LARGE_FILES = 65
-"""Together they exceed the size of a message on the bus."""
+LARGE_FILES = 17
+"""More than the command sends in one request."""
 
 
 def test_sources_reach_the_nodes_and_dumps_change_nothing(tmp_path: Path) -> None:

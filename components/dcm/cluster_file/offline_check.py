@@ -25,6 +25,7 @@ from ....controllers.schema.selection import field_types
 from ....errors import PluginError
 from ....plugins.manager import PluginManager
 from ....plugins.tracebacks import format_error
+from ...interfaces.cluster_file import ContentSource
 from ...resources.declared.section import check_declarations
 from ...resources.health.classes import load_descriptions
 from ...sections.plan import APPLICATIONS_SECTION, BUILT_IN_SECTIONS, FUNCTION, ClusterFile, PlannedClass
@@ -51,11 +52,11 @@ LEFT_TO_THE_CLUSTER = {
 class OfflineCheck:
     """Collects the `findings` of a file, and by section what remains `unchecked`."""
 
-    def __init__(self, text: str, name: str) -> None:
+    def __init__(self, text: str, name: str, sources: dict[str, ContentSource] | None = None) -> None:
         self.findings: list[Finding] = []
         self.unchecked: dict[str, list[str]] = {}
         self.classes: dict[str, ClassDescription] = {}
-        self._file = ClusterFile(text, name)
+        self._file = ClusterFile(text, name, sources=sources or {})
         self._plugins = PluginManager()
         self._components: list[str] = []
 

@@ -116,7 +116,7 @@ class ContentStore:
                 message = f"{place.attribute}: the cluster does not have the content {place.value}"
                 hint = "write its text or {source: PATH}, as `covey cluster dump --files` does, or else try again"
                 resolved.problems.append(place.problem(message, hint))
-        resolved.problems += warn_about_secrets(resolved, file.sources, self._staged.get)
+        resolved.problems += warn_about_secrets(resolved, file.sources)
         return resolved, plan
 
     async def commit(self, references: Sequence[str]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 TOO_LARGE = f"is larger than {MAX_CONTENT_BYTES // 1024} KiB"
 
-_PRIVATE_KEY_PATTERN = re.compile(rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY( BLOCK)?-----")
+PRIVATE_KEY_PATTERN = re.compile(rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY( BLOCK)?-----")
 _MODE_PATTERN = re.compile("[0-7]{3,5}")
 _READABLE_BY_OTHERS = 0o004
 
@@ -128,15 +128,15 @@ def _read_value(place: Place, sources: Mapping[str, ContentSource]) -> ContentSo
     return ContentSource(content_reference(data))
 
 
-def warn_about_secrets(
-    resolved: Resolved, sources: Mapping[str, ContentSource], read: Callable[[str], bytes | None]
-) -> Iterator[Problem]:
-    """Yield a warning for each changed content that looks secret. `read` returns the bytes of a new content."""
+def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource]) -> Iterator[Problem]:
+    """Yield a warning for each content of a changed entry that looks secret."""
+    with_key = {source.reference for source in sources.values() if source.has_private_key}
+    with_key |= {reference for reference, data in resolved.texts.items() if PRIVATE_KEY_PATTERN.search(data)}
     private = {source.reference for source in sources.values() if source.is_private}
     for place in resolved.places:
         holders = _holders(resolved.entries[place.name]).values()
         modes = [str(holder.get("Mode")) for holder in holders]
-        if _PRIVATE_KEY_PATTERN.search(read(place.value) or b""):
+        if place.value in with_key:
             reason = "it holds a private key"
         elif any(has_reference(list(holder.values())) for holder in holders):
             continue  # The entry takes its secrets from files on the nodes, which explains a strict mode.

@@ -24,6 +24,7 @@ from ...sections.service import read_stored, revision_of
 from ..messages import SERVICE
 from ..rpc.class_variants import ClassVariants
 from .content_store import ContentStore
+from .content_values import resolve_contents, warn_about_secrets
 from .declaration import (
     GUARD_KEY,
     MAX_DECLARATIONS,
@@ -182,15 +183,18 @@ def check_declarations(file: ClusterFile) -> list[Finding]:
     wanted = {
         name: entry.model_dump(by_alias=True, exclude_defaults=True) for name, entry in parsed.entries[SECTION].items()
     }
-    declarations = _declarations(wanted)
+    descriptions = {cls: from_wire(planned.description) for cls, planned in file.classes.items()}
+    resolved = resolve_contents(wanted, descriptions, file.sources, {})
+    secret_warnings = warn_about_secrets(resolved, file.sources)
+    declarations = _declarations(resolved.entries)
     nodes = {node for each in declarations.values() for node in (*each.nodes, *each.per_node)} - {"all"}
-    classes = {cls: [(from_wire(planned.description), nodes)] for cls, planned in file.classes.items()}
+    classes = {cls: [(description, nodes)] for cls, description in descriptions.items()}
     unknown = {(SECTION, name, "class"): each.cls for name, each in declarations.items() if each.cls not in classes}
     problems = [
         unverified(each.path, f"the class '{unknown[each.path]}'", each.hint) if each.path in unknown else each
         for each in _find_problems(declarations, list(declarations), classes, list(classes), sorted(nodes))
     ]
-    return parsed.findings(problems)
+    return parsed.findings([*resolved.problems, *secret_warnings, *problems])
 
 
 def _declarations(entries: Mapping[str, Any]) -> dict[str, Declaration]:

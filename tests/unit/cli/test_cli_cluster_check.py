@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.nodes.pages_plugin import install_pages
 
 FILE = """\
 covey: 1
@@ -79,3 +81,20 @@ def test_a_name_that_the_cluster_may_have_fails_only_with_strict(check: Any) -> 
 @pytest.mark.parametrize("text", ["", "covey: 1\nfailovr: {}\n", "covey: 1\nfailover: [\n", "covey: 1\nresources: 3\n"])
 def test_a_malformed_file_is_an_error(check: Any, text: str) -> None:
     assert check(text)[0] == 10
+
+
+def test_the_sources_of_contents_are_read(check: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    install_pages(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    text = "covey: 1\nresources:\n  a: {class: Page, values: {Name: a, Body: {source: body}}}\n"
+    try:
+        code, data = check(text)
+        assert (code, [(each["line"], "cannot read" in each["message"]) for each in data["findings"]]) == (
+            10,
+            [(3, True)],
+        )
+        (tmp_path / "body").write_text("-----BEGIN PRIVATE KEY-----")
+        code, data = check(text)
+        assert (code, ["private key" in each["message"] for each in data["findings"]]) == (0, [True])
+    finally:
+        sys.modules.pop("pages", None)
