@@ -16,7 +16,7 @@ from ..core.output import Block, Fields, Table
 from ..core.session import NOT_IN_CLUSTER_HINT, Session, run_query
 from ..core.waiting import confirm_subject, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
 from ..registry.commands import render_registry_status
-from . import check, drift, history, secret
+from . import check, drift, history, resume, secret
 from .balance import parse_local_time, run_balance
 from .confirmation import if_version_option
 from .node_changes import undefine_option
@@ -42,6 +42,7 @@ command = CommandGroup(
 
 for subcommand in (check.check, drift.command, history.history, history.diff, history.rollback, secret.command):
     command.add_command(subcommand)
+command.add_command(resume.command)
 
 
 @command.subcommand("status", examples=["covey cluster status", "covey --state covey-lab/n2 cluster status -o json"])

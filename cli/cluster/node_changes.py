@@ -15,6 +15,7 @@ from .confirmation import SettingsChange
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import Applied, NodeChange
+    from ...components.interfaces.hold import Resumed
 
 TIMEOUT_SECONDS = 600.0
 MAX_CONCURRENT_REMOVALS = 8
@@ -28,7 +29,7 @@ Removal = tuple[str, str, str]
 """A resource's class, key and node name."""
 
 
-def render_node_changes(data: Applied) -> Iterator[Block]:
+def render_node_changes(data: Applied | Resumed) -> Iterator[Block]:
     """Render what the nodes will do. An older node's result has no such field."""
     if changes := data.node_changes:
         rows = [

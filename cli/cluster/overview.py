@@ -14,6 +14,7 @@ from msgspec.structs import asdict
 
 from ...bus.rpc.results import Result, Time
 from ...components.interfaces.health import ClusterStatus
+from ...components.interfaces.hold import HOLD_KEY, Hold
 from ...errors import CoveyError, NoService, NotOnline
 from ..core.output import Block, Table, fields_of, format_cell, one_line
 from ..core.session import Session
@@ -74,6 +75,7 @@ class Overview(ClusterStatus, frozen=True, kw_only=True):
     alerts: list[AlertSummary] | None
     failing_responses: list[FailingResponseSummary] | None
     failed_plugins: list[FailedPlugin]
+    hold: Hold | None
     unchecked: dict[str, str]
 
 
@@ -92,10 +94,11 @@ async def fetch_overview(session: Session, status: ClusterStatus) -> Overview:
             unchecked[part] = error.message
         return None
 
-    services, alerts, plugins = await asyncio.gather(
+    services, alerts, plugins, hold = await asyncio.gather(
         attempt("services", _services(session, status)),
         attempt("alerts", _alerts(session, status, unchecked, failing)),
         _failed_plugins(session, status, unchecked, timeout / 2),
+        attempt("hold", _hold(session, status)),
     )
     return Overview(
         **asdict(status),
@@ -103,6 +106,7 @@ async def fetch_overview(session: Session, status: ClusterStatus) -> Overview:
         alerts=alerts,
         failing_responses=None if alerts is None else failing,
         failed_plugins=plugins,
+        hold=hold,
         unchecked=unchecked,
     )
 
@@ -110,6 +114,12 @@ async def fetch_overview(session: Session, status: ClusterStatus) -> Overview:
 def _require_quorum(status: ClusterStatus) -> None:
     if not status.quorate:
         raise NotOnline("this node has no quorum")
+
+
+async def _hold(session: Session, status: ClusterStatus) -> Hold | None:
+    """Without a quorum, the status has already warned that it may be stale."""
+    items = (await session.registry().ls(prefix=HOLD_KEY)).items if status.quorate else []
+    return next((item.value_as(Hold) for item in items if item.key == HOLD_KEY), None)
 
 
 async def _services(session: Session, status: ClusterStatus) -> list[ServiceSummary]:
@@ -182,6 +192,9 @@ def render_overview(data: Overview) -> list[Block]:
         ("failed_plugins", "failed plugins", data.failed_plugins, MAX_ROWS, "doctor"),
     )
     blocks: list[Block] = []
+    if data.hold is not None:
+        waiting = "declared resources and failover services wait for `covey cluster resume`"
+        blocks += ["", f"held since a restore at {data.hold.since}: {waiting}"]
     for part, title, rows, limit, command in parts:
         reason = one_line(data.unchecked.get(part, ""))
         note = f" ({reason})" if reason else ""

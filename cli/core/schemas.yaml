@@ -41,7 +41,7 @@ answers:
     (services)~: [{name: text, state: text, node~: text, reason: text}],
     (alerts)~: [{condition: text, severity: text, node: text, key: {<name>: any}, since: time, stale: bool}],
     (failing_responses)~: [{response: text, condition: text, node: text, since: time, reason: text}],
-    (failed_plugins): [{node: text, name: text, reason: text}], (unchecked): {<part>: text}}
+    (failed_plugins): [{node: text, name: text, reason: text}], (hold)~: hold:Hold, (unchecked): {<part>: text}}
   cluster.wait-for: *cluster
   cluster.views: [liveness:PastView]
   cluster.define: {name: text, id: text, node: *definition, (created): bool}
@@ -50,6 +50,7 @@ answers:
   cluster.drift: cluster_file:Drift
   cluster.diff: cluster_file:VersionDiff
   cluster.rollback: cluster_file:RolledBack
+  cluster.resume: hold:Resumed
   cluster.dump: {<section>: any}
   cluster.secret.new: &secret_file {file: text, secrets: int}
   cluster.secret.rotate: *secret_file
@@ -91,9 +92,10 @@ answers:
   registry.backups DIRECTORY: backups:BackupDirectory
   registry.restore: {file: text, node_file: text, state: text, cluster: *named, taken_at: time, keys: int,
     before: [int], incarnation: [int], node: {number: int, name: text}, replaces~: text, others: [int],
-    consistency: text, (etcd_prefix): text}
+    consistency: text, (etcd_prefix): text, (other_names): [text], (hold): bool}
   registry.adopt: {node_file: text, state: text, cluster: *named, taken_at: time, keys: int, before: [int],
-    incarnation: [int], node: {number: int, name: text}, replaces~: text, others: [int], etcd_prefix: text}
+    incarnation: [int], node: {number: int, name: text}, replaces~: text, others: [int], etcd_prefix: text,
+    (other_names): [text], (hold): bool}
   registry.force: {cluster: *named, best: int, state: text, servers: [int], missing: [int], doubtful~: [int],
     unsure: int, (incarnation): [int], copies: [{number: int, state: text, path: text, aside: bool, sound: bool,
       generation: int, incarnation~: [int], committed~: int, revision~: int, damaged: [registry:FileDamage]}]}

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import io
+import os
+import pwd
 import shlex
 import sys
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, Refused, UsageError
+from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, NoVerb, Refused, UsageError
 from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName
 from ..core.options import Settings, settings
@@ -34,7 +36,7 @@ from .backups import read_newest
 from .bulk import TRANSFER_TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
-    from ...components.interfaces.registry import BackupTransfer, Consistency, RollbackResult
+    from ...components.interfaces.registry import BackupTransfer, Consistency, Operation, RollbackResult
 
 ELECTION_WAIT_SECONDS = 5.0
 """Seconds to wait for a primary: an election takes two."""
@@ -44,7 +46,16 @@ RETRIED_ERRORS: tuple[type[CoveyError], ...] = (*TRANSIENT_ERRORS, Busy)
 
 STALE_WARNING = "this is a stale backup of one replica, and may lack writes that were acknowledged before it was taken"
 
+HAZARDS = (
+    "declared resources return to the values in the backup, and failover services start as of the backup, even those "
+    "that were stopped since"
+)
 
+FEATURES_TIMEOUT_SECONDS = 3.0
+
+hold_option = click.option(
+    "--hold", is_flag=True, help="Change no declared resource and start no service until `covey cluster resume`."
+)
 node_file_option = click.option(
     "--node",
     "node_file",
@@ -198,7 +209,7 @@ def _format_incarnation(incarnation: list[int] | None) -> str:
 @standalone_command(
     "restore",
     examples=[
-        "covey registry restore /var/backups/covey --node /etc/covey/node.yaml",
+        "covey registry restore /var/backups/covey --node /etc/covey/node.yaml --hold",
         "covey registry restore night.backup --node n1.yaml --check",
     ],
 )
@@ -207,8 +218,9 @@ def _format_incarnation(incarnation: list[int] | None) -> str:
 @number_option
 @click.option("--check", is_flag=True, help="Validate the backup, this host and any etcd, and only print the plan.")
 @click.option("--force", is_flag=True, help="Restore even if an old registry server still runs the cluster.")
+@hold_option
 @yes_option
-def restore(file: str, node_file: str, number: int | None, check: bool, force: bool, yes: bool) -> int:
+def restore(file: str, node_file: str, number: int | None, check: bool, force: bool, hold: bool, yes: bool) -> int:
     """Restore a cluster from a backup, with this host as its only registry server.
 
     Use this when all registry servers are lost. Make sure that none is still running, or there will be two clusters
@@ -219,10 +231,14 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
     a `cluster` section, a missing key is generated. This node replaces the node with the same number; other nodes
     remain defined. Afterwards, run `covey node start`.
 
+    Use --hold unless you know that the backup has the current settings. Without it, declared resources return to the
+    values in the backup at once, and services start that were stopped since.
+
     The `registry` section of the configuration file selects the engine, so this also moves a cluster to or from etcd.
 
     If FILE is a directory of scheduled backups, the newest intact one is used. Use - to read standard input.
     """
+    from ...components.dcm.cluster_file.history.versions import Restore
     from ...components.dcm.recovery import restore_backup
     from ...components.registry.administration import check_install
 
@@ -239,10 +255,50 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
     _check_old_servers(config, host, plan, only_warn=check or force)
     if check:
         check_install(section, plan.replica.cluster.id)
-        return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
-    confirm(f"{_describe_restore(data)} Restore it here?", yes)
-    _apply_recovery(config, loaded, host, plan, lambda node, plan: restore_backup.restore(node, plan, section))
-    return _print_recovery(data, config, host, plan)
+        _warn_about_hold(loaded, plan, hold)
+        return print_local_result(data | {"hold": hold}, lambda data: [*_render_plan(data), "nothing was changed"])
+    hold = _confirm_restore(data, hold, yes)
+    if not yes:  # An old server may have started while the prompt was waiting.
+        _check_old_servers(config, host, plan, only_warn=force)
+    _warn_about_hold(loaded, plan, hold)
+    command = f"registry restore{' --hold' * hold} (backup of {loaded.header.taken_at})"
+    record = Restore(timestamp(), f"{_user_name()}@{host.name}", command)
+    writes = restore_backup.record_restore(loaded, record, hold=hold)
+    _apply_recovery(config, loaded, host, plan, writes, lambda node, plan: restore_backup.restore(node, plan, section))
+    return _print_recovery(data | {"hold": hold}, config, host, plan)
+
+
+def _confirm_restore(data: dict[str, Any], hold: bool, yes: bool) -> bool:
+    """Ask for confirmation, and return whether to hold the cluster."""
+    if hold or yes or not sys.stdin.isatty():
+        confirm(f"{_describe_restore(data)} Restore it here?", yes)
+        return hold
+    print_note(_describe_restore(data))
+    print_note("  h  restore and hold: nothing is changed or started until `covey cluster resume` (recommended)")
+    print_note(f"  y  restore and act at once: {HAZARDS}")
+    answers = click.Choice(["h", "y", "n", "hold", "yes", "no"], case_sensitive=False)
+    answer = click.prompt(
+        "Restore it here? [h/y/N]", "n", type=answers, show_choices=False, show_default=False, err=True
+    )
+    if answer.startswith("n"):
+        raise click.Abort
+    return bool(answer.startswith("h"))
+
+
+def _warn_about_hold(backup: Any, plan: Any, hold: bool) -> None:
+    """Name the hazards of a restore without a hold, or the nodes that may ignore one."""
+    from ...components.dcm.recovery import restore_backup
+
+    if not hold and restore_backup.has_anything_to_hold(backup):
+        print_warning(f"without --hold, {HAZARDS}")
+    if hold and (older := restore_backup.find_nodes_without_hold(backup, plan)):
+        print_warning(f"an older release ignores the hold; upgrade these nodes before they start: {', '.join(older)}")
+
+
+def _user_name() -> str:
+    with suppress(KeyError):
+        return pwd.getpwuid(os.getuid()).pw_name
+    return f"uid {os.getuid()}"
 
 
 @standalone_command(
@@ -253,12 +309,13 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
 @node_file_option
 @number_option
 @click.option("--check", is_flag=True, help="Validate the data in etcd and this host, and only print the plan.")
+@hold_option
 @yes_option
-def adopt(which: str | None, node_file: str, number: int | None, check: bool, yes: bool) -> int:
+def adopt(which: str | None, node_file: str, number: int | None, check: bool, hold: bool, yes: bool) -> int:
     """Adopt a cluster's data in etcd, with this host as its only registry server.
 
     Use this when every registry server has lost its state directory, but etcd is intact. All keys are kept. It is
-    refused while a registry server is connected to etcd.
+    refused while a registry server is connected to etcd. Use --hold if etcd was restored from a snapshot.
 
     CLUSTER is a name or an id. It defaults to `cluster.name` in the configuration file, or else to the only cluster
     under `registry.prefix`.
@@ -278,11 +335,16 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ye
     wanted = which or settings().cluster or (config.cluster and config.cluster.name)
     stored = read_stored(section, choose_cluster(stored_clusters(section), wanted), timestamp())
     host, plan = _plan_recovery(config, stored, number, dry_run=check)
-    data = _plan_summary(plan, config, node_file)
+    data = _plan_summary(plan, config, node_file) | {"hold": hold}
+    if hold:
+        _warn_about_hold(stored, plan, hold)
     if check:
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
     confirm(f"{_describe_restore(data)} Adopt it here?", yes)
-    _apply_recovery(config, stored, host, plan, lambda node, plan: restore_backup.adopt(node, plan, section, stored))
+    writes = [restore_backup.hold_cluster(timestamp())] if hold else []
+    _apply_recovery(
+        config, stored, host, plan, writes, lambda node, plan: restore_backup.adopt(node, plan, section, stored)
+    )
     return _print_recovery(data, config, host, plan)
 
 
@@ -351,21 +413,23 @@ def _print_next_steps(config: Any, node_file: str, host: Any, plan: Any) -> None
         print_note("they then enrol by themselves" if enrols else "finally, define them again with `covey node define`")
 
 
-def _apply_recovery(config: Any, backup: Any, host: Any, plan: Any, commit: Callable[[Any, Any], None]) -> None:
+def _apply_recovery(
+    config: Any, backup: Any, host: Any, plan: Any, writes: Sequence[Operation], commit: Callable[[Any, Any], None]
+) -> None:
     from ...components.dcm.recovery import restore_backup
     from ...components.dcm.recovery.stopped_node import lock_stopped_node
 
     with lock_stopped_node(config.node.state_dir) as stopped_node:
         if host.key == restore_backup.NOT_GENERATED:
-            plan = restore_backup.plan_restore(
-                backup, restore_backup.with_generated_key(host, config), plan.replica.node.number
-            )
-        commit(stopped_node, plan)
+            host = restore_backup.with_generated_key(host, config)
+        commit(stopped_node, restore_backup.plan_restore(backup, host, plan.replica.node.number, writes))
 
 
 def _print_recovery(data: dict[str, Any], config: Any, host: Any, plan: Any) -> int:
     exit_code = print_local_result(data, _render_plan)
     _print_next_steps(config, data["node_file"], host, plan)
+    if data["hold"]:
+        print_note("the cluster is held: when the nodes are online, check `covey cluster resume --plan`, and resume it")
     return exit_code
 
 
@@ -386,6 +450,7 @@ def _plan_summary(plan: Any, config: Any, node_file: str) -> dict[str, Any]:
         "node": {"number": replica.node.number, "name": replica.node.name},
         "replaces": plan.replaces.name if plan.replaces else None,
         "others": [number for number in replica.nodes.nodes if number != replica.node.number],
+        "other_names": [node.name for node in replica.nodes.nodes.values() if node != replica.node],
     } | ({"etcd_prefix": root} if root else {})
 
 
@@ -398,9 +463,15 @@ def _describe_restore(data: dict[str, Any]) -> str:
 
 
 def _render_plan(data: dict[str, Any]) -> list[Block]:
-    others = ", ".join(f"node {number}" for number in data["others"]) or "none"
+    others = ", ".join(data["other_names"]) or "none"
     location = f"etcd under {data['etcd_prefix']}" if "etcd_prefix" in data else data["state"]
-    return [_describe_restore(data), f"{data['keys']} keys in {location}; other nodes that stay defined: {others}"]
+    lines: list[Block] = [
+        _describe_restore(data),
+        f"{data['keys']} keys in {location}; other nodes that stay defined: {others}",
+    ]
+    if data["others"] and "file" in data:
+        lines.append("any of them that was undefined after the backup is trusted again, until `covey node undefine`")
+    return lines
 
 
 @standalone_command(
@@ -519,9 +590,10 @@ def _render_forced(data: dict[str, Any]) -> list[Block]:
     ]
 
 
-@standalone_command("accept-rollback", examples=["covey registry accept-rollback"])
+@standalone_command("accept-rollback", examples=["covey registry accept-rollback --hold"])
+@hold_option
 @yes_option
-def accept_rollback(yes: bool) -> int:
+def accept_rollback(hold: bool, yes: bool) -> int:
     """Continue after etcd was restored from an older snapshot.
 
     The registry stops when etcd no longer has writes that were acknowledged. This command gives those writes up and
@@ -530,10 +602,42 @@ def accept_rollback(yes: bool) -> int:
     """
     confirm("This gives up every write that was made after the etcd snapshot.", yes)
 
+    async def request(session: Session) -> RollbackResult:
+        from ...components.interfaces.hold import Hold
+
+        if hold:
+            await _require_hold_support(session)
+            return await session.registry().accept_rollback(hold=Hold(timestamp()))
+        session.warnings.append(f"without --hold, {HAZARDS.replace('backup', 'snapshot')}")
+        return await session.registry().accept_rollback()  # An older node lacks the argument.
+
     def render(result: RollbackResult) -> list[Block]:
         return [f"the registry continues in generation {result.generation}, from revision {result.revision}"]
 
-    return run_query(lambda session: session.registry().accept_rollback(), render)
+    return run_query(request, render, timeout=30)
+
+
+async def _require_hold_support(session: Session) -> None:
+    """Ask the nodes themselves, because the features that they have stored cannot be read now."""
+    import asyncio
+
+    from ...components.interfaces.hold import HOLD_FEATURE
+
+    async def check(number: int, name: str) -> None:
+        try:
+            features = await session.dcm(node=number, timeout=FEATURES_TIMEOUT_SECONDS).features()
+        except NoVerb:
+            features = []
+        except CoveyError:
+            session.warnings.append(f"{name} does not respond; if it runs an older release, it ignores the hold")
+            return
+        if HOLD_FEATURE not in features:
+            raise Refused(
+                f"{name} runs an older release, which ignores a hold", "upgrade or stop it; nothing was changed"
+            )
+
+    nodes = (await session.dcm().local()).nodes.values()
+    await asyncio.gather(*(check(node["number"], node["name"]) for node in nodes))
 
 
 COMMANDS = [backup, restore, adopt, force, accept_rollback]

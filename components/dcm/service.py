@@ -23,6 +23,7 @@ from .cluster_file.drift.local_report import LocalReporter
 from .cluster_file.history.contents import ContentCollector
 from .cluster_file.history.handlers import HistoryHandlers
 from .cluster_file.history.recorder import SettingsHistory
+from .cluster_file.hold import HoldHandlers
 from .cluster_file.network_sections import NetworkSections
 from .cluster_file.owners import SectionOwners
 from .enrolment.driver import Enroller
@@ -122,6 +123,7 @@ async def main(context: DcmContext) -> None:
         NetworkSections(local_node, watcher, networks.services),
         applications,
     )
+    files = ClusterFileHandlers(rpc, owners, history)
     methods = rpc_methods(
         applications,
         shared,
@@ -134,7 +136,8 @@ async def main(context: DcmContext) -> None:
         plugin_handlers,
         reload,
         BalanceHandlers(rpc, mover),
-        ClusterFileHandlers(rpc, owners, history),
+        files,
+        HoldHandlers(rpc, files, history),
         HistoryHandlers(rpc, history),
         ClusterHandlers(rpc, undefiner),
         ComponentHandlers(rpc, plugins, host),

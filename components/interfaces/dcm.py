@@ -5,12 +5,13 @@ from typing import Protocol
 from ...bus.rpc.interface import Interface
 from .cluster_file import ClusterFileMethods
 from .health import HealthMethods
+from .hold import HoldMethods
 from .networks import NetworkMethods
 from .nodes import NodeMethods
 from .plugins import PluginMethods
 
 
-class DcmMethods(ClusterFileMethods, HealthMethods, NetworkMethods, NodeMethods, PluginMethods, Protocol):
+class DcmMethods(ClusterFileMethods, HealthMethods, HoldMethods, NetworkMethods, NodeMethods, PluginMethods, Protocol):
     """All methods of `dcm`."""
 
 

@@ -21,6 +21,7 @@ from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.deadlines import clamp_wait
 from ...bus.rpc.service import Request, Requests, Seconds, verb
 from ...errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
+from ..interfaces.hold import Hold
 from ..interfaces.registry import (
     AppendResult,
     BackupTransfer,
@@ -367,9 +368,9 @@ class RegistryService:
         return self._engine.execute(messages.TransferLeadership(to), request)
 
     @verb(Role.ADMIN)
-    async def accept_rollback(self) -> RollbackResult:
+    async def accept_rollback(self, *, hold: Hold | None = None) -> RollbackResult:
         """Continue after etcd was restored from an older snapshot. The writes since that snapshot are lost."""
-        return await self._engine.accept_rollback()
+        return await self._engine.accept_rollback(hold)
 
     def _change_servers(
         self, request: Request, change: Change, server: int, forced: bool = False

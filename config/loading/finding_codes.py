@@ -189,6 +189,8 @@ FINDINGS: dict[str, str] = {
     "doctor.version": "Two nodes run different covey versions. This is intended only during a rolling upgrade.",
     "doctor.drift": "A node differs from the others, from its own file or from the cluster's settings, or that could "
     "not be checked. See `covey cluster drift`.",
+    "doctor.held": "The cluster was restored with `--hold`, so it changes no declared resource and starts no failover "
+    "service. Check `covey cluster resume --plan`, and then run `covey cluster resume`.",
     "doctor.clock": "The clocks of two hosts differ. Cluster decisions do not depend on them, but log timestamps and "
     "join token expiry do. Synchronize both with the same time server.",
     "doctor.loopback": "A node has only loopback addresses, which other hosts cannot reach. Configure a routable one.",

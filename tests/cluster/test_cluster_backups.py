@@ -95,7 +95,7 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
     assert len(choices) == 2 and choices[0] in [each["file"] for each in good]
     assert "move this directory's contents away" in first.covey("registry", "restore", choices[0], *options).err
     shutil.rmtree(first.state)
-    restored = first.covey("registry", "restore", choices[0], *options)
+    restored = first.covey("registry", "restore", choices[0], *options, "--hold")
     assert restored.code == 0 and "warning" not in restored.err, restored.err  # The others are in another cluster.
     first.start()
 
@@ -112,6 +112,7 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags
 
     assert third.call("registry", "get", key="/app/kept")["value"] == 42
     assert first.covey("cluster", "dump").out == dumped
+    assert not flags.active and first.covey("cluster", "resume").code == 0
     flags.wait_for_row(first, lambda row: row["state"] == "running" and len(flags.active) == 1)
     cluster.wait_ready()
     (flags.folder / "on" / "n3.b").touch()

@@ -1,11 +1,13 @@
-"""Declared resources on real daemons: their interplay with failover, and `--undefine`."""
+"""Declared resources on real daemons: their interplay with failover, `--undefine`, and the hold after a restore."""
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from covey.errors import ChangedMeanwhile
 from covey.testing import Answer, Cluster, Node, running_cluster
 from support.nodes.fake_packages import put_package
 from support.waiting import block_until
@@ -133,3 +135,70 @@ def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster
     refused = apply(cluster, lamps(), "--prune", "--undefine", "--yes")
     assert "cannot undefine resources/desk on n2" in refused.error["message"]
     assert list(first.call("dcm", "cluster_dump")["resources"]) == ["desk"]
+
+
+SERVICES = """
+failover:
+  kept: {nodes: [n1, n2], resources: [{class: Lamp, key: kept}]}
+  retired: {nodes: [n1], resources: [{class: Lamp, key: retired}]}
+  wanted: {nodes: [n1], resources: [{class: Lamp, key: wanted}]}
+"""
+
+
+def lit(cluster: Cluster) -> list[str]:
+    return sorted(f"{node.name}.{path.stem}" for node in cluster for path in node.state.glob("*.on"))
+
+
+def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Cluster) -> None:
+    first, second = cluster
+    declared = dict.fromkeys(("desk", "kept", "retired", "wanted"), "red")
+    assert apply(cluster, lamps(**declared)).code == 0
+    block_until(lambda: all(colours(cluster, name) == ["red", "red"] for name in declared), "the lamps")
+    for node in cluster:
+        node.call("resources", "refresh")
+    assert apply(cluster, SERVICES).code == 0
+    block_until(lambda: lit(cluster) == ["n1.kept", "n1.retired", "n1.wanted"], "the services")
+    backup = str(cluster.folder / "night.backup")
+    assert first.covey("registry", "backup", backup).code == 0
+
+    # After the backup, a lamp has changed, and a service was started by hand on the other node.
+    second.stop()
+    first.stop()
+    shutil.rmtree(first.state)
+    restored = first.covey("registry", "restore", backup, "--node", str(first.file), "--hold", "--yes")
+    assert restored.code == 0 and "older release" not in restored.err, restored.err
+    for node in cluster:
+        for name in declared:
+            (node.state / f"{name}.lamp").write_text("blue" if name == "desk" else "red")
+    (second.state / "kept.on").touch()
+    for node in cluster:
+        node.start()
+    cluster.wait_ready()
+
+    assert "held since a restore" in first.covey("cluster", "status").out
+    assert "doctor.held" in [finding["code"] for finding in second.call("dcm", "doctor", timeout=60)]
+    drift = first.covey("cluster", "drift", "-o", "json").data["differences"]
+    assert [row["kind"] for row in drift if "cluster resume" in row["hint"]] == ["resource", "resource", "hold"]
+    assert "left active on n2" in first.call("failover", "why", name="kept")["explanation"][0]
+    assert first.call("dcm", "cluster_history")[-1]["command"].startswith("registry restore --hold")
+
+    outdated = first.call("dcm", "cluster_resume", plan=True, timeout=60)["digest"]
+    assert first.call("failover", "stop", name="retired")["enabled"] is False
+    assert "cluster resume" in first.call("failover", "start", name="wanted")["reason"]
+    assert "cluster resume" in apply(cluster, lamps(hall="green")).out
+    with pytest.raises(ChangedMeanwhile):
+        first.call("dcm", "cluster_resume", confirmed=outdated, timeout=60)
+
+    plan = first.covey("cluster", "resume", "--plan", "-o", "json").data
+    changes = [(row["name"], row["action"], row["nodes"]) for row in plan["node_changes"]]
+    assert changes == [("desk", "set", ["n1", "n2"]), ("hall", "define", ["n1", "n2"])]
+    steps = [(step["name"], step["action"], step["node"]) for step in plan["services"]]
+    assert steps == [("kept", "adopt", "n2"), ("retired", "none", None), ("wanted", "start", "n1")]
+    assert (colours(cluster, "desk"), colours(cluster, "hall")) == (["blue", "blue"], [None, None])
+    assert lit(cluster) == ["n2.kept"]
+
+    assert first.call("dcm", "cluster_resume", confirmed=plan["digest"], timeout=60)["hold"] == plan["hold"]
+    block_until(lambda: colours(cluster, "desk") + colours(cluster, "hall") == ["red"] * 2 + ["green"] * 2, "the lamps")
+    first.wait("the adoption", lambda row: row["state"] == "running", ask=("failover", "why"), name="kept")
+    block_until(lambda: lit(cluster) == ["n1.wanted", "n2.kept"], "the services")
+    assert "the cluster is not held" in first.covey("cluster", "resume").out

@@ -33,6 +33,7 @@ TESTED_ELSEWHERE = {
     "node.restart": "netns/debian_package.py",
     **dict.fromkeys(("cluster.apply", "cluster.check", "cluster.dump"), "cluster/test_cluster_apply.py"),
     **{f"cluster.{verb}": "cluster/test_cluster_apply.py" for verb in ("history", "diff", "rollback")},
+    "cluster.resume": "cluster/test_cluster_declared.py",
     "cluster.drift": "cluster/test_cluster_drift.py",
     "node.readmit": "cluster/test_cluster_enrolment.py",
     **{f"cluster.secret.{verb}": "cluster/test_cluster_enrolment.py" for verb in ("new", "rotate", "retire")},

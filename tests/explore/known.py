@@ -124,7 +124,6 @@ REPRODUCTIONS = {
         set_temperature node=n1 hot=true
         """,
         {
-            "unconfirmed-change/restore": "a restore changes declared resources without a warning",
             "alert-never-ends/registry-recovered": "a restore drops alerts without an end",
             "alert-held-up/request-rejected": "a request that can never succeed is retried for a day",
         },

@@ -32,6 +32,7 @@ WITHOUT_STEP = {
     **dict.fromkeys(("plugin new", "plugin types", "cluster check"), _FILES),
     **dict.fromkeys(("plugin dev", "plugin test"), "It runs a throwaway node of its own."),
     **dict.fromkeys(("registry adopt", "registry accept-rollback"), "It needs the etcd engine; see `make etcd-test`."),
+    "cluster resume": "It follows only a restore with --hold; see tests/cluster/test_cluster_declared.py.",
     "node start": "Every boot of a host runs it, or in this process the function behind it.",
     "node restart": "It needs systemd; see `make ha-test`.",
     "failover fence": "It needs a fence device, and the explorer's services have commands; see `make ha-test`.",

@@ -320,8 +320,9 @@ async def test_a_rollback_of_etcd_stops_the_registry_until_it_is_accepted(
         await wait_for_fault(nodes, "rolled_back")
         with pytest.raises(errors.NoQuorum, match="older snapshot"):
             await call("get", key="/app/a")
-        await call("accept_rollback")
+        await call("accept_rollback", hold={"since": "2026-01-01T00:00:00.000Z"})
         await wait_writable(nodes)
+        assert (await call("get", key="/hold"))["value"] == {"since": "2026-01-01T00:00:00.000Z"}
         assert (await call("get", key="/app/a"))["value"] == "old"
         assert (await call("put", key="/app/b", value=1))["revision"] > lost["revision"]
         with pytest.raises(errors.Compacted):

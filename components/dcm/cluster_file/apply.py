@@ -23,12 +23,14 @@ from ....bus.rpc.service import Request, verb
 from ....config.loading.findings import Finding, render_findings, sort_findings
 from ....errors import Busy, ChangedMeanwhile, CoveyError, Denied, InvalidFile, NoService, Refused, TooLarge
 from ...interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack
+from ...interfaces.hold import HELD, HOLD_KEY
 from ...interfaces.resources import call_resources
 from ...registry.settings import MAX_OPERATIONS
 from ...sections.plan import ClusterFile, Owner, Plan
 from ...sections.service import TIMEOUT_SECONDS
 from ..membership.update_driver import compare_and_swap
 from ..model.node_transactions import Transaction
+from ..node.cluster_queries import read_value
 from ..rpc.context import RpcContext
 from .controller_section import check_failover_services
 from .history import versions
@@ -226,6 +228,9 @@ class ClusterFileHandlers:
         combined.warnings[:0] = [
             f"{finding.file}:{finding.line}:{finding.column}: {finding.message}" for finding in findings
         ]
+        if combined.changes and (await read_value(self._bus, HOLD_KEY))[0] is not None:
+            combined.warnings.append(f"changes of declared resources and failover services wait: {HELD}")
+            combined.effects = []
         if (size := max(len(combined.compare), len(combined.put) + len(combined.delete))) > MAX_KEYS:
             message = f"the changes involve {size} registry keys; one apply is limited to {MAX_KEYS}"
             raise TooLarge(message, "apply the file in parts")

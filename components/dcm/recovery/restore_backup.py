@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -21,10 +21,15 @@ from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
+from ...failover.model.messages import SERVICES
+from ...features import FEATURES_PREFIX
+from ...interfaces.hold import HOLD_FEATURE, HOLD_KEY, Hold
 from ...registry import administration
 from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
 from ...registry.keys import SERVERS_KEY, unpack_value
 from ...registry.messages import Comparison, Operation
+from ...resources.declared.declaration import PREFIX as DECLARATIONS_PREFIX
+from ..cluster_file.history.versions import HEAD_KEY, Head, Restore
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
 from ..identity.sources import adopt_generated, read_original_id
 from ..model.node_transactions import NODES_PREFIX, NodeEntry, define, parse_entry
@@ -92,11 +97,13 @@ def with_generated_key(host: HostIdentity, config: Any) -> HostIdentity:
     return msgspec.structs.replace(host, key=load_keys(config.security.key.file).public)
 
 
-def plan_restore(backup: Backup, host: HostIdentity, number: int | None = None) -> RestorePlan:
+def plan_restore(
+    backup: Backup, host: HostIdentity, number: int | None = None, writes: Sequence[Operation] = ()
+) -> RestorePlan:
     """Plan a restore as node `number` (default: this host's number in the backup, or the lowest server's).
 
-    Raises AlreadyDefined if another node has this host's name, id, key or address, and BackupDamaged if the backup
-    contains no cluster.
+    `writes` become part of the restored data. Raises AlreadyDefined if another node has this host's name, id, key or
+    address, and BackupDamaged if the backup contains no cluster.
     """
     store = backup.store
     cluster, nodes, servers = _read_cluster(backup)
@@ -116,7 +123,7 @@ def plan_restore(backup: Backup, host: HostIdentity, number: int | None = None) 
             number,
             now=time.time(),
             compare=[msgspec.convert(item, Comparison) for item in transaction["compare"]],
-            then=[msgspec.convert(item, Operation) for item in transaction["then"]],
+            then=[*(msgspec.convert(item, Operation) for item in transaction["then"]), *writes],
         )
     except Conflict as error:
         raise AlreadyDefined(f"cannot restore this host as node {number}: {error}", "try another --number") from None
@@ -124,6 +131,32 @@ def plan_restore(backup: Backup, host: HostIdentity, number: int | None = None) 
     table = NodeTable({**{other: entry.definition for other, entry in sorted(nodes.items())}, number: node}, revision)
     replica = Replica(cluster, node, ServerList((number,), number, revision), table)
     return RestorePlan(backup.header, replica, copy, old.definition if old else None, old_servers)
+
+
+def hold_cluster(since: str) -> Operation:
+    """Return the write that makes the restored cluster wait for `covey cluster resume`."""
+    return Operation("put", HOLD_KEY, msgspec.to_builtins(Hold(since)))
+
+
+def record_restore(backup: Backup, restore: Restore, *, hold: bool) -> list[Operation]:
+    """Return the writes that add a restore to the history, and decide the hold, which the backup may have too."""
+    stored = backup.store.get(HEAD_KEY)
+    head = msgspec.convert(unpack_value(stored.value), Head) if stored else Head()
+    record = msgspec.convert(msgspec.structs.replace(head, restore=restore).put(), Operation)
+    return [record, hold_cluster(restore.at) if hold else Operation("delete", HOLD_KEY)]
+
+
+def has_anything_to_hold(backup: Backup) -> bool:
+    """Return whether the backup has declared resources or failover services."""
+    return any(True for prefix in (DECLARATIONS_PREFIX, SERVICES) for _ in backup.store.ls(prefix))
+
+
+def find_nodes_without_hold(backup: Backup, plan: RestorePlan) -> list[str]:
+    """Return the other nodes that did not support a hold when the backup was taken."""
+    advertised = [unpack_value(item.value) for _, item in backup.store.ls(FEATURES_PREFIX)]
+    supporting = {each["definition_id"] for each in advertised if HOLD_FEATURE in each["features"]}
+    supporting.add(plan.replica.node.definition_id)
+    return [node.name for node in plan.replica.nodes.nodes.values() if node.definition_id not in supporting]
 
 
 def _read_cluster(backup: Backup) -> tuple[ClusterDefinition, dict[int, NodeEntry], list[int]]:

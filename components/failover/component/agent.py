@@ -165,7 +165,11 @@ class Agent:
 
     async def _write(self, state: State) -> None:
         shared, before = self._shared, self._shared.mirror.situation(self.name).state
-        compare = [*shared.mirror.unchanged(self.name), *([self._lock.guard] if self._lock else [])]
+        compare = [
+            *shared.mirror.unchanged(self.name),
+            shared.mirror.hold_guard,
+            *([self._lock.guard] if self._lock else []),
+        ]
         if before.restart and not state.restart:
             await shared.refresh_plan(self.name)
         if await shared.mirror.write(self.name, state, compare) and before.active and before.owner != state.owner:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
 import covey
 
 from ...interfaces.health import Severity
+from ...interfaces.hold import HELD, ServiceStep
 from ..interface import Service, ServiceResource
 from ..model.messages import Hazard, SlowStart, Status, Wait
 from ..model.placement import ACTIVITY, Situation
@@ -84,6 +86,8 @@ def summary(situation: Situation) -> Summary:
     if state.paused:
         reason = f"it resumes when {state.paused_for} has restarted" if state.paused_for else "an operator paused it"
         return Summary("paused", state.owner if state.active else "", reason)
+    if situation.held:
+        return _summarize_held(situation)
     if not situation.defined and state.active:
         return _summarize_unconfirmed_stop(situation, "it was undefined")
     if situation.holder:
@@ -95,6 +99,47 @@ def summary(situation: Situation) -> Summary:
     if choice := situation.choice:
         return Summary("waiting", reason=situation.obstacle(choice) or _describe_next_step(situation, choice))
     return _summarize_without_candidate(situation)
+
+
+def _summarize_held(situation: Situation) -> Summary:
+    if active := situation.active_nodes:
+        return Summary("waiting", active[0], f"it is left active on {', '.join(active)}, because {HELD}")
+    if situation.state.stopped and not situation.state.active:
+        return Summary("stopped", reason="an operator stopped it")
+    return Summary("waiting", reason=HELD)
+
+
+def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
+    """Yield what the end of the hold would do to a service."""
+    situation = replace(situation, held=False)
+    name, state, active = situation.name, situation.state, situation.active_nodes
+    if state.paused or state.blocked:
+        yield ServiceStep(name, "none", None, summary(situation).reason)
+        return
+    chosen = situation.choice if situation.defined else ""
+    if state.owner == situation.holder and state.owner in set(active).intersection(situation.ranking):
+        chosen = chosen and state.owner  # It has kept its lock through the restore.
+    if chosen:
+        cause = f"it is to run on {chosen}"
+    elif not situation.defined:
+        cause = "it is not defined"
+    else:
+        cause = "an operator stopped it" if state.stopped else _summarize_without_candidate(situation).reason
+    yield from (ServiceStep(name, "stop", node, cause) for node in active if node != chosen)
+    if chosen:
+        yield ServiceStep(name, "adopt" if chosen in active else "start", chosen, _note_on_start(situation, chosen))
+    elif not active:
+        yield ServiceStep(name, "none", None, cause)
+
+
+def _note_on_start(situation: Situation, node: str) -> str:
+    owner = situation.state.owner
+    if _lost(situation):
+        return f"after fencing {owner}" if situation.can_fence(owner) else situation.obstacle(node)
+    status = situation.members[node].services.get(situation.name, Status())
+    if node in situation.active_nodes and status.fingerprint != situation.definition.fingerprint:
+        return "it is restarted, because its resources differ from the definition"
+    return ""
 
 
 def _describe_next_step(situation: Situation, node: str) -> str:
@@ -228,6 +273,9 @@ def sentences(
         yield from _explain_block(situation, node)
     elif state == "paused":
         yield from _explain_pause(situation, node)
+    elif situation.held and state == "waiting":
+        yield f"{name} is neither started nor stopped: {reason}. See `covey cluster resume --plan`."
+        return
     elif not situation.defined:
         yield f"{name} may still be active: {reason}. No other service can use its resources meanwhile."
         yield f"If {node} will not return and you are sure that it is not running there, run `{_force(name)}`."
@@ -434,6 +482,9 @@ def findings(
     elif state == "paused":
         message = f"the service {name} is paused, so nothing monitors or moves it"
         yield covey.Finding("doctor.failover_paused", "warning", None, message, f"run `covey failover resume {name}`")
+    elif situation.held and state == "waiting":
+        message = f"the service {name} waits: {reason}"
+        yield covey.Finding("doctor.failover_down", "warning", None, message, "see `covey cluster resume --plan`")
     elif not situation.defined or (situation.state.stopped and state == "unknown"):
         yield covey.Finding(
             "doctor.failover_degraded", "warning", None, f"the service {name} may still be active: {reason}", see_why

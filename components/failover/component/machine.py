@@ -88,13 +88,24 @@ class ServiceMachine:
             return self._leave_alone(status, token, retiring)
         if status is not None and status.phase == "blocked" and status.epoch == state.epoch:
             return self._record_failed_stop(situation, status)
+        if token is None and situation.holder == self._me:
+            return Decision(None, "adopt")
+        if situation.held and not (state.paused or self.leaving):
+            return self._while_held(situation, status, token)
         if token is not None:
             return self._with_lock(now, situation, status, token, retiring)
-        if situation.holder == self._me:
-            return Decision(None, "adopt")
         return self._without_lock(situation, status, retiring)
 
-    # --- paused or blocked ------------------------------------------------------------------------------------
+    # --- held, paused or blocked ------------------------------------------------------------------------------
+
+    def _while_held(self, situation: Situation, status: Status | None, token: int | None) -> Decision:
+        """What is active stays so while this node reaches the registry, whose state may not name this node."""
+        state = situation.state
+        if status is None or status.phase != "stopped" or status.epoch != state.epoch:
+            return Decision("keep")
+        if token is not None and not self._is_owner(state):
+            return Decision("keep", "release")
+        return self._stand_by(situation, status, is_chosen=False, retiring=not situation.defined)
 
     def _while_blocked(self, situation: Situation, status: Status | None, token: int | None) -> Decision:
         """The guard tries the stop again when the settings change, even if the service has been undefined."""

@@ -11,6 +11,7 @@ import msgspec
 
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, NodeStatus
+from ...interfaces.hold import HOLD_KEY
 from ...interfaces.registry import Comparison, Operation, call_registry
 from .. import FEATURES
 from ..model.fencing import Target
@@ -69,13 +70,14 @@ class Mirror:
         self.nodes: dict[str, NodeStatus] = {}
         self.essential: frozenset[str] | None = None
         self.absent_servers: tuple[str, ...] = ()
+        self._hold_revision = 0
         self._revisions: dict[str, int] = {}
         self._users: dict[tuple[str, str], list[str]] | None = None  # an index of `states`, built on demand
         self._bus = bus
 
     async def load(self) -> Mirror:
         """Read everything, linearizably."""
-        listed = await self._bus.registry.ls(PREFIX)
+        listed = await self._bus.registry.ls([PREFIX, HOLD_KEY])
         holders = await self._holders() if listed else {}
         self._clear()
         for entry in listed:
@@ -97,13 +99,23 @@ class Mirror:
         return status
 
     @property
+    def held(self) -> bool:
+        """Whether the cluster waits for `covey cluster resume`."""
+        return bool(self._hold_revision)
+
+    @property
+    def hold_guard(self) -> dict[str, Any]:
+        """A comparison that fails if this copy predates a hold. A restore leaves the other revisions as they were."""
+        return {"key": HOLD_KEY, "mod_revision": self._hold_revision}
+
+    @property
     def online(self) -> tuple[str, ...]:
         """The nodes that were online at the last `load_cluster`."""
         return tuple(name for name, node in self.nodes.items() if node.state == "online")
 
     async def follow(self, changed: Callable[[], None]) -> None:
         """Apply changes until cancelled."""
-        prefixes = [PREFIX, covey.lock_prefix(LOCKS).rstrip("/")]
+        prefixes = [PREFIX, HOLD_KEY, covey.lock_prefix(LOCKS).rstrip("/")]
         watch = self._bus.registry.watch(prefixes, poll=WATCH, timeout=2.0, retry=covey.RetryDelay(*RETRY))
         async for batch in watch.batches():
             if any(not change.key.startswith(PREFIX) for change in batch.changes):
@@ -138,6 +150,7 @@ class Mirror:
             unfenceable,
             fenceable=self.fenceable,
             restart_overdue=is_overdue,
+            held=self.held,
         )
 
     def target(self, node: str) -> Target:
@@ -210,6 +223,7 @@ class Mirror:
         self.definitions, self.states, self.members, self.standby, self._revisions = {}, {}, {}, {}, {}
         self.devices, self.fenceable = {}, frozenset()
         self._users = None
+        self._hold_revision = 0
 
     async def _holders_with_retries(self) -> dict[str, covey.LockHolder]:
         retry = covey.RetryDelay(*RETRY)
@@ -224,6 +238,8 @@ class Mirror:
         return {holder.name.removeprefix(LOCKS): holder for holder in await self._bus.locks(LOCKS)}
 
     def _set(self, key: str, value: Any, revision: int) -> None:
+        if key == HOLD_KEY:
+            self._hold_revision = 0 if value is None else revision
         if key.startswith(STATES):
             self._users = None
         self._store(SERVICES, self.definitions, Definition, key, value, revision)

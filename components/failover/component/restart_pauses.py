@@ -27,6 +27,8 @@ RESTART_WITHIN_SECONDS = 30.0
 def check_restartable(situation: Situation, *, affected: bool) -> None:
     """Raise Refused if a service is changing its state or its node, or is `affected` by the restart and unhealthy."""
     name, (state, node, reason) = situation.name, explain.summary(situation)
+    if situation.held and not node:
+        return
     if state in ("starting", "stopping", "waiting", "unknown") or (state == "failing" and affected):
         message = f"the service {name} is {state}" + (f" on {node}" if node else "") + (f": {reason}" if reason else "")
         raise covey.Refused(message, f"see `covey failover why {name}`")

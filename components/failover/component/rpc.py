@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from ...interfaces.dcm import call_dcm
+from ...interfaces.hold import HELD, ServiceStep
 from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources
 from ..interface import (
@@ -47,6 +48,9 @@ POLL = 0.05
 
 RESUME_WAIT_SECONDS = 60.0
 """How long `resume` waits for a node that would be fenced. It takes at most half of the call's timeout."""
+
+PROBE_WAIT_SECONDS = 15.0
+"""How long the end of a hold waits for new probes. A service does not start until they have finished."""
 
 OWNER_TIMEOUT_SECONDS = 2.0
 """How long that node may take to respond."""
@@ -242,6 +246,8 @@ class FailoverService:
         def change(situation: Situation) -> State:
             nonlocal node
             _check_enabled(situation)
+            if situation.held:
+                raise covey.Refused(f"{name} is not restarted: {HELD}", see_why)
             if not (situation.state.active and situation.state.owner == situation.holder):
                 raise covey.Refused(f"{name} is not running", see_why)
             node = situation.holder
@@ -369,6 +375,20 @@ class FailoverService:
                 )
             await asyncio.sleep(10 * POLL)
 
+    @covey.verb(covey.Role.COMPONENT)
+    async def plan_resume(self, *, probe: bool = False) -> list[ServiceStep]:
+        """Return what the end of a hold would do. `probe` first looks for resources that were started by hand."""
+        mirror = await self._load()
+        for name in mirror.definitions if probe else ():
+            while not await _request_probe(await self._load(), name):  # noqa: ASYNC110
+                await asyncio.sleep(POLL)
+        deadline = covey.lease_clock() + PROBE_WAIT_SECONDS
+        while _is_probing(await mirror.load()) and covey.lease_clock() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL)
+        reported = {name for member in mirror.members.values() for name in member.services}
+        situations = await self._situations(mirror, sorted(reported.union(_names(mirror))))
+        return [step for situation in situations for step in explain.steps_after_hold(situation)]
+
     @covey.verb(covey.Role.OPERATOR)
     async def clear(self, request: covey.Request, *, name: str | None = None, force: bool = False) -> list[Service]:
         """Forget the failures, blocks and requested move of a service (default: all), and probe it again.
@@ -397,6 +417,8 @@ class FailoverService:
         while True:
             mirror = await self._load(name)
             _check_defined(mirror.situation(name))
+            if mirror.held and mirror.situation(name).active_nodes:
+                raise covey.Refused(f"{name} is active, and {HELD}", f"`covey failover stop {name}` stops it then")
             state = mirror.situation(name).state.retired()
             then = [
                 {"op": "delete", "key": SERVICES + name},
@@ -466,9 +488,12 @@ class FailoverService:
                 return explain.row((await mirror.load()).situation(name))
 
     async def _until(self, name: str, holds: Callable[[Situation], bool]) -> Service:
-        while not holds(situation := (await self._load(name)).situation(name)):  # noqa: ASYNC110
+        """During a hold, the command has no effect to wait for, and the result says so."""
+        while True:
+            situation = (await self._load(name)).situation(name)
+            if situation.held or holds(situation):
+                return explain.row(situation)
             await asyncio.sleep(POLL)
-        return explain.row(situation)
 
     async def _record(self, request: covey.Request, name: str, command: str, argument: str) -> None:
         detail = f"{command} {argument}".strip() + f", by uid {request.uid}"
@@ -498,6 +523,23 @@ def _format_time(seconds: float) -> str:
 def _names(mirror: Mirror) -> list[str]:
     """Return the defined services, and the undefined ones that may still be active."""
     return sorted({*mirror.definitions, *(name for name, state in mirror.states.items() if state.retired())})
+
+
+async def _request_probe(mirror: Mirror, name: str) -> bool:
+    """Start a new epoch, and return False if a race was lost. A failed stop must not be forgotten."""
+    state = mirror.situation(name).state
+    if state.blocked or state.paused:
+        return True
+    return await mirror.write(name, replace(state, epoch=state.epoch + 1), mirror.unchanged(name))
+
+
+def _is_probing(mirror: Mirror) -> bool:
+    for name in mirror.definitions:
+        for member in mirror.members.values():
+            status = member.services.get(name, Status())
+            if status.phase == "probing" or status.epoch != mirror.situation(name).state.epoch:
+                return True
+    return False
 
 
 def _check_defined(situation: Situation) -> None:

@@ -27,7 +27,8 @@ class Situation:
     `formers` are other services under which some of its resources may still be active. Its lock does not cover them.
     `standby` are the nodes that an operator has excluded. `unfenceable` says why a node must not be fenced for a failed
     stop; it is None while that is unknown. `fenceable` are the nodes that have a fence device. `restart_overdue` means
-    that a pause for a restart has lasted longer than a restart should.
+    that a pause for a restart has lasted longer than a restart should. While the cluster is `held` after a restore, the
+    definition and the state may be out of date, so they cause no start, stop or fencing.
     """
 
     name: str
@@ -41,11 +42,18 @@ class Situation:
     unfenceable: dict[str, str] | None = None
     fenceable: frozenset[str] = frozenset()
     restart_overdue: bool = False
+    held: bool = False
 
     @property
     def defined(self) -> bool:
         """False for a service that was undefined, but is not known to have stopped."""
         return bool(self.definition.resources)
+
+    @property
+    def active_nodes(self) -> list[str]:
+        """The nodes that report active resources, even if those are of another definition."""
+        statuses = {node: member.services.get(self.name, Status()) for node, member in self.members.items()}
+        return sorted(node for node, status in statuses.items() if status.phase not in ("probing", "stopped"))
 
     def status(self, node: str) -> Status | None:
         """Return a node's status. One that predates the definition or the epoch counts as probing."""
@@ -136,6 +144,8 @@ class Situation:
             return "the node has no fence device, and the service no fence command"
         if state.paused:
             return "the service is paused"
+        if self.held:
+            return "the cluster is held"
         if state.stopped or not state.escalate:
             return (
                 "an operator asked only for a stop, a restart or an edit, a resource is misconfigured, "
@@ -154,6 +164,8 @@ class Situation:
         state = self.state
         if state.paused:
             return "it is paused"
+        if self.held:
+            return "the cluster is held"
         if state.stopped:
             return "an operator stopped it"
         if state.blocked:

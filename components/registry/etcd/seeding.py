@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from ....errors import AlreadyDefined, Busy
+from ...interfaces.hold import HOLD_KEY, Hold
 from ...interfaces.registry import RollbackResult
 from ..admin import generation
 from ..state.store import Store
@@ -121,7 +122,7 @@ def _split_into_batches(operations: Iterator[Any]) -> Iterator[list[Any]]:
         yield batch
 
 
-async def accept_rollback(etcd: Connection, seen: Progress, node: int, now: float) -> RollbackResult:
+async def accept_rollback(etcd: Connection, seen: Progress, node: int, now: float, hold: Hold | None) -> RollbackResult:
     """Start a new generation from the data in etcd, with counters beyond any that were issued. Raises Fault."""
     rows, revision = await etcd.read(layout.CLUSTER)
     old_header, header_revision = parse_header(etcd, rows.get(layout.CLUSTER))
@@ -131,7 +132,10 @@ async def accept_rollback(etcd: Connection, seen: Progress, node: int, now: floa
         max(seen.generation, old_header.generation), index, epoch, node, now
     )
     header = Header(layout.FORMAT, new_generation, index - revision, epoch - revision)
-    await etcd.txn([etcd.modified_at(layout.CLUSTER, header_revision)], generation_operations(etcd, header, index))
+    operations = generation_operations(etcd, header, index)
+    if hold is not None:
+        operations.append(etcd.put(layout.KEYS + HOLD_KEY, layout.encode(hold)))
+    await etcd.txn([etcd.modified_at(layout.CLUSTER, header_revision)], operations)
     return RollbackResult(new_generation, index)
 
 

@@ -20,6 +20,7 @@ from ....bus.rpc.retry_delay import RetryDelay, jittered
 from ....bus.rpc.service import Request
 from ....config.node_labels import NodeNames
 from ....errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
+from ...interfaces.hold import Hold
 from ...interfaces.registry import EtcdStatus, Phase, RegistryStatus, RollbackResult, TransferResult
 from .. import messages
 from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
@@ -352,12 +353,12 @@ class EtcdEngine:
                 ) from None
         return TransferResult(self.leading.primary, self.leading.epoch)
 
-    async def accept_rollback(self) -> RollbackResult:
+    async def accept_rollback(self, hold: Hold | None = None) -> RollbackResult:
         """Start a new generation from the older data that etcd was restored to."""
         if self._fault is None or self._fault.kind != "rolled_back":
             raise Refused("etcd has not been rolled back", "nothing was changed; see `covey registry status`")
         try:
-            return await seeding.accept_rollback(self._etcd, self._seen_progress, self._node, time.time())
+            return await seeding.accept_rollback(self._etcd, self._seen_progress, self._node, time.time(), hold)
         except Fault as fault:
             raise fault.to_error() from None
 

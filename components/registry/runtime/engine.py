@@ -15,6 +15,7 @@ from ....bus.machine import Message
 from ....bus.rpc.component_context import Local
 from ....bus.rpc.service import Request
 from ....errors import CoveyError
+from ...interfaces.hold import Hold
 from ...interfaces.registry import RegistryStatus, RollbackResult
 from .. import messages
 from ..messages import Leading, RegistryRequest, TransactionBatch
@@ -76,7 +77,7 @@ class Engine(Protocol):
     async def status(self, request: messages.Status, rpc: Request) -> RegistryStatus:
         """Return this server's status."""
 
-    async def accept_rollback(self) -> RollbackResult:
+    async def accept_rollback(self, hold: Hold | None = None) -> RollbackResult:
         """Continue from external data that was restored to an older state. Raises Refused if it was not."""
 
     def traffic(self) -> list[TrafficCounters]:

@@ -43,6 +43,7 @@ from ....errors import (
     Timeout,
     Unreachable,
 )
+from ...interfaces.hold import Hold
 from ...interfaces.registry import RegistryStatus, RollbackResult, TransferResult, call_registry, failures_tolerated_now
 from .. import messages
 from ..messages import SERVICE, AnyMessage, FindPrimary, Leading, RegistryRequest
@@ -136,12 +137,12 @@ class RequestRouter:
         """The highest index this node knows to be committed, or 0."""
         return max(self.discovery.commit_index, self.local_engine.index if self.local_engine else 0)
 
-    async def accept_rollback(self) -> RollbackResult:
+    async def accept_rollback(self, hold: Hold | None = None) -> RollbackResult:
         """Have this node's server continue from data that was restored to an older state."""
         if self.local_engine is None:
             name = self.names[self.discovery.node]
             raise Refused(f"node {name} is not a registry server", f"run this on one of: {self._format_servers()}")
-        return await self.local_engine.accept_rollback()
+        return await self.local_engine.accept_rollback(hold)
 
     def traffic(self) -> list[TrafficCounters]:
         """Return direct-link traffic by network."""

@@ -28,6 +28,7 @@ from ....bus.rpc.driver import Background, Driver
 from ....bus.rpc.service import Request
 from ....bus.rpc.wakeups import Signal
 from ....errors import CoveyError, NoQuorum, NotPrimary, Refused
+from ...interfaces.hold import Hold
 from ...interfaces.registry import RegistryStatus, RollbackResult
 from .. import messages
 from ..machine import RegistryMachine
@@ -184,7 +185,7 @@ class EmbeddedEngine:
         name = self._transport.names[self.machine.node]
         return NoQuorum(f"node {name} cannot reach a primary: {self.read_only_reason}", STALE_HINT)
 
-    async def accept_rollback(self) -> RollbackResult:
+    async def accept_rollback(self, hold: Hold | None = None) -> RollbackResult:
         """Refuse, since only etcd can be rolled back."""
         hint = "on the embedded engine, use `covey registry force` or `covey registry restore`"
         raise Refused("this cluster does not use etcd", hint)

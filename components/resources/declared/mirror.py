@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.client import Client
+from ...interfaces.hold import HOLD_KEY
 from ...interfaces.registry import RegistryEntry, call_registry
 from ...registry.client import read_prefix
 from ...registry.watch import RegistryWatch
@@ -20,7 +21,7 @@ from .declaration import GUARD_KEY, PREFIX, Declaration
 
 log = logging.getLogger(__name__)
 
-FENCING_PREFIXES = (GUARD_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
+FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
 """The keys whose revisions show whether the copy is current."""
 
 POLL_SECONDS = 30.0
@@ -41,6 +42,11 @@ class DeclarationMirror:
         """Whether the copy is loaded, and its follower has handled the last change."""
         self._updated = asyncio.Event()
         self._save_lock = asyncio.Lock()
+
+    @property
+    def held(self) -> bool:
+        """Whether nothing may be changed until `covey cluster resume`. It is current after `catch_up`."""
+        return HOLD_KEY in self._items
 
     @property
     def failover_items(self) -> list[RegistryEntry]:

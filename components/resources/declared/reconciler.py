@@ -118,6 +118,8 @@ class ClassReconciler:
             if start:
                 await self._wait_for_discovery()
             await surroundings.mirror.catch_up()  # A node that is cut off must not act on outdated declarations.
+            if surroundings.mirror.held:
+                return None
             if self.planner.entries is not planned:
                 break
             await self._change_batch(work.due[start : start + size], observation.secrets)

@@ -126,7 +126,8 @@ class Procedures(Area):
             await self._resume_after_recovery(node)
         await world.read_settings()
         has_warned = any("declar" in warning for warning in outcome.warnings)
-        if before.get("resources") != world.settings.get("resources") and not has_warned:
+        restored = world.settings.get("resources")
+        if restored and restored != before.get("resources") and not has_warned:
             world.report("unconfirmed-change/restore", "a restore changed declared resources without a warning")
 
     @step("recovery", commands=["registry force"], node=SERVERS)

@@ -6,6 +6,7 @@ import json
 import socket
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import click
@@ -19,7 +20,8 @@ from covey.components.dcm.recovery import old_servers
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store as LocalStore
 from covey.components.registry.admin import backup
-from covey.components.registry.keys import pack_value
+from covey.components.registry.admin.forced_recovery import load_replica
+from covey.components.registry.keys import pack_value, unpack_value
 from covey.components.registry.raft.replay import encode_snapshot
 from covey.components.registry.state import entries, records
 from covey.components.registry.state.store import Store
@@ -33,7 +35,7 @@ def backup_file(tmp_path: Path) -> Path:
     return write_backup(tmp_path)
 
 
-def write_backup(tmp_path: Path, port: int = 7400) -> Path:
+def write_backup(tmp_path: Path, port: int = 7400, more: dict[str, Any] | None = None) -> Path:
     """Return the backup file of a cluster with nodes 1 and 2."""
     keys: dict[str, Any] = {"/cluster/definition": to_builtins(ClusterDefinition("lab", CLUSTER)), "/app/a": 1}
     keys["/cluster/servers"] = {"servers": [1], "primary": 1}
@@ -42,6 +44,7 @@ def write_backup(tmp_path: Path, port: int = 7400) -> Path:
         keys |= {f"/nodes/{number}": to_builtins(node), f"/index/node-name/old{number}": {"number": number}}
         keys |= {f"/index/node-id/id-{number}": {"number": number}}
         keys |= {f"/index/node-address/127.9.0.{number}:{port}": {"number": number}}
+    keys |= more or {}
     store = Store()
     then = tuple((key, pack_value(key, value)) for key, value in sorted(keys.items()))
     store.apply(entries.Entry(1, 1, 0, entries.Bootstrap(CLUSTER, 0, then)))
@@ -84,6 +87,32 @@ def test_restore_requires_confirmation_and_creates_the_node(covey, backup_file, 
     assert node.id == json.loads((tmp_path / "n" / "dcm" / "identity.json").read_text())["content"]["id"]
     repeated = covey(*words, "--yes")
     assert (repeated.exit_code, "already contains a cluster" in repeated.stderr) == (5, True)
+
+
+@pytest.mark.parametrize(
+    ("options", "typed", "is_held"),
+    [(["--hold", "--yes"], None, True), (["--yes"], None, False), ([], "h", True), ([], "y", False)],
+)
+def test_the_hold_is_part_of_the_restored_data(
+    covey, node_file, tmp_path, monkeypatch, options, typed, is_held
+) -> None:
+    """The backup was itself taken during a hold, and is replaced while the prompt waits."""
+    file = write_backup(tmp_path, more={"/declared/disk": {}, "/hold": {"since": "2025-01-01T00:00:00.000Z"}})
+
+    def answer(*_: Any, **__: Any) -> str:
+        file.write_bytes(b"")
+        return typed
+
+    monkeypatch.setattr(click, "prompt", answer)
+    monkeypatch.setattr(recovery, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+    result = covey("registry", "restore", str(file), "--node", str(node_file), *options)
+    assert result.exit_code == 0, result.stderr
+    assert "other nodes that stay defined: old2" in result.stdout
+    assert ("warning: without --hold, declared resources" in result.stderr) != is_held
+    assert ("upgrade these nodes before they start: old2" in result.stderr) == is_held
+    store = load_replica(tmp_path / "n" / CLUSTER, CLUSTER).store
+    assert (store.get("/hold") is not None) == is_held
+    assert ("--hold" in unpack_value(store.get("/history/head").value)["restore"]["command"]) == is_held
 
 
 def test_restore_without_a_secret_names_the_servers_that_listen(covey, node_file, tmp_path) -> None:

@@ -16,7 +16,7 @@ GROUPS = {
     "node": "init start prepare define undefine readmit forget modify ls show online offline move verdict "
     "boot-log install restart",
     "cluster": "define undefine modify ls status online offline wait-for views balance apply dump "
-    "history diff rollback check drift",
+    "history diff rollback check resume drift",
     "cluster secret": "new rotate retire",
     "registry": "status get put delete ls txn watch define-server undefine-server online offline export import backup "
     "backups restore adopt force accept-rollback locks quota",

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Protocol
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from .....bus.messages import Role
 from .....bus.rpc.interface import Interface
@@ -15,8 +16,10 @@ from .....bus.rpc.service import verb
 from .....errors import CoveyError, NoVerb
 from ....interfaces.cluster_file import Drift, NodeCorrection, NodeDifference
 from ....interfaces.health import Finding
+from ....interfaces.hold import HELD
 from ...model.join_token import NONCE_BYTES
 from ...node.state import LocalNode
+from ..hold import describe_hold
 from .comparison import Difference, Report, compare_reports
 from .local_report import CHECK_TIMEOUT_SECONDS, LocalReporter, ResourceCheck
 
@@ -68,7 +71,9 @@ class DriftHandlers:
         names = {number: name for number, name in self._node_names().items() if number in numbers}
         differences, _ = await self._compare(names, dict.fromkeys(with_resources, "last_discovery"))
         return [
-            Finding("doctor.drift", "warning", number or None, f"{names[number]}: {each.message}", each.hint)
+            Finding("doctor.held", "warning", None, each.message, each.hint)
+            if each.kind == "hold"
+            else Finding("doctor.drift", "warning", number or None, f"{names[number]}: {each.message}", each.hint)
             for number, each in differences
             if each.kind not in ("version", "missing_plugin")
         ]
@@ -86,10 +91,22 @@ class DriftHandlers:
         """Return the differences in the order of the nodes, and the reports of the nodes that responded."""
         nonce = os.urandom(NONCE_BYTES)
         requests = (self._request_report(number, nonce, resources.get(number, "skip")) for number in names)
-        results = dict(zip(names, await asyncio.gather(*requests), strict=True))
+        responses, hold = await asyncio.gather(asyncio.gather(*requests), self._describe_hold(resources))
+        results = dict(zip(names, responses, strict=True))
         reports = {number: result for number, result in results.items() if isinstance(result, Report)}
         differences = [(number, result) for number, result in results.items() if isinstance(result, Difference)]
-        return sorted([*differences, *compare_reports(reports, names)], key=lambda pair: pair[0]), reports
+        differences = sorted([*differences, *compare_reports(reports, names)], key=lambda pair: pair[0])
+        if hold:
+            own_number = self._local_node.require_replica().node.number
+            differences = [(number, _as_held(each)) for number, each in differences]
+            differences.append((own_number, Difference("hold", hold, "see `covey cluster resume --plan`")))
+        return differences, reports
+
+    async def _describe_hold(self, resources: Mapping[int, ResourceCheck]) -> str:
+        """If the registry cannot be read, the check of the declared resources reports that."""
+        with suppress(CoveyError):
+            return await describe_hold(self._local_node.bus) if resources else ""
+        return ""
 
     async def _request_report(self, number: int, nonce: bytes, resources: ResourceCheck) -> Report | Difference:
         """Return a node's report, or a difference in the state `unknown` that says why there is none."""
@@ -104,3 +121,9 @@ class DriftHandlers:
         except CoveyError as error:
             reason, hint = error.message, "see `covey doctor`"
         return Difference("node", f"the node could not be compared: {reason}", hint, state="unknown")
+
+
+def _as_held(difference: Difference) -> Difference:
+    """Replace the hint of a declared resource, which may promise a correction."""
+    is_waiting = difference.kind == "resource" and difference.state == "differs"
+    return replace(difference, hint=HELD) if is_waiting else difference

@@ -123,9 +123,11 @@ class SettingsHistory:
         if recorded is None:  # Other writers have dropped that version since the head was read.
             return None
         current = versions.updated(recorded, await self._read_settings(plugin_wait))
-        if not (changes := versions.differences(recorded, current)):
+        changes = versions.differences(recorded, current)
+        if not changes and not head.restore:
             return _Snapshot(head, revision, current)
-        summary = versions.summarize(head, current_timestamp(), UNKNOWN_AUTHOR, "", changes)
+        cause = head.restore or versions.Restore(current_timestamp(), UNKNOWN_AUTHOR, "")
+        summary = versions.summarize(head, cause.at, cause.by, cause.command, changes)
         await self._submit(cluster_id, revision, versions.append_version(head, summary, current, ()), ())
         return None
 

@@ -50,11 +50,23 @@ class Retained(msgspec.Struct, frozen=True):
         return [f"{SUMMARIES_PREFIX}{self.version}", *parts]
 
 
+class Restore(msgspec.Struct, frozen=True):
+    """When the registry was restored, by whom, and with which command."""
+
+    at: str
+    by: str
+    command: str
+
+
 class Head(msgspec.Struct, frozen=True):
-    """The retained versions, oldest first. The next writer deletes the keys in `garbage`."""
+    """The retained versions, oldest first. The next writer deletes the keys in `garbage`.
+
+    It also adds a version for a `restore`, because that runs without the components that can read the settings.
+    """
 
     versions: tuple[Retained, ...] = ()
     garbage: tuple[str, ...] = ()
+    restore: Restore | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def newest(self) -> int:

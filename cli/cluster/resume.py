@@ -1,0 +1,68 @@
+"""`covey cluster resume`: end the hold after a restore."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import click
+
+from ..core.command_types import standalone_command
+from ..core.options import settings
+from ..core.output import Block, Table
+from ..core.session import Session, run_query
+from ..core.waiting import confirm, yes_option
+from .node_changes import render_node_changes
+from .settings_file import TIMEOUT_SECONDS
+
+if TYPE_CHECKING:
+    from ...components.interfaces.hold import Resumed
+
+
+@standalone_command("resume", examples=["covey cluster resume --plan", "covey cluster resume"])
+@click.option("--plan", is_flag=True, help="Only show what would happen.")
+@yes_option
+def command(plan: bool, yes: bool) -> int:
+    """Let a cluster act again after `covey registry restore --hold`.
+
+    The nodes then apply the declared resources, and start, adopt or stop the failover services. Before that, you can
+    correct the settings with `covey cluster apply`, and keep a service down with `covey failover stop`.
+
+    On a terminal, this shows the plan and asks. If the plan changes meanwhile, the cluster stays held.
+    """
+    shown: list[Resumed] = []
+
+    async def request(session: Session, plan: bool = plan) -> Resumed:
+        from msgspec import UNSET
+        from msgspec.structs import replace
+
+        result = await session.dcm().cluster_resume(plan=plan, confirmed=shown[0].digest if shown else None)
+        if not shown:
+            session.warnings += result.warnings or ()
+        shown.append(result)
+        return replace(result, warnings=UNSET)
+
+    if plan or yes or not sys.stdin.isatty() or settings().output not in (None, "table"):
+        return run_query(request, _render, timeout=TIMEOUT_SECONDS)
+    exit_code = run_query(lambda session: request(session, plan=True), _render, timeout=TIMEOUT_SECONDS)
+    if not shown or shown[0].hold is None:
+        return exit_code
+    confirm("Resume the cluster?", yes)
+    return run_query(request, lambda data: [_conclude(data)], timeout=TIMEOUT_SECONDS)
+
+
+def _render(data: Resumed) -> Iterator[Block]:
+    if data.hold is not None:
+        yield from render_node_changes(data) if data.node_changes else ["no declared resource changes"]
+        rows = [(step.name, step.action, step.node, step.note) for step in data.services]
+        yield Table(("service", "action", "node", "note"), rows, "no failover services")
+    yield _conclude(data)
+
+
+def _conclude(data: Resumed) -> str:
+    if data.hold is None:
+        return "no changes: the cluster is not held"
+    if data.plan:
+        return f"plan: the cluster has been held since {data.hold.since}; nothing was written"
+    return "the cluster has resumed; follow it with `covey cluster drift` and `covey failover ls`"

@@ -1,0 +1,122 @@
+"""Reports and ends the hold after a restore."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+
+import msgspec
+
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....bus.rpc.service import Request, verb
+from ....errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
+from ...failover.interface import call_failover
+from ...failover.model.messages import SERVICES
+from ...features import require_feature
+from ...interfaces.dcm import call_dcm
+from ...interfaces.hold import HOLD_FEATURE, HOLD_KEY, Hold, Resumed, ServiceStep
+from ...registry.client import read_prefix
+from ..membership.update_driver import submit_transaction
+from ..model.node_transactions import Transaction
+from ..node.cluster_queries import read_value
+from ..rpc.context import RpcContext
+from .apply import ClusterFileHandlers
+from .history.recorder import SettingsHistory
+from .history.versions import HEAD_KEY
+from .owners import not_running_error
+
+UNCHANGED_DECLARATIONS = "covey: 1\nresources: {}\n"
+"""The plan of this file lists what the nodes have yet to do for the stored declarations."""
+
+FAILOVER_TIMEOUT_SECONDS = 30.0
+"""How long the failover component may take to plan, which includes a probe of each service."""
+
+
+async def describe_hold(bus: Client) -> str:
+    """Return a sentence about the hold, or "" if there is none. Raises CoveyError."""
+    value, _ = await read_value(bus, HOLD_KEY)
+    if value is None:
+        return ""
+    since = msgspec.convert(value, Hold).since
+    text = (
+        f"the cluster has been held since a restore at {since}: it changes no declared resource, and starts no service"
+    )
+    try:
+        await require_feature(bus, HOLD_FEATURE, "the hold")
+    except Refused as error:
+        return f"{text}; but {error.message}"
+    return text
+
+
+class HoldHandlers:
+    """Plans and commits the end of the hold."""
+
+    def __init__(self, rpc: RpcContext, files: ClusterFileHandlers, history: SettingsHistory) -> None:
+        self._rpc = rpc
+        self._bus = rpc.local_node.bus
+        self._files = files
+        self._history = history
+
+    @verb(Role.OPERATOR)
+    async def cluster_resume(self, request: Request, *, plan: bool = False, confirmed: str | None = None) -> Resumed:
+        """End the hold after a restore, which needs the role admin. `plan` only reports what would follow.
+
+        Raises ChangedMeanwhile if `confirmed` is not the `digest` of the current plan.
+        """
+        self._rpc.require_online("resume the cluster")
+        if plan:
+            return (await self._plan(request, plan=True))[0]
+        async with self._rpc.audited(request, "cluster_resume"):
+            if request.role < Role.ADMIN:
+                raise Denied("resuming the cluster requires the role admin; nothing was changed")
+            result, transaction = await self._plan(request, plan=False)
+            if result.hold is None:
+                return result
+            is_confirmed = confirmed in (None, result.digest)
+            if not is_confirmed or await submit_transaction(self._bus, transaction) is None:
+                raise ChangedMeanwhile(
+                    "the plan has changed meanwhile, and the cluster stays held", "run the command again"
+                )
+            return result
+
+    async def _plan(self, request: Request, *, plan: bool) -> tuple[Resumed, Transaction]:
+        """Return the result, and a transaction that ends the hold unless the settings have changed since."""
+        with suppress(CoveyError):  # Otherwise the version that records the restore might be added during the prompt.
+            await self._history.catch_up()
+        value, hold_revision = await read_value(self._bus, HOLD_KEY)
+        _, head_revision = await read_value(self._bus, HEAD_KEY)
+        compare = [{"key": HOLD_KEY, "mod_revision": hold_revision}, {"key": HEAD_KEY, "mod_revision": head_revision}]
+        transaction = Transaction(compare=compare, then=[{"op": "delete", "key": HOLD_KEY}])
+        if value is None:
+            return Resumed(plan=plan, hold=None, node_changes=[], services=[], digest=""), transaction
+        declared = await self._files.cluster_apply(request, text=UNCHANGED_DECLARATIONS, plan=True)
+        node_changes = declared.node_changes or []
+        services = await self._plan_services(probe=not plan)
+        result = Resumed(
+            plan=plan,
+            hold=msgspec.convert(value, Hold),
+            node_changes=node_changes,
+            services=services,
+            digest=hashlib.sha256(msgspec.json.encode([compare, node_changes, services])).hexdigest(),
+            warnings=await self._warn_of_absent_nodes(),
+        )
+        return result, transaction
+
+    async def _plan_services(self, *, probe: bool) -> list[ServiceStep]:
+        try:
+            return await call_failover(self._bus, timeout=FAILOVER_TIMEOUT_SECONDS).plan_resume(probe=probe)
+        except NoService:  # The component has no process while no service is defined.
+            if await read_prefix(self._bus, SERVICES):
+                raise not_running_error("failover") from None
+            return []
+
+    async def _warn_of_absent_nodes(self) -> list[str]:
+        nodes = (await call_dcm(self._bus).cluster_status()).nodes
+        absent = ", ".join(node.name for node in nodes if node.state != "online")
+        if not absent:
+            return []
+        return [
+            f"not online, and so not in the plan: {absent}. Such a node applies the declarations when it joins. "
+            "If it was undefined after the backup, run `covey node undefine` again"
+        ]

@@ -1,0 +1,48 @@
+"""The hold after a restore, and the method of `dcm` that ends it."""
+
+from typing import Annotated, Protocol
+
+from msgspec import UNSET
+
+from ...bus.rpc.results import Maybe, Result, Time, one_of
+from .cluster_file import NodeChange
+
+HOLD_KEY = "/hold"
+"""While this key has a `Hold`, no node changes a declared resource, or starts a failover service."""
+
+HOLD_FEATURE = "rollouts"
+"""A node without this feature ignores the hold."""
+
+HELD = "the cluster is held after a restore, until `covey cluster resume`"
+
+
+class Hold(Result, frozen=True):
+    """When the registry was restored, by the clock of the host that did it."""
+
+    since: Time
+
+
+class ServiceStep(Result, frozen=True):
+    """What happens to a failover service when the hold ends. To *adopt* it is to supervise it where it is active."""
+
+    name: str
+    action: Annotated[str, one_of("start", "adopt", "stop", "none")]
+    node: str | None
+    note: str = ""
+
+
+class Resumed(Result, frozen=True, kw_only=True):
+    """What the end of the hold does, or would do. `digest` identifies that. `hold` is None if there was none."""
+
+    plan: bool
+    hold: Hold | None
+    node_changes: list[NodeChange]
+    services: list[ServiceStep]
+    digest: str
+    warnings: Maybe[list[str]] = UNSET
+
+
+class HoldMethods(Protocol):
+    """The handler is in `components/dcm/cluster_file/hold.py`."""
+
+    async def cluster_resume(self, *, plan: bool = ..., confirmed: str | None = ...) -> Resumed: ...
