@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from ...errors import BadAttribute, CoveyError, Failed, KeyNotFound, Retry
@@ -21,6 +22,11 @@ READ_TIMEOUT_SECONDS = 4.0
 REFRESH_TIMEOUT_SECONDS = 2.0
 """How long to wait for the declarations before the last known ones are used."""
 
+MEMBERS_CACHE_SECONDS = 10.0
+"""How long the members are reused while no new view is published. A changed name or address takes this long."""
+
+VIEW_TOPIC = "liveness.view"
+
 T = TypeVar("T")
 
 
@@ -31,6 +37,8 @@ class Dependencies:
         self.classes: Collection[str] = ()
         self.own_classes: Mapping[str, ClassDescription] = {}
         self._declared: dict[str, tuple[str, list[Resource]]] = {}  # With the version of each list.
+        self._members: list[Member] | None = None
+        self._members_task: asyncio.Task[None] | None = None
         self._bus = bus
         self._loop = asyncio.get_running_loop()
 
@@ -79,12 +87,34 @@ class Dependencies:
 
     def members(self) -> list[Member]:
         """Implement `Node.members`."""
-        members = self._query("the cluster's nodes", lambda queries: queries.members())
-        return [Member(each.name, each.address, each.online, each.number) for each in members]
+        return list(self._members or self._query("the cluster's nodes", self._read_members))
 
     def content(self, reference: str) -> bytes:
         """Implement `Node.content`."""
         return self._query("a content", lambda queries: queries.content(reference=reference))
+
+    def close(self) -> None:
+        """Stop following the members."""
+        if self._members_task is not None:
+            self._members_task.cancel()
+
+    async def _read_members(self, queries: ResourceQueries) -> list[Member]:
+        members = await _list_members(queries)
+        if self._bus is not None and (self._members_task is None or self._members_task.done()):
+            self._members_task = asyncio.create_task(self._cache_members(self._bus, queries))
+        return members
+
+    async def _cache_members(self, bus: Client, queries: ResourceQueries) -> None:
+        """Keep the members until the view changes, so that polling them costs nothing."""
+        with suppress(CoveyError, TimeoutError):
+            async with asyncio.timeout(MEMBERS_CACHE_SECONDS), bus.subscribe(VIEW_TOPIC) as events:
+                try:
+                    self._members = await _list_members(queries)  # After subscribing, so that no change is missed.
+                    async for event in events:
+                        if not event.welcome:
+                            return
+                finally:
+                    self._members = None
 
     def _query(
         self, subject: str, call: Callable[[ResourceQueries], Awaitable[T]], timeout: float = READ_TIMEOUT_SECONDS
@@ -100,6 +130,10 @@ class Dependencies:
             raise Failed(error.message, error.hint) from None
         except CoveyError as error:
             raise Retry(f"cannot read {subject}: {error.message}") from None
+
+
+async def _list_members(queries: ResourceQueries) -> list[Member]:
+    return [Member(each.name, each.address, each.online, each.number) for each in await queries.members()]
 
 
 async def _list_resources(bus: Client, class_name: str) -> list[Resource]:

@@ -154,6 +154,7 @@ async def load_service(
     executor = Executor(name, root or find_plugin_root(name))
     stack.callback(executor.close)
     dependencies = Dependencies(bus)
+    stack.callback(dependencies.close)
 
     def node() -> int:
         return bus.node.number if bus else local.node if local else 0

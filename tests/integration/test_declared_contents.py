@@ -169,6 +169,8 @@ def test_a_controller_follows_its_declarations_and_the_members(pages: Any, clust
     declared = [("home", {"Body": reference("mine")}), ("target", {})]
     assert [(each.key["Name"], each.attributes) for each in controller.seen] == declared
 
+    assert all(each.online for each in call(controller.node.members))
+    nodes[1].clock.advance("1s")
     nodes[3].call("dcm", "node_offline")
     nodes[1].clock.advance("2s")
     members = call(controller.node.members)
@@ -186,3 +188,14 @@ def test_a_fake_node_supplies_declarations_and_contents(pages: Any, tmp_path: Pa
     (tmp_path / "home.page").write_bytes(fake.content(reference("hello")))
     (found,) = check_controller(pages.Pages, node=fake)
     assert found["attributes"]["Body"] == reference("hello")
+
+
+def test_without_quorum_the_members_are_unknown_and_the_declarations_remain(
+    pages: Any, node: HostedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    apply(node, page("a"))
+    own = pages.instances["n1"].node
+    monkeypatch.setattr("covey.components.dcm.node.status.PHASES_WITH_PRIMARY", ())
+    with pytest.raises(covey.Retry, match="no quorum"):
+        node.run(asyncio.to_thread(own.members))
+    assert [each.key for each in node.run(asyncio.to_thread(own.declared, "Page"))] == [{"Name": "home"}]
