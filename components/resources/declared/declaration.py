@@ -45,6 +45,9 @@ class Trigger(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     action: str
     arguments: dict[str, Any] = {}
 
+    def __str__(self) -> str:
+        return f"{self.action} of {self.cls} {self.key}".strip()
+
 
 class RolloutPolicy(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The key `rollout` of a declaration. Without `at_once`, one node goes first and then all the others."""
@@ -52,6 +55,10 @@ class RolloutPolicy(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=Tru
     at_once: int | Literal["all"] | None = None
     check: tuple[str, ...] = ()
     timeout: str = "1m"
+
+    @property
+    def timeout_seconds(self) -> float:
+        return float(from_text(self.timeout, Field(name="timeout", type="duration")))
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):

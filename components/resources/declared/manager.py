@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import logging
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 from ....bus.rpc.component_context import ComponentContext
+from ....controllers.api.base import Node
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, Timeout
 from ...interfaces.resources import (
@@ -26,13 +29,21 @@ from ..machine import ResourcesMachine
 from ..messages import ChangeRequest, ClassesDeclared, DiscoverClass
 from . import reports
 from .controller_view import ControllerView
+from .convergence import Convergence, Job, Step
 from .declaration import Declaration
+from .follow_up import run_job
+from .journal import Journal
 from .mirror import DeclarationMirror
 from .planner import ClassPlanner, Entry
 from .reconciler import ClassReconciler, Surroundings
 
+log = logging.getLogger(__name__)
+
 MAX_REMEMBERED_CORRECTIONS = 20
 """The corrections of drift that a status lists."""
+
+MAX_LISTED_ADJUSTMENTS = 100
+"""The values that a status lists because a controller has returned others than were declared."""
 
 
 class DeclaredResources:
@@ -48,16 +59,28 @@ class DeclaredResources:
         self._observed = asyncio.Event()
         self._tasks = asyncio.TaskGroup()
         self._node_name = context.local.node_name
+        self._journal = Journal(Path(context.local.folder))
+        self._progressed = asyncio.Event()
         self._surroundings = Surroundings(
-            context.bus, machine, runner, self._mirror, self._applied_digests, self._corrected.append
+            context.bus,
+            machine,
+            runner,
+            self._mirror,
+            self._applied_digests,
+            self._corrected.append,
+            self._journal,
+            self._progressed,
         )
+        self._convergence = Convergence(self._journal.records, self._new_planner, self._surroundings.observe)
         self.view = ControllerView(lambda cls: runner.feed(DiscoverClass(cls, asyncio.get_running_loop().time())))
         runner.on("class_observed", self._on_class_observed)
 
     async def run(self) -> None:
         """Apply the declarations until cancelled."""
         await self._context.need("registry.writes")
+        await self._context.run_blocking(self._journal.load)
         async with self._tasks:
+            self._tasks.create_task(self._follow_up())
             await self._mirror.follow(self._on_registry_change)
 
     async def status(self, fresh: bool, wait: float) -> DeclaredStatus:
@@ -75,7 +98,7 @@ class DeclaredResources:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(now + wait):
                     await self._rediscover(now)
-        count = 0
+        count, adjusted = 0, list[DeclaredCorrection]()
         for cls, reconciler in list(self._reconcilers.items()):
             observation = await self._surroundings.observe_with_secrets(cls, reconciler.planner)
             if fresh and not observation.problem and observation.listed_at < now:
@@ -83,7 +106,8 @@ class DeclaredResources:
             exempt = self._exempt(cls, reconciler.planner)
             count += len(reconciler.planner.entries) - len(exempt)
             items += [item for item in reports.differences(reconciler.planner, observation) if item.name not in exempt]
-        return DeclaredStatus(count, items, list(self._corrected))
+            adjusted += reports.adjustments(reconciler.planner)
+        return DeclaredStatus(count, items, [*adjusted[:MAX_LISTED_ADJUSTMENTS], *self._corrected])
 
     async def preview(self, before: dict[str, Declaration], after: dict[str, Declaration]) -> list[DeclaredChange]:
         """Return what this node would do if `after` were all declarations, and `before` the replaced ones."""
@@ -95,6 +119,7 @@ class DeclaredResources:
             old, new = self._new_planner(), self._new_planner()
             if running := self._reconcilers.get(cls):
                 new.entries = {name: copy.copy(entry) for name, entry in running.planner.entries.items()}
+                new.records = running.planner.records
             old.declare(0.0, old_by_class.get(cls, {}), {})
             new.declare(0.0, new_by_class.get(cls, {}), {})
             observation = await self._surroundings.observe_with_secrets(cls, new)
@@ -105,9 +130,8 @@ class DeclaredResources:
 
     def start_over(self) -> None:
         """Compare all declarations with a new discovery, and retry failed changes now."""
-        for reconciler in self._reconcilers.values():
-            reconciler.planner.start_over(asyncio.get_running_loop().time())
-            reconciler.wake.set()
+        self._convergence.start_over(asyncio.get_running_loop().time())
+        self._progressed.set()
 
     def note_manual_change(self, change: ChangeRequest, outcome: Row | ActionOutcome) -> list[str]:
         """Return the warnings about an operator's completed change."""
@@ -136,22 +160,56 @@ class DeclaredResources:
     def _distribute(self, is_first: bool = False) -> None:
         """Give each class's reconciler the declarations that concern this node."""
         # The discoveries of a join are recent enough for the declarations that exist at that time.
-        now = -math.inf if is_first and not self.view.too_early else asyncio.get_running_loop().time()
-        self.view.update(self._mirror.assignment(self._node_name).declarations)
-        by_class = self._group_by_class(self._mirror.assignment(self._node_name).declarations)
-        for cls in by_class.keys() - self._reconcilers.keys():
-            self._reconcilers[cls] = ClassReconciler(cls, self._new_planner(), self._surroundings)
-            self._tasks.create_task(self._run_reconciler(cls))
-        for cls, reconciler in self._reconcilers.items():
-            reconciler.planner.node_name = self._node_name
-            reconciler.planner.declare(now, by_class.get(cls, {}), self._mirror.applied if is_first else {})
+        now = asyncio.get_running_loop().time()
+        since = -math.inf if is_first and not self.view.too_early else now
+        assignment = self._mirror.assignment(self._node_name)
+        if self._mirror.held:  # The time of a turn must not run while nothing may be changed.
+            assignment = assignment._replace(turn=None)
+        self.view.update(assignment.declarations)
+        self._convergence.assign(now, self._node_name, assignment, since, self._mirror.applied if is_first else {})
+        for cls in self._convergence.planners.keys() - self._reconcilers.keys():
+            self._reconcilers[cls] = ClassReconciler(cls, self._convergence, self._surroundings)
+            self._tasks.create_task(self._reconcilers[cls].run())
+        for reconciler in self._reconcilers.values():
             reconciler.wake.set()
         if self._reconcilers:
-            self._runner.feed(ClassesDeclared(frozenset(by_class)))
+            self._runner.feed(ClassesDeclared(frozenset(self._active_classes())))
+        self._progressed.set()
 
-    async def _run_reconciler(self, cls: str) -> None:
-        await self._reconcilers[cls].run()
-        del self._reconcilers[cls]
+    def _active_classes(self) -> list[str]:
+        return [cls for cls, planner in self._convergence.planners.items() if planner.entries or planner.records]
+
+    async def _follow_up(self) -> None:
+        """Start the actions and checks that are due, and report how a turn went."""
+        checks: list[tuple[Job, asyncio.Task[None]]] = []
+        while True:
+            self._progressed.clear()
+            step = Step() if self._mirror.held else self._convergence.step(asyncio.get_running_loop().time())
+            for reconciler in self._reconcilers.values():
+                if reconciler.planner.needs_plan:
+                    reconciler.wake.set()
+            await self._journal.save()
+            if step.report:
+                self._mirror.report(*step.report)
+            started = [(job, self._tasks.create_task(self._run_job(job))) for job in step.jobs]
+            checks = [(job, task) for job, task in checks + started if job.trigger is None and not task.done()]
+            for job, task in checks:
+                if not job.current:
+                    task.cancel()
+                    self._convergence.finish(0.0, job, "")
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(step.next_at if step.next_at < math.inf else None):
+                    await self._progressed.wait()
+
+    async def _run_job(self, job: Job) -> None:
+        local = self._context.local
+        node = Node(local.node, self._node_name, local.cluster_name, local.state_dir)
+        error = await run_job(job, self._surroundings, node)
+        for record in job.current if error else ():
+            if not record.attempts.failures:
+                log.warning("resources/%s: %s failed: %s", record.name, job.trigger or "a try of the check", error)
+        self._convergence.finish(asyncio.get_running_loop().time(), job, error)
+        self._progressed.set()
 
     def _on_class_observed(self, cls: str) -> None:
         self._observed.set()
@@ -161,11 +219,10 @@ class DeclaredResources:
 
     async def _rediscover(self, now: float) -> None:
         """Discover the declared classes, and wait for those whose controllers work."""
-        for cls in self._reconcilers:
+        classes = self._active_classes()
+        for cls in classes:
             self._runner.feed(DiscoverClass(cls, now))
-        while any(
-            not each.problem and each.listed_at < now for each in map(self._surroundings.observe, self._reconcilers)
-        ):
+        while any(not each.problem and each.listed_at < now for each in map(self._surroundings.observe, classes)):
             await self._observed.wait()
 
     async def _find_orphans(self) -> AsyncIterator[DeclaredDifference]:

@@ -6,20 +6,27 @@ after the back-off from the previous attempt, because an older one may not show 
 
 from __future__ import annotations
 
+import copy
+import hashlib
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
+
+import msgspec
 
 from ....config.known_secrets import scrub
 from ....config.text_diff import differing_excerpts
 from ....controllers.schema.classes import ClassDescription, resource_id
+from ....controllers.schema.conformance import checked_changes
 from ....controllers.schema.key_notation import key_text, names_resource
 from ....controllers.schema.values import format_value
 from ....errors import BadAttribute, CoveyError
 from ..messages import ChangeRequest
 from ..rpc.failover_rules import ManagedResource
 from .declaration import Declaration, Secrets, Target, interpret, resolve
+from .record import Record
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""
@@ -28,6 +35,30 @@ ATTEMPT_MEMORY_SECONDS = 180.0
 """The back-off starts over after this long without an attempt. A success does not reset it, so that covey does not
 fight at full speed with a program that keeps changing the resource."""
 
+CLASS_GRACE_SECONDS = 3.0
+"""How long a new declaration waits for a missing or failing class, whose controller may be about to start."""
+
+PATIENT_ATTEMPTS = 3
+"""After this many attempts, nothing waits for a value that keeps changing, or for a return that is no longer needed."""
+
+NOT_WRITABLE = "only a new resource can get that value"
+
+_NO_RECORD = Record(name="")
+
+Standing = Literal["busy", "ok", "skipped", "absent", "unknown", "failed"]
+"""How far the values of a declaration are. A *skipped* one must be left alone, and an *absent* one has no class."""
+
+
+class Wait(NamedTuple):
+    """The predecessor that holds a declaration up."""
+
+    name: str
+    standing: Standing
+
+    def __str__(self) -> str:
+        states = {"failed": ", which has failed", "unknown": ", whose state is unknown"}
+        return f"waits for {self.name}{states.get(self.standing, '')}"
+
 
 @dataclass(frozen=True)
 class Observation:
@@ -35,6 +66,7 @@ class Observation:
 
     `problem` says why its resources are unknown, and `listed_at` is when the last successful discovery began.
     `attributes` returns those of a resource by id, without the ones that cannot be read, or None if it does not exist.
+    `find` returns the id and the key of the resource that a text names. `stamps` changes when a secret file does.
     """
 
     description: ClassDescription | None
@@ -43,6 +75,9 @@ class Observation:
     attributes: Callable[[str], Mapping[str, Any] | None] = lambda _: None
     secrets: Secrets = field(default_factory=dict)
     managed: Sequence[ManagedResource] = ()
+    find: Callable[[str], tuple[str, Mapping[str, Any]] | None] = lambda _: None
+    stamps: Mapping[str, str] = field(default_factory=dict)
+    is_absent: bool = False
 
 
 @dataclass(frozen=True)
@@ -54,6 +89,8 @@ class Assessment:
     attributes: tuple[str, ...] = ()
     action: Literal["define", "set", ""] = ""
     obstacle: str = ""
+    is_resend: bool = False
+    """Whether only secrets are sent, which have not changed since an earlier run sent them."""
 
 
 @dataclass
@@ -76,6 +113,21 @@ class Entry:
     target: Target | None = None
     id: str = ""
     invalid: str = ""
+    standing: Standing = "busy"
+    reason: str = ""
+    wait: Wait | None = None
+    changed_at: float = -math.inf
+    grace_until: float | None = None
+
+    @property
+    def version(self) -> str:
+        """Identifies the whole declaration."""
+        return _digest(self.declaration)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a change or a discovery is about to happen."""
+        return self.standing == "busy" and (self.wait is None or self.wait.standing == "busy")
 
     @property
     def key(self) -> str:
@@ -85,11 +137,21 @@ class Entry:
 
 @dataclass
 class Work:
-    """The declarations to act on now, the time after which a discovery must have begun, and when to plan again."""
+    """The declarations to act on now, the time after which a discovery must have begun, and when to plan again.
+
+    `returns` has the ids of the resources whose found values must be set back.
+    """
 
     due: list[str] = field(default_factory=list)
     discover_since: float | None = None
     next_at: float | None = None
+    returns: list[str] = field(default_factory=list)
+
+    def plan_at(self, at: float) -> None:
+        self.next_at = at if self.next_at is None else min(self.next_at, at)
+
+    def discover(self, since: float) -> None:
+        self.discover_since = since if self.discover_since is None else max(self.discover_since, since)
 
 
 class ClassPlanner:
@@ -98,6 +160,10 @@ class ClassPlanner:
     def __init__(self, node: int, node_name: str, backoff: Callable[[int], float]) -> None:
         self.entries: dict[str, Entry] = {}
         self.names_by_id: dict[str, str] = {}
+        self.records: dict[str, Record] = {}
+        self.guarded: Mapping[str, str] = {}
+        """The declarations of an unfinished turn that has a `rollout`, each with the turn's id."""
+        self.needs_plan = False
         self._node = node
         self.node_name = node_name
         self._backoff = backoff
@@ -114,10 +180,32 @@ class ClassPlanner:
             self.entries[name] = entry
         self._index()
 
-    def start_over(self, now: float) -> None:
-        """Ask for a new discovery, and end the back-off."""
-        for entry in self.entries.values():
-            entry.declared_at, entry.retry_at, entry.attempts = now, -math.inf, 0
+    def start_over(self, now: float, names: Collection[str], turn: str | None) -> None:
+        """Ask for a new discovery, and retry some declarations at once, unless they have failed in this `turn`."""
+        self.needs_plan = True
+        for entry in (entry for name, entry in self.entries.items() if name in names):
+            entry.declared_at, entry.retry_at, entry.attempts = max(entry.declared_at, now), -math.inf, 0
+            entry.standing = "busy"
+        for record in (record for record in self.records.values() if record.name in names):
+            if record.error:
+                record.attempts.retry_at = -math.inf
+            if record.has_failed and record.turn != turn:
+                record.version = ""
+
+    def forget_errors(self, names: Collection[str]) -> None:
+        """Keep the errors of earlier attempts from deciding a new turn."""
+        for entry in (entry for name, entry in self.entries.items() if name in names):
+            entry.error = None
+        for record in (record for record in self.records.values() if record.name in names):
+            record.error = ""
+
+    def follow(self, entry: Entry, wait: Wait | None, changed_at: float) -> None:
+        """Note what a declaration waits for, and when a predecessor of another class was last changed."""
+        self.needs_plan |= wait != entry.wait
+        entry.wait = wait
+        if wait is None and changed_at > entry.declared_at:
+            entry.declared_at, entry.grace_until, entry.standing = changed_at, None, "busy"
+            self.needs_plan = True
 
     def describe(self, description: ClassDescription | None) -> None:
         """Interpret the declarations for this version of the class."""
@@ -134,23 +222,140 @@ class ClassPlanner:
     def plan(self, now: float, observation: Observation) -> Work:
         """Decide what to do next."""
         work = Work()
-        if observation.problem:
-            return work
+        for identity in list(self.records) if self._description else ():
+            self._review(now, identity, observation, work)
         for name, entry in self.entries.items():
-            assessment = self.assess(entry, observation)
-            if entry.held and assessment.action:  # Failover may have started the resource since the last discovery.
-                entry.retry_at = max(entry.retry_at, now)
-            entry.held = bool(assessment.obstacle)
-            not_before = max(entry.declared_at, entry.retry_at) if assessment.action else entry.declared_at
-            if not_before > now:
-                work.next_at = not_before if work.next_at is None else min(work.next_at, not_before)
-            elif observation.listed_at < not_before:
-                work.discover_since = max(not_before, -math.inf if work.discover_since is None else work.discover_since)
-            elif assessment.action:
-                work.due.append(name)
-            elif assessment.state == "ok":
-                entry.applied, entry.error = True, None
+            entry.standing, entry.reason = self._plan_entry(now, name, observation, work)
         return work
+
+    def _plan_entry(self, now: float, name: str, observation: Observation, work: Work) -> tuple[Standing, str]:
+        entry = self.entries[name]
+        record, assessment = self.record_of(entry), self.assess(entry, observation)
+        if record.has_failed:
+            entry.applied, entry.error, entry.retry_at = False, None, -math.inf
+            return ("busy", "") if record.version != entry.version else ("failed", record.describe_failure())
+        if entry.held and assessment.action:  # Failover may have started the resource since the last discovery.
+            entry.retry_at = max(entry.retry_at, now)
+        entry.held = bool(assessment.obstacle)
+        not_before = max(entry.declared_at, entry.retry_at) if assessment.action else entry.declared_at
+        if not_before > now:
+            work.plan_at(not_before)
+        elif observation.listed_at < not_before:
+            work.discover(not_before)
+        elif assessment.action:
+            work.due.append(name)
+        standing, reason = self._standing(now, entry, assessment, observation, work)
+        if standing == "ok":
+            entry.applied, entry.error = True, None
+            if record.is_pending:  # Nothing is left to set of a change that was interrupted.
+                record.confirm(now)
+        return standing, reason
+
+    def _standing(
+        self, now: float, entry: Entry, assessment: Assessment, observation: Observation, work: Work
+    ) -> tuple[Standing, str]:
+        if entry.grace_until is None:
+            entry.grace_until = now + CLASS_GRACE_SECONDS
+        if assessment.state == "invalid":
+            return "failed", f"it {assessment.message}"
+        if assessment.state == "unknown" and now < entry.grace_until:
+            work.plan_at(entry.grace_until)
+            return "busy", ""
+        if observation.problem:
+            is_absent = observation.is_absent and not entry.declaration.nodes
+            return "absent" if is_absent else "unknown", f"it {assessment.message}"
+        if assessment.action and entry.error:
+            return "failed", f"{assessment.action} failed: {entry.error.message}"
+        if assessment.action and entry.attempts >= PATIENT_ATTEMPTS and entry.retry_at > now:
+            return "unknown", f"it keeps changing, and {assessment.message}"
+        if assessment.action or observation.listed_at < entry.declared_at:
+            return "busy", ""
+        if assessment.obstacle:
+            standing: Standing = "failed" if assessment.obstacle == NOT_WRITABLE else "skipped"
+            return standing, f"it {assessment.message}, but {assessment.obstacle}"
+        if assessment.state == "unknown":
+            return "unknown", f"it {assessment.message}"
+        return "ok", ""
+
+    def _review(self, now: float, resource_id: str, observation: Observation, work: Work) -> None:
+        """Take a record through the phases that need no change."""
+        record, entry = self.records[resource_id], self._entry_of(resource_id)
+        if record.phase == "open" and self.is_outdated(resource_id):
+            if record.is_guarded:
+                record.fail(now, "the declaration was replaced before the change had succeeded", "")
+                record.version = ""
+            elif entry is None and record.is_pending:
+                record.on_change = () if record.error else record.on_change
+                record.confirm(now)
+        if record.phase == "failed":
+            self._choose_return(now, resource_id, observation, work)
+        if record.phase == "returning":
+            is_hopeless = self.is_outdated(resource_id) and record.attempts.failures >= PATIENT_ATTEMPTS
+            if is_hopeless or (not observation.problem and observation.attributes(resource_id) is None):
+                record.hold(now, has_changed=False)
+            elif record.attempts.retry_at > now:
+                work.plan_at(record.attempts.retry_at)
+            else:
+                work.returns.append(resource_id)
+        if record.phase == "held" and self._is_released(resource_id, observation, work):
+            record.release()
+            if entry is not None and record.is_new:  # It may match already, but nothing has shown that it works.
+                self._open(now, entry)
+                record.confirm(now)
+        if record.owed and record.attempts.failures and record.phase == "open" and self.is_outdated(resource_id):
+            self._replace_actions(now, record, entry)
+        if entry is None and record.phase == "idle":
+            del self.records[resource_id]
+
+    def _replace_actions(self, now: float, record: Record, entry: Entry | None) -> None:
+        """Stop retrying the failing actions of a replaced declaration, since they may be the mistake."""
+        if entry is not None:
+            record.owed, record.error = list(entry.declaration.on_change), ""
+            self._open(now, entry)
+        elif record.attempts.failures >= PATIENT_ATTEMPTS:
+            record.owed, record.error = [], ""
+
+    def _choose_return(self, now: float, resource_id: str, observation: Observation, work: Work) -> None:
+        """Find the values to set back. Only a new discovery shows what a failed change has done."""
+        record = self.records[resource_id]
+        needs_discovery = record.is_pending and record.found and not observation.problem
+        if needs_discovery and observation.listed_at < record.attempts.since:
+            work.discover(record.attempts.since)
+            return
+        actual = {} if observation.problem else observation.attributes(resource_id) or {}
+        record.unconfirmed = [name for name in record.found if name not in actual or actual[name] != record.found[name]]
+        if record.unconfirmed:
+            record.phase = "returning"
+        else:
+            record.hold(now, has_changed=bool(record.found) and not record.is_pending)
+
+    def _is_released(self, resource_id: str, observation: Observation, work: Work) -> bool:
+        """Return whether the declaration, its secrets or the found values have changed since a return."""
+        record, entry = self.records[resource_id], self._entry_of(resource_id)
+        actual = observation.attributes(resource_id)
+        if entry is None:  # A retry must still run the actions for a new resource, although it will match.
+            return not record.is_new or (actual is None and not observation.problem)
+        if self.is_outdated(resource_id):
+            return True
+        assert entry.target is not None
+        if observation.problem or (actual is not None and entry.target.values.keys() - actual.keys()):
+            return False
+        if observation.listed_at < record.attempts.since:
+            work.discover(record.attempts.since)
+            return False
+        values = actual and [actual[name] for name in sorted(entry.target.values)]
+        left = _digest([values, _stamp(entry, observation)])
+        record.left = record.left or left
+        return record.left != left
+
+    def is_outdated(self, resource_id: str) -> bool:
+        """Return whether a record is about something other than the present declaration."""
+        entry = self._entry_of(resource_id)
+        return entry is None or entry.version != self.records[resource_id].version
+
+    def record_of(self, entry: Entry) -> Record:
+        """Return the record of a declaration's resource, or an idle one that is not kept."""
+        return self.records.get(entry.id, _NO_RECORD) if entry.target and not entry.invalid else _NO_RECORD
 
     def assess(self, entry: Entry, observation: Observation) -> Assessment:
         """Compare a resource with its declaration."""
@@ -162,12 +367,16 @@ class ClassPlanner:
         if actual is None:
             obstacle = self._obstacle(entry, observation)
             return Assessment("missing", "does not exist", (), "" if obstacle else "define", obstacle)
-        wanted = entry.target.values
+        wanted, record = entry.target.values, self.record_of(entry)
         differences = {
             name: _describe_difference(name, actual[name], value)
             for name, value in wanted.items()
-            if name in actual and actual[name] != value
+            if name in actual and actual[name] != value and record.normal.get(name) != (value, actual[name])
         }
+        for name in record.unconfirmed if record.phase == "open" else ():
+            if name in wanted or name in entry.target.files:
+                differences.setdefault(name, f"{name} has not been set successfully")
+        is_resend = not differences and entry.sent_secrets is None and record.secrets == _stamp(entry, observation)
         for name in self._unsent_secrets(entry, observation.secrets):
             differences.setdefault(name, f"{name} has not been set from its file")
         if not differences:
@@ -176,9 +385,9 @@ class ClassPlanner:
         message = "differs: " + "; ".join(differences.values())
         writable = tuple(name for name in differences if self._is_writable(name))
         if not writable:
-            return Assessment("different", message, tuple(differences), "", "only a new resource can get that value")
+            return Assessment("different", message, tuple(differences), "", NOT_WRITABLE)
         obstacle = self._obstacle(entry, observation)
-        return Assessment("different", message, writable, "" if obstacle else "set", obstacle)
+        return Assessment("different", message, writable, "" if obstacle else "set", obstacle, is_resend)
 
     def change(self, entry: Entry, assessment: Assessment, secrets: Secrets) -> ChangeRequest:
         """Return the request for an assessment's action. Raises CoveyError if a secret file cannot be used."""
@@ -188,22 +397,123 @@ class ClassPlanner:
             return ChangeRequest("define", cls, "", values)
         return ChangeRequest("set", cls, entry.id, {name: values[name] for name in assessment.attributes})
 
-    def record_attempt(self, now: float, entry: Entry, secrets: Secrets, error: CoveyError | None) -> None:
+    def begin(self, now: float, entry: Entry, assessment: Assessment, observation: Observation) -> Record | None:
+        """Record that a change is about to be made. Return the previous record, for `cancel`."""
+        assert entry.target is not None
+        previous = copy.copy(self.records.get(entry.id))
+        if assessment.is_resend:
+            return previous
+        record = self._open(now, entry)
+        names = assessment.attributes or filter(self._is_writable, [*entry.target.values, *entry.target.files])
+        record.is_pending, record.unconfirmed = True, list(dict.fromkeys(names))
+        record.is_new |= assessment.action == "define"
+        if record.is_guarded and not record.is_new:
+            actual = observation.attributes(entry.id) or {}
+            known = {name: actual[name] for name in record.unconfirmed if self._can_return(name, actual)}
+            unknown = [name for name in record.unconfirmed if name not in known and name not in record.found]
+            record.found, record.staying = known | record.found, sorted({*record.staying, *unknown})
+        return previous
+
+    def cancel(self, resource_id: str, previous: Record | None) -> None:
+        """Take back `begin` for a change that was never sent."""
+        if self.records.get(resource_id, _NO_RECORD).has_failed:
+            return
+        self.records.pop(resource_id, None)
+        if previous is not None:
+            self.records[resource_id] = previous
+
+    def record_attempt(
+        self, now: float, entry: Entry, observation: Observation, error: CoveyError | None, action: str = "set"
+    ) -> None:
         """Note the outcome of a change. Retries fall on whole seconds, so that many share one discovery."""
         entry.attempts = entry.attempts + 1 if now - entry.attempted_at < ATTEMPT_MEMORY_SECONDS else 1
         entry.attempted_at, entry.error = now, error
         entry.retry_at = math.ceil(now + self._backoff(entry.attempts))
         if error is None:
-            entry.applied, entry.sent_secrets = True, {path: secrets.get(path, "") for path in _paths(entry)}
+            entry.applied, entry.changed_at = True, now
+            entry.sent_secrets = {path: observation.secrets.get(path, "") for path in _paths(entry)}
+        record = self.records.get(entry.id, _NO_RECORD)
+        if record.phase == "failed":  # Its turn has failed meanwhile.
+            record.attempts.since = now
+        elif record.is_pending and error is not None:
+            self.record_error(now, record, f"{action} failed: {error.message}")
+        elif record.is_pending:
+            record.secrets = _stamp(entry, observation)
+            record.confirm(now)
 
-    def secret_problem(self, entry: Entry, secrets: Secrets) -> str:
-        """Return why a secret file of a declaration cannot be used, or ""."""
+    def learn_normal_forms(self, entry: Entry, names: Collection[str], returned: Mapping[str, Any], at: str) -> None:
+        """Note what a change has returned for the attributes `names`, before `record_attempt`.
+
+        A boolean has no other form, and neither has a value that the resource has had exactly.
+        """
+        if entry.target is None or (record := self.records.get(entry.id)) is None:
+            return
+        normal = {name: forms for name, forms in record.normal.items() if name not in names}
+        for name in entry.target.values.keys() & returned.keys() & set(names):
+            wanted, result = entry.target.values[name], returned[name]
+            may_differ = not isinstance(wanted, bool) and (not entry.applied or name in record.normal)
+            if result != wanted and may_differ:
+                normal[name] = (wanted, result)
+        if normal != record.normal:
+            record.normal, record.normal_at = normal, at
+
+    def record_error(self, now: float, record: Record, message: str) -> None:
+        """Give up a guarded change, and retry anything else."""
+        if record.phase == "open" and record.is_guarded:
+            is_current = record.name in self.entries and self.entries[record.name].version == record.version
+            record.fail(now, message, self.guarded.get(record.name, "") if is_current else "")
+        else:
+            record.error = message
+            record.attempts.failures += 1
+            record.attempts.retry_at = now + self._backoff(record.attempts.failures)
+        self.needs_plan = True
+
+    def record_return(self, now: float, record: Record, error: CoveyError | None) -> None:
+        """Note the outcome of setting the found values back."""
+        if error is None:
+            record.hold(now, has_changed=True)
+        else:
+            self.record_error(now, record, f"set failed: {error.message}")
+
+    def require_check(self, now: float, name: str) -> None:
+        """Owe the check of a declaration that matches its resource."""
+        if not self.record_of(self.entries[name]).check:
+            self._open(now, self.entries[name])
+
+    def close(self, resource_id: str) -> None:
+        """Forget a change that has succeeded."""
+        record = self.records[resource_id]
+        record.close()
+        if not record.normal and not record.secrets:
+            del self.records[resource_id]
+
+    def _open(self, now: float, entry: Entry) -> Record:
+        name = self.names_by_id[entry.id]
+        record = self.records.setdefault(entry.id, Record(name=name))
+        record.name = name
+        record.open(now, entry.declaration, entry.version, bool(entry.declaration.rollout) or name in self.guarded)
+        return record
+
+    def _entry_of(self, resource_id: str) -> Entry | None:
+        return self.entries.get(self.names_by_id.get(resource_id, ""))
+
+    def _can_return(self, name: str, actual: Mapping[str, Any]) -> bool:
+        """Return whether a found value is no secret, and `set` would accept it."""
+        assert self._description is not None
+        attribute = self._description.attribute(name)
+        with suppress(BadAttribute):
+            if attribute and not attribute.has_secrets and name in actual:
+                return bool(checked_changes(self._description, {name: actual[name]}))
+        return False
+
+    def secret_problem(self, entry: Entry, secrets: Secrets) -> CoveyError | None:
+        """Return why a secret file of a declaration cannot be used."""
         try:
             if self._description is not None and _paths(entry):
                 resolve(self._description, entry.declaration.values, secrets)
         except CoveyError as error:
-            return error.message
-        return ""
+            return error
+        return None
 
     def forget_secrets(self, resource_id: str) -> None:
         """Note that somebody else may have replaced the sensitive values of a resource."""
@@ -253,12 +563,31 @@ class ClassPlanner:
         assert entry.target is not None
         if entry.applied and entry.declaration.drift == "report":
             return "its declaration has `drift: report`"
+        record = self.record_of(entry)
+        is_new = observation.attributes(entry.id) is None or (record.is_new and record.is_pending)
         for resource in observation.managed:
+            if is_new and self._can_define_anywhere(entry.target, resource):
+                continue
             if names_resource(resource.key, entry.id, entry.target.key) and (
                 reason := resource.why_not_running_on(self.node_name)
             ):
                 return f"the failover service {resource.service} {reason}"
         return ""
+
+    def _can_define_anywhere(self, target: Target, resource: ManagedResource) -> bool:
+        """A service cannot start where its resource is missing. But a declared value might start it on every node."""
+        assert self._description is not None
+        actions = map(self._description.action, (resource.start_action, resource.stop_action))
+        effects = {name for action in actions if action for name in action.effects}
+        return effects.isdisjoint(target.values) and not (resource.state.get("paused") or resource.state.get("blocked"))
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(msgspec.msgpack.encode(value, order="sorted")).hexdigest()[:16]
+
+
+def _stamp(entry: Entry, observation: Observation) -> str:
+    return " ".join(f"{path}:{observation.stamps.get(path, '')}" for path in _paths(entry))
 
 
 def _paths(entry: Entry) -> list[str]:

@@ -7,23 +7,28 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ....controllers.schema.classes import resource_path
-from ....errors import BadAttribute, Busy, CoveyError
+from ....controllers.schema.key_notation import names_resource
+from ....errors import BadAttribute, Busy, CoveyError, Failed
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import DeclaredCorrection
 from ..effects import EffectRunner
 from ..machine import ResourcesMachine
-from ..messages import SERVICE, DiscoverClass
+from ..messages import SERVICE, ChangeRequest, DiscoverClass
 from ..rpc.change_router import audit
 from ..rpc.failover_rules import managed_resources
 from ..timestamps import current_timestamp
+from .convergence import Convergence
 from .declaration import Secrets
+from .journal import Journal
 from .mirror import DeclarationMirror
-from .planner import ClassPlanner, Observation
+from .planner import Assessment, ClassPlanner, Entry, Observation
+from .record import Record
 from .reports import status_item
 
 log = logging.getLogger(__name__)
@@ -37,7 +42,10 @@ RETRY_SECONDS = (1.0, 8.0)
 
 @dataclass(frozen=True)
 class Surroundings:
-    """What the reconcilers of a node share. `corrected` is told of each correction of drift."""
+    """What the reconcilers of a node share. `corrected` is told of each correction of drift.
+
+    `progressed` is set whenever an action, a check, another class or an outcome may have become due.
+    """
 
     bus: Client
     machine: ResourcesMachine
@@ -45,6 +53,8 @@ class Surroundings:
     mirror: DeclarationMirror
     applied_digests: Callable[[], dict[str, str]]
     corrected: Callable[[DeclaredCorrection], None]
+    journal: Journal
+    progressed: asyncio.Event
 
     def observe(self, cls: str, *planners: ClassPlanner) -> Observation:
         """Return the current state of a class, without secrets, and give the planners its description."""
@@ -52,8 +62,10 @@ class Surroundings:
         local_class = supervisor.classes.get(cls) if supervisor else None
         for planner in planners:
             planner.describe(local_class.description if local_class else None)
+        managed = managed_resources(cls, self.mirror.failover_items)
         if supervisor is None or local_class is None:
-            return Observation(None, f"no running controller has the class {cls}")
+            problem = f"no running controller has the class {cls}"
+            return Observation(None, problem, managed=managed, is_absent=not self.machine.may_have_class(cls))
         persistent = {field.name: None for field in local_class.description.attributes if field.kind == "persistent"}
 
         def attributes(resource_id: str) -> Mapping[str, Any] | None:
@@ -62,29 +74,42 @@ class Surroundings:
                 return None
             return persistent | (polled.resource.attributes if polled.unreadable else polled.attributes)
 
-        managed = managed_resources(cls, self.mirror.failover_items)
+        def find(text: str) -> tuple[str, Mapping[str, Any]] | None:
+            resources = (each.resource for each in supervisor.poller.resources.values() if each.resource.cls == cls)
+            return next(((each.id, each.key) for each in resources if names_resource(text, each.id, each.key)), None)
+
         problem = supervisor.listing_problem(cls)
-        return Observation(local_class.description, problem, supervisor.listed_at, attributes, {}, managed)
+        return Observation(local_class.description, problem, supervisor.listed_at, attributes, {}, managed, find)
 
     async def observe_with_secrets(self, cls: str, planner: ClassPlanner) -> Observation:
         """Like `observe`, but read the planner's secret files first."""
         self.observe(cls, planner)
         paths = planner.secret_files()
-        secrets = await asyncio.to_thread(_read_secrets, paths) if paths else {}
-        return replace(self.observe(cls, planner), secrets=secrets)
+        secrets, stamps = await asyncio.to_thread(_read_secrets, paths) if paths else ({}, {})
+        return replace(self.observe(cls, planner), secrets=secrets, stamps=stamps)
+
+
+class _Change(NamedTuple):
+    """A change that the journal has, and the record that it replaced."""
+
+    name: str
+    entry: Entry
+    assessment: Assessment
+    previous: Record | None
 
 
 class ClassReconciler:
     """Carries out the plans for one class. Each class has its own, so that a slow controller delays no other."""
 
-    def __init__(self, cls: str, planner: ClassPlanner, surroundings: Surroundings) -> None:
-        self.planner = planner
+    def __init__(self, cls: str, convergence: Convergence, surroundings: Surroundings) -> None:
+        self.planner = convergence.planners[cls]
+        self._convergence = convergence
         self.wake = asyncio.Event()
         self._cls = cls
         self._surroundings = surroundings
 
     async def run(self) -> None:
-        """Plan after each relevant event, until the class has no declarations."""
+        """Plan after each relevant event, until cancelled."""
         retry = RetryDelay(*RETRY_SECONDS)
         while True:
             self.wake.clear()
@@ -95,8 +120,6 @@ class ClassReconciler:
                 await retry.wait()
                 continue
             retry.reset()
-            if not self.planner.entries and not self.wake.is_set():
-                return
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(next_at):
                     await self.wake.wait()
@@ -105,28 +128,82 @@ class ClassReconciler:
         """Do what is due, and return when to plan again."""
         surroundings = self._surroundings
         observation = await surroundings.observe_with_secrets(self._cls, self.planner)
-        work = self.planner.plan(asyncio.get_running_loop().time(), observation)
+        work = self._convergence.plan(asyncio.get_running_loop().time(), self._cls, observation)
+        surroundings.progressed.set()
         if work.discover_since is not None:
             surroundings.runner.feed(DiscoverClass(self._cls, work.discover_since))
-        supervisor = surroundings.machine.pending_requests.owner(self._cls)
-        size = 1 if supervisor and supervisor.poller.single_threaded else BATCH_SIZE
-        planned = self.planner.entries
-        # An apply may have changed the controller's settings too, and the old ones may lead to other data.
-        if work.due and supervisor and not await call_dcm(surroundings.bus).controller_is_current(name=supervisor.name):
-            raise Busy(f"the controller {supervisor.name} does not have the cluster's newest settings")
-        for start in range(0, len(work.due), size):
-            if start:
-                await self._wait_for_discovery()
-            await surroundings.mirror.catch_up()  # A node that is cut off must not act on outdated declarations.
-            if surroundings.mirror.held:
-                return None
-            if self.planner.entries is not planned:
-                break
-            await self._change_batch(work.due[start : start + size], observation.secrets)
-        if work.due:
+        if surroundings.mirror.held:
+            return work.next_at
+        if work.returns:  # These need neither a quorum nor the newest declarations.
+            await surroundings.journal.save()
+            for start in range(0, len(work.returns), self._batch_size()):
+                await asyncio.gather(*map(self._set_back, work.returns[start : start + self._batch_size()]))
+        elif work.due:
+            await self._change_all(work.due, observation)
+        if work.due or work.returns:
             self.wake.set()
-        await surroundings.mirror.save_applied(surroundings.applied_digests)
+        else:
+            await surroundings.mirror.save_applied(surroundings.applied_digests)
         return work.next_at
+
+    def _batch_size(self) -> int:
+        supervisor = self._surroundings.machine.pending_requests.owner(self._cls)
+        return 1 if supervisor and supervisor.poller.single_threaded else BATCH_SIZE
+
+    async def _set_back(self, resource_id: str) -> None:
+        record, error = self.planner.records[resource_id], None
+        values = {name: record.found[name] for name in record.unconfirmed}
+        try:
+            await self._surroundings.runner.request(ChangeRequest("set", self._cls, resource_id, values))
+        except CoveyError as failure:
+            error = failure
+        self.planner.record_return(asyncio.get_running_loop().time(), record, error)
+        if record.attempts.failures <= 1:
+            log.warning("resources/%s: %s", record.name, record.describe_failure())
+            details = {"class": self._cls, "declarations": [record.name]}
+            outcome = error.code if error else "done"
+            await audit(self._surroundings.bus, SERVICE, -1, "declared_return", outcome, details)
+
+    async def _change_all(self, names: list[str], planned_with: Observation) -> None:
+        """Record all changes with one write of the journal, and then make them in batches."""
+        surroundings, planner, planned = self._surroundings, self.planner, self.planner.entries
+        supervisor = surroundings.machine.pending_requests.owner(self._cls)
+        # An apply may have changed the controller's settings too, and the old ones may lead to other data.
+        if supervisor and not await call_dcm(surroundings.bus).controller_is_current(name=supervisor.name):
+            raise Busy(f"the controller {supervisor.name} does not have the cluster's newest settings")
+        await surroundings.mirror.catch_up()  # A node that is cut off must not act on outdated declarations.
+        if planner.entries is not planned or surroundings.mirror.held:
+            return
+
+        def observe() -> Observation:
+            current = surroundings.observe(self._cls, planner)
+            return replace(current, secrets=planned_with.secrets, stamps=planned_with.stamps)
+
+        now, observation, unsent = asyncio.get_running_loop().time(), observe(), []
+        for name in names:
+            entry = planned[name]
+            if not (assessment := planner.assess(entry, observation)).action or not self._may_change(entry):
+                continue
+            if problem := planner.secret_problem(entry, observation.secrets):
+                self._note_attempt(_Change(name, entry, assessment, None), observation, problem)
+            else:
+                unsent.append(_Change(name, entry, assessment, planner.begin(now, entry, assessment, observation)))
+        try:
+            unsaved = await surroundings.journal.save()
+            while unsent and planner.entries is planned and not surroundings.mirror.held:
+                batch, unsent = unsent[: self._batch_size()], unsent[self._batch_size() :]
+                await self._change_batch(batch, observe(), unsaved)
+                if any(record.phase == "failed" for record in planner.records.values()):
+                    break  # A return comes first.
+                if unsent:
+                    await self._wait_for_discovery()
+                    await surroundings.mirror.catch_up()
+        finally:
+            for change in unsent:
+                planner.cancel(change.entry.id, change.previous)
+
+    def _may_change(self, entry: Entry) -> bool:
+        return not entry.wait and not self.planner.record_of(entry).has_failed
 
     async def _wait_for_discovery(self) -> None:
         """Let a running discovery finish. One that overlaps a change is repeated, so it would never stop otherwise."""
@@ -137,32 +214,43 @@ class ClassReconciler:
             self.wake.clear()
             await self.wake.wait()
 
-    async def _change_batch(self, names: list[str], secrets: Secrets) -> None:
-        observation = replace(self._surroundings.observe(self._cls, self.planner), secrets=secrets)
-        results = await asyncio.gather(*(self._change(name, observation) for name in names))
+    async def _change_batch(self, batch: list[_Change], observation: Observation, unsaved: str) -> None:
+        results = await asyncio.gather(*(self._change(change, observation, unsaved) for change in batch))
         by_outcome: dict[tuple[str, str], list[str]] = {}
-        for name, result in zip(names, results, strict=True):
-            if result is not None:
-                by_outcome.setdefault(result, []).append(name)
+        for change, outcome in zip(batch, results, strict=True):
+            if outcome:
+                by_outcome.setdefault((change.assessment.action, outcome), []).append(change.name)
         for (action, outcome), changed in by_outcome.items():
             details = {"class": self._cls, "declarations": changed}
             await audit(self._surroundings.bus, SERVICE, -1, f"declared_{action}", outcome, details)
 
-    async def _change(self, name: str, observation: Observation) -> tuple[str, str] | None:
-        """Change one resource if that is still needed. Return the action and outcome, unless they are not news."""
-        entry = self.planner.entries.get(name)
-        if entry is None or not (assessment := self.planner.assess(entry, observation)).action:
-            return None
-        was_applied, previous_error, error = entry.applied, entry.error, None
+    async def _change(self, change: _Change, observation: Observation, unsaved: str) -> str:
+        """Change one resource if that is still allowed. Return the outcome, unless it is not news."""
+        planner, entry, assessment = self.planner, change.entry, change.assessment
+        record = planner.record_of(entry)
+        if planner.assess(entry, observation).action != assessment.action or not self._may_change(entry):
+            planner.cancel(entry.id, change.previous)
+            return ""
+        if unsaved and (record.is_guarded or record.on_change):  # A crash would lose the return or the actions.
+            planner.cancel(entry.id, change.previous)
+            return self._note_attempt(change, observation, Failed(unsaved))
         try:
-            await self._surroundings.runner.request(self.planner.change(entry, assessment, observation.secrets))
-        except CoveyError as failure:
-            error = failure
-        self.planner.record_attempt(asyncio.get_running_loop().time(), entry, observation.secrets, error)
+            request = planner.change(entry, assessment, observation.secrets)
+            row = await self._surroundings.runner.request(request)
+        except CoveyError as error:
+            self._surroundings.progressed.set()
+            return self._note_attempt(change, observation, error)
+        planner.learn_normal_forms(entry, request.values, row.attributes, current_timestamp())
+        return self._note_attempt(change, observation, None)
+
+    def _note_attempt(self, change: _Change, observation: Observation, error: CoveyError | None) -> str:
+        name, entry, assessment, _ = change
+        was_applied, previous_error = entry.applied, entry.error
+        self.planner.record_attempt(asyncio.get_running_loop().time(), entry, observation, error, assessment.action)
         if error is not None:
             if previous_error is not None and previous_error.message == error.message:
-                return None  # Endless retries must not flush the logs.
-            log.warning("resources/%s: %s failed and will be retried: %s", name, assessment.action, error.message)
+                return ""  # Endless retries must not flush the logs.
+            log.warning("resources/%s: %s failed: %s", name, assessment.action, error.message)
         elif was_applied:
             cause = assessment.message.removeprefix("differs: ") if assessment.action == "set" else "it does not exist"
             item = status_item(name, entry, assessment.state, f"was corrected: {cause}", "")
@@ -170,18 +258,23 @@ class ClassReconciler:
             self._surroundings.corrected(
                 DeclaredCorrection(name, item.cls, item.key, item.message, current_timestamp())
             )
-        return assessment.action, "done" if error is None else error.code
+        return "done" if error is None else error.code
 
 
-def _read_secrets(paths: Collection[str]) -> Secrets:
+def _read_secrets(paths: Collection[str]) -> tuple[Secrets, dict[str, str]]:
+    """Return the contents of secret files, and what shows a change of each without revealing it."""
     from pydantic import TypeAdapter, ValidationError
 
     from ....config.fields.field_types import Secret
 
     adapter, secrets = TypeAdapter(Secret), dict[str, str | CoveyError]()
+    stamps = {}
     for path in paths:
+        with suppress(OSError):
+            status = Path(path).stat()
+            stamps[path] = f"{status.st_ino}:{status.st_mtime_ns}"
         try:
             secrets[path] = adapter.validate_python({"file": path}).get_secret_value()
         except ValidationError as error:
             secrets[path] = BadAttribute(error.errors()[0]["msg"])
-    return secrets
+    return secrets, stamps

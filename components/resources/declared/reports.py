@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ....controllers.schema.queries import Row
-from ...interfaces.resources import ActionOutcome, DeclaredChange, DeclaredDifference
+from ....controllers.schema.values import format_value
+from ...interfaces.resources import ActionOutcome, DeclaredChange, DeclaredCorrection, DeclaredDifference
 from ..messages import ChangeRequest
 from .planner import ClassPlanner, Entry, Observation
 
@@ -13,6 +14,8 @@ HINTS = {
     "invalid": "change the declaration, or install the same plugin version on all nodes",
     "unknown": "see `covey plugin ls` on that node",
 }
+
+HELD_HINT = "it is tried again when the declaration or the resource changes, or after `covey cluster apply`"
 
 
 def status_item(
@@ -30,14 +33,36 @@ def differences(planner: ClassPlanner, observation: Observation) -> Iterator[Dec
     for name, entry in planner.entries.items():
         found = planner.assess(entry, observation)
         state, message, hint = str(found.state), found.message, HINTS.get(found.state, "covey is correcting it")
-        if found.state == "ok":
+        record = planner.record_of(entry)
+        if record.has_failed:
+            state, message, hint = "failed", f"was given up: {record.describe_failure()}", HELD_HINT
+        elif record.error and not record.is_pending:
+            state, message, hint = "failed", f"was changed, but {record.error}", "it will be retried"
+        elif found.state == "ok" and (record.owed or record.check):
+            state, message = "unknown", f"awaits its {'on_change' if record.owed else 'check'}"
+        elif found.state == "ok":
             continue
-        if found.obstacle:
+        elif found.action and entry.wait:
+            hint = f"it {entry.wait}"
+        elif found.obstacle:
             hint = f"it is not corrected, because {found.obstacle}"
         elif found.action and entry.error is not None:
             state, message = "failed", f"{message}; {found.action} failed: {entry.error.message}"
             hint = "; ".join(filter(None, [entry.error.hint, f"attempt {entry.attempts + 1} will follow"]))
+        elif record.error:
+            state, message = "failed", f"{message}; {record.error}"
         yield status_item(name, entry, state, message, hint, found.attributes)
+
+
+def adjustments(planner: ClassPlanner) -> Iterator[DeclaredCorrection]:
+    """Yield the declared values that a controller has replaced by others. It may have ignored or limited them."""
+    for name, entry in planner.entries.items():
+        record = planner.record_of(entry)
+        for attribute, (declared, normal) in record.normal.items():
+            if entry.target and entry.target.values.get(attribute) == declared:
+                text = f"{attribute} is {format_value(normal)}, not the declared {format_value(declared)}"
+                item = status_item(name, entry, "", f"was adjusted by its controller: {text}", "")
+                yield DeclaredCorrection(name, item.cls, item.key, item.message, record.normal_at)
 
 
 def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation) -> Iterator[DeclaredChange]:
@@ -51,7 +76,7 @@ def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation)
         if found.action:
             unusable = after.secret_problem(entry, observation.secrets)
             note = "" if found.action == "define" else found.message.removeprefix("differs: ")
-            yield row(name, entry, found.action, f"will fail: {unusable}" if unusable else note)
+            yield row(name, entry, found.action, f"will fail: {unusable.message}" if unusable else note)
         elif found.state != "ok":
             note = f"{found.message}, but {found.obstacle}" if found.obstacle else found.message
             yield row(name, entry, "unknown" if found.state == "unknown" else "skip", f"it {note}")

@@ -69,6 +69,7 @@ class PendingChange(msgspec.Struct):
     state: State = "waiting"
     values: dict[str, Any] = {}
     warnings: tuple[str, ...] = ()
+    returned: dict[str, Any] = {}
     announced: bool = False
 
     @property
@@ -257,6 +258,7 @@ class ChangeQueue:
         persistent, dynamic, warnings = validate_change_result(
             description, message.attributes, message.findings, change.values
         )
+        change.returned = persistent | dynamic
         polled = supervisor.poller.resources.get(change.path)
         before: Mapping[str, Any] = polled.resource.attributes if polled is not None else {}
         attributes = {**before, **persistent}
@@ -301,6 +303,8 @@ class ChangeQueue:
         if polled is None:
             return Row(*identity, dict(change.key), None, warnings=warnings)
         attributes = change.key | polled.attributes
+        if not change.query.run:  # A declaration's normal form is what the controller returned, and not a later read.
+            attributes |= change.returned
         return Row(*identity, attributes, round(polled.age(now), 3), **polled.unknown_fields(now), warnings=warnings)
 
     def _time_out(self, change: PendingChange) -> list[Effect]:

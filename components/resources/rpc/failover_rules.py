@@ -62,6 +62,11 @@ class ManagedResource:
             return "is not running"
         return "" if self.state.get("owner") == node_name else f"runs on {self.state.get('owner')}"
 
+    def is_stopped_on(self, node_name: str) -> bool:
+        """Return whether the service does not run on a node, or is being stopped there. A pause stops nothing."""
+        is_owner = self.state.get("active") and self.state.get("owner") == node_name
+        return not is_owner or bool(self.state.get("stopped") or self.state.get("blocked"))
+
     def _allows(self, action: str, node_name: str, owner: str | None) -> bool:
         blocked_nodes = set(self.state.get("blocked", ()))
         if node_name in blocked_nodes and action == self.stop_action:

@@ -65,7 +65,7 @@ def test_a_value_that_keeps_changing_back_is_corrected_ever_more_slowly() -> Non
     planner, attempts = planner_for(Level=5), []
     for now in range(40):
         if planner.plan(now, observed(now, {"Level": 1})).due:
-            planner.record_attempt(now, planner.entries["desk"], {}, None)
+            planner.record_attempt(now, planner.entries["desk"], observed(now, {}), None)
             attempts.append(now)
     assert attempts == [0, 1, 3, 7, 15, 31]
 

@@ -1,0 +1,131 @@
+"""What a node must remember about a declared resource across a crash. Pure: no I/O.
+
+A change makes a record *open*, until its `on_change` and its check have succeeded. If a guarded change fails, the
+record is *failed* until it is known which values to set back, then *returning*, and finally *held*.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Literal
+
+import msgspec
+
+from .declaration import Declaration, RolloutPolicy, Trigger
+
+
+@dataclass(eq=False)
+class Attempts:
+    """The tries of a record's current step, which a restart forgets. A result for a replaced instance is outdated."""
+
+    since: float = -math.inf
+    retry_at: float = -math.inf
+    failures: int = 0
+    passes: int = 0
+    deadline: float = math.inf
+
+
+class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
+    """The journal's entry for one resource. It has no secrets."""
+
+    name: str
+    phase: Literal["idle", "open", "failed", "returning", "held"] = "idle"
+    version: str = ""
+    """Identifies the declaration that was applied. A failure holds no other."""
+    is_guarded: bool = False
+    """Whether a failure sets `found` back."""
+    is_new: bool = False
+    """Whether the resource was defined by a change that has not succeeded as a whole."""
+    found: dict[str, Any] = {}
+    staying: list[str] = []
+    """The attributes whose previous values are secret or unknown."""
+    is_pending: bool = False
+    """Whether a change of the attributes `unconfirmed` may have begun, and has not succeeded."""
+    unconfirmed: list[str] = []
+    on_change: tuple[Trigger, ...] = ()
+    owed: list[Trigger] = []
+    check: RolloutPolicy | None = None
+    """The policy whose check has not passed yet."""
+    error: str = ""
+    """Why the last change or action failed, which will be retried."""
+    failure: str = ""
+    """Why the change is given up."""
+    turn: str = ""
+    """The turn that has failed with it."""
+    left: str = ""
+    """Identifies the values and the secret files after the return."""
+    secrets: str = ""
+    """Identifies the secret files that were last sent, by their modification times."""
+    normal: dict[str, tuple[Any, Any]] = {}
+    """The declared value and the controller's normal form of it, where they differ. `normal_at` is when it told."""
+    normal_at: str = ""
+
+    @cached_property
+    def attempts(self) -> Attempts:
+        return Attempts()
+
+    @property
+    def has_failed(self) -> bool:
+        return self.phase in ("failed", "returning", "held")
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether an open change lacks nothing."""
+        return self.phase == "open" and not (self.is_pending or self.owed or self.check)
+
+    def open(self, now: float, declaration: Declaration, version: str, is_guarded: bool) -> None:
+        """Begin to apply a declaration, or continue with a further change. Its check is owed."""
+        self.phase, self.version, self.on_change = "open", version, declaration.on_change
+        self.is_guarded |= is_guarded
+        self.check = declaration.rollout if declaration.rollout and declaration.rollout.check else None
+        self.attempts = Attempts(now)
+
+    def confirm(self, now: float) -> None:
+        """Note that the resource has changed, so that `on_change` is owed."""
+        self.is_pending, self.unconfirmed, self.error = False, [], ""
+        self.owed = self.owed + [trigger for trigger in self.on_change if trigger not in self.owed]
+        self.attempts = Attempts(now)
+
+    def fail(self, now: float, failure: str, turn: str) -> None:
+        """Give up an open change."""
+        self.phase, self.failure, self.turn = "failed", failure, turn
+        self.check, self.error = None, ""
+        self.attempts = Attempts(now)
+        if self.is_new:
+            self.owed = []  # The resource stays, and an action might make it live.
+
+    def hold(self, now: float, has_changed: bool) -> None:
+        """End the return."""
+        if has_changed:
+            self.confirm(now)
+        self.phase, self.is_pending, self.unconfirmed = "held", False, []
+
+    def release(self) -> None:
+        """Allow changes again. The actions that are owed remain so."""
+        self.phase, self.is_guarded, self.is_pending = "open", False, False
+        self.found, self.staying, self.unconfirmed = {}, [], []
+        self.failure = self.turn = self.left = self.error = ""
+
+    def close(self) -> None:
+        """Forget a change that has succeeded."""
+        self.release()
+        self.phase, self.version, self.is_new, self.on_change = "idle", "", False, ()
+
+    def describe_failure(self) -> str:
+        """Return why the change was given up, and what has become of the resource."""
+        parts = [self.failure]
+        if self.phase != "held":
+            parts.append("the previous values are not back yet")
+        elif self.is_new:
+            parts.append("the resource was newly defined, and stays")
+        elif self.found:
+            parts.append("the previous values are back")
+        if self.staying:
+            parts.append(f"the previous value of {', '.join(self.staying)} is not known, so the new one stays")
+        return "; ".join(filter(None, [*parts, self.error]))
+
+
+Records = dict[str, dict[str, Record]]
+"""By class and resource id."""
