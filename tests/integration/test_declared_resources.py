@@ -19,9 +19,7 @@ from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.rpc.reload import ReloadHandlers
 from covey.components.registry.settings import MAX_OPERATIONS
 from covey.components.resources.declared import section
-from covey.controllers.api.base import Resource
-from covey.controllers.builtin.exec import Exec
-from covey.errors import Busy, InvalidFile, Refused, Unsupported
+from covey.errors import Busy, InvalidFile, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
 from support.waiting import wait_until
@@ -396,9 +394,6 @@ def test_declaring_a_resource_of_an_exec_class_says_where_to_list_it(cluster: St
     }
     planned = node.call("dcm", "cluster_apply", text=yaml.safe_dump(content), file="c.yaml", plan=True)
     assert any("cannot create or change a resource; list it under `exec.res" in each for each in planned["warnings"])
-    with pytest.raises(Unsupported) as caught:
-        Exec().define(Resource("Marker", {"Name": "a"}, "a"), {})
-    assert "under `exec.resources`" in caught.value.hint
 
 
 def test_the_section_is_refused_until_every_node_supports_it(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -114,6 +114,8 @@ class ControllerSection:
                 await require_feature(self._bus, "controllers", f"the section `{SECTION}`")
             if any(map(_sets_check_level, changes)):
                 await require_feature(self._bus, "failover.3", "`check_level`")
+            if any(map(_has_exec_format_4, changes)):
+                await require_feature(self._bus, "rollouts", "an `exec` class with keys of format 4, such as `set`,")
         except Refused as error:
             return [Problem((SECTION,), "cluster.refused", error.message, error.hint, at_key=True)]
         if file.role < Role.ADMIN:
@@ -217,6 +219,16 @@ def _sets_check_level(change: Change) -> bool:
     options = (change.after or {}).get("options") or {}
     agents = options.get("agents") or {}
     return any("check_level" in agent for agent in agents.values())
+
+
+def _has_exec_format_4(change: Change) -> bool:
+    """An older node would refuse the options, and lose all of its `exec` classes."""
+    if change.name != "exec":
+        return False
+    from ....controllers.builtin.exec.description import inline_format
+
+    options = (change.after or {}).get("options") or {}
+    return inline_format(options.get("classes")) >= 4
 
 
 def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings: list[str]) -> list[Problem]:

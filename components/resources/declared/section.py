@@ -45,7 +45,7 @@ PREVIEW_TIMEOUT_SECONDS = 10.0
 """How long a node may take to tell what it would change."""
 
 CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`controllers.ocf.options.agents`"}
-"""The controllers that have neither `define` nor `set`, and where their resources are listed instead."""
+"""Where these controllers list their resources. Only their classes that require an admin have `define` or `set`."""
 
 Variants = list[tuple[ClassDescription, set[str]]]
 """The descriptions of a class, each with the names of the nodes that use it."""
@@ -251,8 +251,8 @@ def _find_problems(
             if not classes.get(declaration.cls):
                 message = f"no online node has a class '{declaration.cls}'"
                 yield _problem((name, "class"), message, _suggest(declaration.cls, known_classes))
-            elif place := CONFIGURED_RESOURCES.get(controller := classes[declaration.cls][0][0].controller):
-                message = f"the {controller} controller cannot create or change a resource; list it under {place}"
+            elif place := _configured_place(classes[declaration.cls][0][0]):
+                message = f"the class {declaration.cls} cannot create or change a resource; list it under {place}"
                 yield _problem((name, "class"), message)._replace(severity="warning")
             yield from _check_nodes(name, declaration, nodes)
             if other := next((other for other in others if _overlap(declaration, declarations[other])), None):
@@ -266,6 +266,10 @@ def _check_values(declaration: Declaration, variants: Variants) -> str:
     concerned = [description for description, nodes in variants if any(map(declaration.concerns, nodes))]
     targets = [interpret(each, declaration.values) for each in concerned or [each for each, _ in variants]]
     return resource_id(0, targets[0].key) if targets else ""
+
+
+def _configured_place(description: ClassDescription) -> str:
+    return "" if description.change_role == "admin" else CONFIGURED_RESOURCES.get(description.controller, "")
 
 
 def _check_nodes(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:

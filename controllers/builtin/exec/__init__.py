@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import json
+import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,12 +15,14 @@ from typing import TYPE_CHECKING, Any
 from pydantic import Field, PrivateAttr
 
 from ....config.fields.field_types import ExistingFile, is_file_reference, read_secret_file, resolve_path
-from ....errors import PluginError
+from ....errors import BadAttribute, PluginError, ResourceExists, Retry, Unsupported
 from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource
 from ...api.partial_discovery import Undiscovered
 from ...commands.command_options import CommandOptions
 from ...runtime.lifecycle import class_revision, discovery_deadline
-from ...schema.values import normalize
+from ...schema.conformance import check_key, check_reported
+from ...schema.values import format_value, normalize
+from ..listed_names import ListedNames
 
 if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
@@ -33,6 +39,9 @@ UNRUNNABLE_EXIT_CODES = (126, 127)
 DEADLINE_MARGIN_SECONDS = 2.0
 """The time by which the deadline of a read or a discovery exceeds the timeout of its commands."""
 
+GET_SECONDS = 300.0
+"""What a class with `get` adds to the deadline of a discovery, which runs that command for each resource."""
+
 
 class ExecOptions(CommandOptions):
     """Options of the `exec` controller."""
@@ -44,7 +53,7 @@ class ExecOptions(CommandOptions):
     )
     classes: dict[str, Any] = Field(
         default={},
-        description="Classes by name, as under `classes` in a description file of format 3. Their commands run in the "
+        description="Classes by name, as under `classes` in a description file of format 4. Their commands run in the "
         "node file's directory. Default: none.",
     )
     _directory: Path = PrivateAttr(default_factory=Path.cwd)
@@ -88,7 +97,6 @@ class Exec(Controller):
     """Resources backed by external commands."""
 
     options: ExecOptions
-    _define_hint = "list the resource under `exec.resources` in its class, or make its `discover` command report it"
 
     def __init__(self) -> None:
         self._files: dict[str, LoadedFile] = {}
@@ -96,6 +104,9 @@ class Exec(Controller):
         self._classes: dict[str, Any] = {}
         self._file_errors: list[str] = []
         """The errors in the files that were skipped."""
+        self._listed: dict[str, ListedNames] = {}
+        """The keys, as JSON, that `get` has found. They stay listed without a declaration, and can be undefined."""
+        self._listed_lock = threading.Lock()
 
     def describe(self) -> Any:
         """Return the classes of the valid files. Raises PluginError if there are only invalid ones."""
@@ -138,24 +149,30 @@ class Exec(Controller):
         return {
             name: [{part: resource[part] for part in self._classes[name].key} for resource in resources]
             for name, file in self._files.items()
-            if (resources := file.sections[name].resources)
+            if (resources := file.sections[name].resources) and not file.sections[name].get
         }
 
     @class_revision
     def _class_revision(self, name: str) -> str:
-        """A class does not depend on the others, even in the same file."""
+        """A class does not depend on the others, even in the same file.
+
+        Unused keys of format 4 are left out, so that an upgrade does not outdate a running failover service.
+        """
+        from .description import MANAGING_KEYS
+
         if (file := self._files.get(name)) is None:
             return ""
-        parts = str(file.directory), file.format, file.classes[name], file.sections[name].model_dump()
+        section = file.sections[name].model_dump()
+        commands = {key: value for key, value in section.items() if value or key not in MANAGING_KEYS}
+        parts = str(file.directory), file.format, file.classes[name], commands
         return hashlib.blake2b(repr(parts).encode(), digest_size=16).hexdigest()
 
     @discovery_deadline
     def _discovery_deadline(self) -> float:
         sections = [file.sections[name] for name, file in self._files.items()]
-        return min(
-            sum(section.timeout for section in sections if section.discover is not None) + 5 * DEADLINE_MARGIN_SECONDS,
-            MAX_DEADLINE_SECONDS,
-        )
+        seconds = sum(section.timeout for section in sections if section.discover)
+        seconds += sum(section.timeout + GET_SECONDS for section in sections if section.get)
+        return min(seconds + 5 * DEADLINE_MARGIN_SECONDS, MAX_DEADLINE_SECONDS)
 
     def discover(self) -> Iterator[Found | Undiscovered]:
         """Yield the resources listed in the files or printed by their commands. Each class fails separately."""
@@ -164,9 +181,7 @@ class Exec(Controller):
         for name, file in self._files.items():
             section, keys = file.sections[name], self._classes[name].key
             try:
-                resources = self._static_resources(name)
-                if section.discover is not None:
-                    resources = self._parse_discovery(name, self._run_command(name, section.discover, section.timeout))
+                resources = self._get_resources(name) if section.get else self._list_resources(name)
             except Failed as error:
                 yield Undiscovered(name, f"discover: {name}: {error.message}")
                 continue
@@ -204,6 +219,116 @@ class Exec(Controller):
             raise Failed(f"{command[0]}: {result.reason}")
         return output.parse_result(declared, result, command[0])
 
+    def define(self, resource: Resource, values: dict[str, Any]) -> None:
+        """Run the class's `define` or else its `set`, and verify the result."""
+        section = self._files[resource.class_name].sections[resource.class_name]
+        self._change("define", section.define or section.set, resource, values)
+
+    def set(self, resource: Resource, values: dict[str, Any]) -> None:
+        """Run the class's `set` with the new values and the unchanged ones, and verify the result."""
+        self._change("set", self._files[resource.class_name].sections[resource.class_name].set, resource, values)
+
+    def undefine(self, resource: Resource) -> None:
+        """Run the class's `undefine`, and verify that the resource is gone."""
+        section = self._files[resource.class_name].sections[resource.class_name]
+        self._change("undefine", section.undefine, resource, {})
+
+    def _change(self, method: str, command: tuple[str, ...] | None, resource: Resource, values: dict[str, Any]) -> None:
+        from .placeholders import format_argument, refuse_options
+
+        name, started_at = resource.class_name, time.monotonic()
+        cls = self._classes[name]
+        if command is None:
+            hint = "add one, or list the resource under `exec.resources`" if method == "define" else "add one"
+            raise Unsupported(f"the class {name} has no `{method}` command under `exec`", hint)
+        resource = self._normalize_key(resource)
+        before = self._find(resource)
+        if before is None and method == "undefine":
+            return
+        if before is not None and method == "define":
+            raise ResourceExists(f"this {name} already exists on the host", "it is listed after the next discovery")
+        values = _normalize_values(values, cls.attribute)
+        merged = _normalize_values(resource.attributes, cls.attribute) | (before or {}) | values
+        refuse_options(command, resource.key, merged)
+        env = {f"COVEY_VALUE_{part}": format_argument(value) for part, value in merged.items() if value is not None}
+        env["COVEY_CHANGED"] = " ".join(values)
+        remaining = cls.change_deadline - (time.monotonic() - started_at)
+        timeout = round(max(remaining - REPLY_MARGIN_SECONDS, remaining / 2), 2)
+        result = self._run_command(name, command, timeout, resource, merged, env)
+        if result.code != 0:
+            raise Failed(f"{command[0]}: {result.reason}")
+        self._verify(command[0], resource, None if method == "undefine" else values)
+
+    def _verify(self, program: str, resource: Resource, wanted: Mapping[str, Any] | None) -> None:
+        """Raise Failed unless the host has these values or, for None, lacks the resource."""
+        found = self._find(resource)
+        if (found is None) != (wanted is None):
+            state = "does not exist" if found is None else "still exists"
+            raise Failed(f"{program} succeeded, but the resource {state}", "check the commands of its class")
+        for name, value in (found or {}).items():
+            is_secret = self._classes[resource.class_name].attribute(name).has_secrets
+            if wanted and not is_secret and wanted.get(name, value) != value:
+                message = f"{program} succeeded, but {name} is {format_value(value)}, not {format_value(wanted[name])}"
+                raise Failed(message, "write the value as the host shows it, or check the commands of its class")
+
+    def _find(self, resource: Resource) -> dict[str, Any] | None:
+        """Return the valid attributes that the host has for a resource now, or None if it does not exist."""
+        name, cls = resource.class_name, self._classes[resource.class_name]
+        if not self._files[name].sections[name].get:
+            listed = (check_reported(cls, each)[0] for each in self._list_resources(name))
+            return next((each for each in listed if resource.key.items() <= each.items()), None)
+        found = self._get(name, resource.key)
+        return None if found is None else check_reported(cls, found)[0]
+
+    def _list_resources(self, name: str) -> list[dict[str, Any]]:
+        """Return the resources that a class lists or that its `discover` prints. Raises Failed."""
+        from . import output
+
+        section = self._files[name].sections[name]
+        if section.discover is None:
+            return self._static_resources(name)
+        result = self._run_command(name, section.discover, section.timeout)
+        return output.parse_discovery(self._classes[name], section, result)
+
+    def _get_resources(self, name: str) -> list[dict[str, Any]]:
+        """Return what `get` finds of the resources that are listed, declared or known. Raises Failed."""
+        cls = self._classes[name]
+        with self._listed_lock:
+            candidates = [json.loads(key) for key in sorted(self._listed_keys(name).names)]
+        with suppress(Retry):  # The known keys suffice for failover, and until the declarations arrive.
+            candidates += [dict(resource.key) for resource in self.node.declared(name)]
+        by_key = {}
+        for candidate in [*candidates, *self._list_resources(name)]:
+            if key := check_key(cls, {part: candidate.get(part) for part in cls.key})[0]:
+                by_key[json.dumps(key, sort_keys=True)] = candidate
+        resources = []
+        for text, candidate in by_key.items():
+            with suppress(BadAttribute):  # `define` reports a key that cannot be passed.
+                if (found := self._get(name, json.loads(text))) is not None:
+                    resources.append(candidate | found | json.loads(text))
+        return resources
+
+    def _get(self, name: str, key: Mapping[str, Any]) -> dict[str, Any] | None:
+        """Run `get`, and remember whether the resource exists. Raises Failed or BadAttribute."""
+        from . import output
+        from .placeholders import refuse_options
+
+        section = self._files[name].sections[name]
+        assert section.get is not None
+        refuse_options(section.get, key, {})
+        result = self._run_command(name, section.get, section.timeout, Resource(name, key, ""))
+        found = output.parse_persistent(self._classes[name], result, section.get[0])
+        with self._listed_lock:
+            listed, own = self._listed_keys(name), {json.dumps(key, sort_keys=True)}
+            listed.update(listed.names - own if found is None else listed.names | own)
+        return found
+
+    def _listed_keys(self, name: str) -> ListedNames:
+        if name not in self._listed:
+            state = self.node.state
+            self._listed[name] = ListedNames(Path(state, "controllers", f"exec.{name}.json") if state else None)
+        return self._listed[name]
+
     def _static_resources(self, name: str) -> list[dict[str, Any]]:
         """Return the listed resources, with their sensitive values read from files. Raises Failed."""
         file = self._files[name]
@@ -222,11 +347,6 @@ class Exec(Controller):
     def _normalize_key(self, resource: Resource) -> Resource:
         return replace(resource, key=_normalize_values(resource.key, self._classes[resource.class_name].attribute))
 
-    def _parse_discovery(self, name: str, result: CommandResult) -> list[dict[str, Any]]:
-        from . import output
-
-        return output.parse_discovery(self._classes[name], self._files[name].sections[name], result)
-
     def _run_command(
         self,
         name: str,
@@ -234,12 +354,13 @@ class Exec(Controller):
         timeout: float,
         resource: Resource | None = None,
         arguments: Mapping[str, Any] | None = None,
+        variables: Mapping[str, str] = {},
     ) -> CommandResult:
         from ...commands import subprocesses
         from .placeholders import substitute
 
         words = [substitute(word, resource.key if resource is not None else {}, arguments) for word in command]
-        env = subprocesses.environment(self.node, resource)
+        env = {**subprocesses.environment(self.node, resource), **variables}
         directory = self._files[name].directory
         return subprocesses.run_command(
             words, env=env, timeout=timeout, directory=directory, max_output=self.options.max_output

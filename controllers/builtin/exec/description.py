@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -22,8 +23,13 @@ from ...schema.description_schema import ClassSection, DescriptionFile, Name, Se
 from ...schema.field_reader import as_list, as_mapping, iter_sections
 from . import placeholders
 
-INLINE_FORMAT = 3
-"""The description format of the option `classes`."""
+MANAGING_KEYS = ("get", "define", "set", "undefine")
+"""The commands that need format 4. They receive keys and values from declarations, which therefore need an admin."""
+
+MANAGED_CLASS_DEFAULTS = {"change_role": "admin", "change_deadline": "1m"}
+
+_SCRIPT_OPTION = re.compile(r"(^|[ /])((ba|da|a|k|z)?sh|su|runuser|python[\d.]*)( .*)? -[a-z]*c( --?)?$", re.DOTALL)
+"""Matches the beginning of a command whose next argument is a script."""
 
 
 def _require_program(command: tuple[str, ...]) -> tuple[str, ...]:
@@ -70,6 +76,18 @@ class ExecSection(Section):
     actions: dict[str, Command] = Field(
         default={}, description="Command for each action. {ARGUMENT} is substituted. The action's deadline applies."
     )
+    get: Command | None = Field(
+        default=None,
+        description="Format 4. Command that prints one resource's persistent attributes, as one NAME=VALUE line each "
+        "or as a JSON object, and nothing if it does not exist. Declared resources then need not be listed.",
+    )
+    define: Command | None = Field(default=None, description="Format 4. Command that creates one. Default: `set`.")
+    set: Command | None = Field(
+        default=None,
+        description="Format 4. Command that changes one. As in `define`, {ATTRIBUTE} is substituted, and the values "
+        "are in the environment as COVEY_VALUE_ATTRIBUTE.",
+    )
+    undefine: Command | None = Field(default=None, description="Format 4. Command that removes one.")
 
 
 class ExecClass(ClassSection):
@@ -109,14 +127,20 @@ def read_exec_file(path: Path) -> tuple[LoadedFile | None, list[Finding]]:
 
 def read_inline_classes(classes: Mapping[str, Any], directory: Path) -> tuple[LoadedFile | None, list[Finding]]:
     """Like `read_exec_file`, for the option `classes`."""
-    text = json.dumps({"covey": INLINE_FORMAT, "controller": "exec", "classes": classes}, ensure_ascii=False)
+    text = json.dumps({"covey": inline_format(classes), "controller": "exec", "classes": classes}, ensure_ascii=False)
     return _load(partial(read_bytes, text.encode(), ExecFile, file="options", literal=True), directory)
+
+
+def inline_format(classes: Any) -> int:
+    """Return the description format of the option `classes`: 3, which older releases read, unless it needs 4."""
+    results = _check_classes({"covey": 3, "classes": classes})
+    return 4 if any(isinstance(result, Problem) and result.code == "needs_format_4" for result in results) else 3
 
 
 def check_inline_classes(options: Mapping[str, Any]) -> Iterator[Problem | Part | VerbatimAt | Expected]:
     """Yield the checks of the option `classes`, for the file that contains it."""
     yield Part((), _InlineClasses)
-    for result in _check_classes({"covey": INLINE_FORMAT, "classes": options["classes"]}):
+    for result in _check_classes({"covey": inline_format(options["classes"]), "classes": options["classes"]}):
         if isinstance(result, Problem) and "." not in result.code:
             yield result._replace(code=f"description.{result.code}")
         else:
@@ -161,6 +185,9 @@ def _load(
         return None, findings
     classes = {name: {part: body for part, body in cls.items() if part != "exec"} for name, cls in raw_classes.items()}
     sections = {name: cls.exec for name, cls in model.classes.items()}
+    for name, section in sections.items():
+        if any(getattr(section, key) for key in MANAGING_KEYS):
+            classes[name] |= {key: classes[name].get(key) or value for key, value in MANAGED_CLASS_DEFAULTS.items()}
     return LoadedFile(directory, sections, classes, model.covey), findings
 
 
@@ -168,6 +195,7 @@ def _check_classes(data: Any) -> Iterator[Problem | VerbatimAt | Expected]:
     yield from check_description(data, {})
     for name, section in as_mapping(as_mapping(data).get("classes")).items():
         yield from _check_class(("classes", name), as_mapping(section))
+        yield from _check_managing_commands(("classes", name), as_mapping(section), data.get("covey"))
         yield from _typed_values(("classes", name), as_mapping(section))
 
 
@@ -193,8 +221,9 @@ def _check_class(path: tuple[str | int, ...], section: Mapping[str, Any]) -> Ite
     dynamic = [name for name, body in attributes.items() if body.get("kind") == "dynamic"]
     if "exec" not in section:
         return
-    if bool(commands.get("resources")) == bool(commands.get("discover")):
-        text = "exactly one of 'resources' and 'discover' is required"
+    listings = [name for name in ("resources", "discover") if commands.get(name)]
+    if len(listings) > 1 or not (listings or commands.get("get")):
+        text = "exactly one of 'resources' and 'discover' is required" + ("" if listings else ", or else 'get'")
         example = ", ".join(f"{key}: …" for key in keys)
         yield Problem(exec_path, "missing", text, f"write resources: [{{{example}}}]", at_key=True)
     if dynamic and "command" not in commands:
@@ -219,6 +248,38 @@ def _check_class(path: tuple[str | int, ...], section: Mapping[str, Any]) -> Ite
         text = f"{quoted(exit_attribute)} is not a dynamic attribute"
         yield Problem((*exec_path, "exit"), "undeclared_attribute", text, suggestion_hint(exit_attribute, dynamic))
     yield from _check_actions(path, as_mapping(commands.get("actions")), keys, as_mapping(section.get("actions")))
+
+
+def _check_managing_commands(
+    path: tuple[str | int, ...], section: Mapping[str, Any], file_format: Any
+) -> Iterator[Problem]:
+    commands, attributes = as_mapping(section.get("exec")), dict(iter_sections(section.get("attributes")))
+    used = [name for name in MANAGING_KEYS if name in commands]
+    keys = [name for name in as_list(section.get("key")) if isinstance(name, str)]
+    persistent = [name for name, body in attributes.items() if body.get("kind") != "dynamic" and name not in keys]
+    if used and section.get("change_role") == "operator":
+        text = f"a class with {quoted(used[0])} requires the role admin"
+        yield Problem((*path, "change_role"), "bad_value", text, "remove it")
+    for name in used:
+        command_path, words = (*path, "exec", name), as_list(commands[name])
+        if file_format in (1, 2, 3):
+            hint = "write covey: 4" + (", and format: 1 in the class to keep its rules" if file_format == 1 else "")
+            yield Problem(command_path, "needs_format_4", f"{quoted(name)} needs format 4", hint, at_key=True)
+        if not commands.get("get") and not commands.get("discover"):
+            text = f"{quoted(name)} needs 'get' or 'discover', to read the result from the host"
+            yield Problem(command_path, "missing", text, "write get: [PROGRAM, ARGUMENT]", at_key=True)
+        yield from _check_words(command_path, words, keys, persistent if name in ("define", "set") else [])
+        for position, word in enumerate(words):
+            is_code = position == 0 or _SCRIPT_OPTION.search(" ".join(map(str, words[:position])))
+            for placeholder in placeholders.placeholder_names(word) if isinstance(word, str) else ():
+                variable = f"COVEY_KEY_{placeholder[4:]}" if "." in placeholder else f"COVEY_VALUE_{placeholder}"
+                hint = f'read it from the environment: "${variable}"'
+                if _has_sensitive_part(attributes.get(placeholder)):
+                    text = f"{quoted(placeholder)} is sensitive, and every local user can see a command's arguments"
+                    yield Problem((*command_path, position), "bad_value", text, hint)
+                elif is_code:
+                    text = f"the value of {{{placeholder}}} would be run as code"
+                    yield Problem((*command_path, position), "bad_value", text, hint)
 
 
 def _check_actions(

@@ -17,6 +17,14 @@ def parse_pairs(output: str) -> dict[str, Any]:
     return pairs
 
 
+def parse_lines(output: str) -> dict[str, Any]:
+    """Read one `NAME=VALUE` from each line, without quoting. Raises ValueError."""
+    lines = [line.partition("=") for line in output.split("\n") if line]
+    if not all(equals for _, equals, _ in lines):
+        raise ValueError("expected NAME=VALUE on each line")
+    return {name: value for name, _, value in lines}
+
+
 def parse_json_object(output: str) -> dict[str, Any]:
     """Read one JSON object. Raises ValueError."""
     value = _parse_json(output)

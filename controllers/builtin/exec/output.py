@@ -65,6 +65,19 @@ def parse_discovery(cls: ClassDescription, section: ExecSection, result: Command
         raise Failed(f"{command[0]}: cannot parse output as resources of {cls.name}: {error}") from None
 
 
+def parse_persistent(cls: ClassDescription, result: CommandResult, program: str) -> dict[str, Any] | None:
+    """Parse the output of `get`, which is empty if the resource does not exist. Raises Failed."""
+    if result.code != 0:
+        raise Failed(f"{program}: {result.reason}")
+    if not result.output.strip():
+        return None
+    try:
+        parse = formats.parse_json_object if result.output.lstrip().startswith("{") else formats.parse_lines
+        return _convert_values(parse(result.output), cls)
+    except ValueError as error:
+        raise Failed(f"{program}: cannot parse output as attributes of {cls.name}: {error}") from None
+
+
 def parse_result(action: Action, result: CommandResult, program: str) -> dict[str, Any]:
     """Parse an action's result, if it declares one, from NAME=VALUE pairs or a JSON object."""
     if not action.result:

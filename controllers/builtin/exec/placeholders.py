@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from ....errors import BadAttribute
 from ...commands.subprocesses import as_text
 
 _PLACEHOLDER = r"\{(?P<name>(?:key\.)?[A-Za-z][A-Za-z0-9_]*)\}"
@@ -40,12 +41,23 @@ def substitute(
     """Substitute the placeholders in one word. `quote` is applied to each value."""
     values = {**{f"key.{name}": value for name, value in key.items()}, **(arguments or {})}
     return "".join(
-        quote(_format_value(values.get(part.name))) if isinstance(part, Placeholder) else part
+        quote(format_argument(values.get(part.name))) if isinstance(part, Placeholder) else part
         for part in _split_word(word)
     )
 
 
-def _format_value(value: Any) -> str:
+def refuse_options(command: Sequence[str], key: Mapping[str, Any], values: Mapping[str, Any]) -> None:
+    """Raise BadAttribute if a value would turn an argument into an option."""
+    for word in command:
+        if word == "--":
+            return
+        if not word.startswith("-") and substitute(word, key, values).startswith("-"):
+            message = f"{word} begins with '-', so {command[0]} would take it for an option"
+            raise BadAttribute(message, "if the value is right, put `--` before it in the class's command")
+
+
+def format_argument(value: Any) -> str:
+    """Return the text that a command receives for a value."""
     structured = isinstance(value, dict) or (isinstance(value, list) and any(isinstance(item, dict) for item in value))
     return json.dumps(value) if structured else as_text(value)
 

@@ -12,8 +12,9 @@ from typing import Any
 
 from ....errors import Gone
 from ...api.base import Controller, Failed, Found, Resource, Retry
+from ..listed_names import ListedNames
 from .mountinfo import read_mount_table
-from .naming import Entry, ListedPoints, choose_mounts
+from .naming import Entry, choose_mounts
 from .usage import ProbeResult, Usage, UsageProber
 
 
@@ -26,13 +27,13 @@ class FileSystem(Controller):
         self._prober = UsageProber()
 
     @cached_property
-    def _listed(self) -> ListedPoints:
+    def _listed(self) -> ListedNames:
         state = self.node.state if hasattr(self, "node") else ""
-        return ListedPoints(Path(state, "controllers", "filesystem.json") if state else None)
+        return ListedNames(Path(state, "controllers", "filesystem.json") if state else None)
 
     def discover(self) -> Iterator[Found]:
         """Yield each file system that has a capacity, or may have one."""
-        previous_points = self._listed.points
+        previous_points = self._listed.names
         candidates = choose_mounts(read_mount_table(), previous_points)
         results = self._prober.probe(path for _, path in candidates.values() if path is not None)
         resources = {}
@@ -75,7 +76,7 @@ class FileSystem(Controller):
         }
 
     def _find_entry(self, point: str) -> Entry:
-        listed = self._listed.points
+        listed = self._listed.names
         entry = choose_mounts(read_mount_table(), listed if point in listed else listed | {point}).get(point)
         if entry is None:
             raise Gone(f"nothing is mounted on {point}")

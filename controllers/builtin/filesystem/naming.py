@@ -6,18 +6,11 @@ the mount point under which it is listed for as long as it is mounted there.
 
 from __future__ import annotations
 
-import json
-import logging
 from collections import defaultdict
-from collections.abc import Set
 from functools import lru_cache
-from pathlib import Path
 from typing import NamedTuple
 
-from ....config.atomic_files import write_atomic
 from .mountinfo import Mount, MountTable
-
-log = logging.getLogger(__name__)
 
 _IGNORED_TYPES = ("autofs",)
 """Probing these would trigger a mount."""
@@ -58,34 +51,3 @@ def choose_mounts(table: MountTable, listed: frozenset[str]) -> dict[str, Entry]
 def _preference(mount: Mount) -> tuple[int, bool]:
     """Prefer the mount that shows most of the file system, then a writable one. A stable sort then prefers age."""
     return mount.root.rstrip(b"/").count(b"/"), mount.read_only
-
-
-class ListedPoints:
-    """The mount points of the last discovery, kept across restarts if there is a file."""
-
-    def __init__(self, file: Path | None) -> None:
-        self._file = file
-        self.points = self._saved = self._load()
-
-    def update(self, points: Set[str]) -> None:
-        """Replace the mount points. If they cannot be saved, perhaps on a full disk, the next update tries again."""
-        self.points = frozenset(points)
-        if self._file is None or self.points == self._saved:
-            return
-        data = json.dumps({"version": 1, "points": sorted(self.points)}).encode()
-        try:
-            self._file.parent.mkdir(exist_ok=True)
-            write_atomic(self._file, data, sync=False, sole_writer=True)
-        except OSError as error:
-            log.warning("cannot save the listed mount points in %s: %s", self._file, error.strerror)
-        else:
-            self._saved = self.points
-
-    def _load(self) -> frozenset[str]:
-        try:
-            return frozenset(json.loads(self._file.read_bytes())["points"]) if self._file else frozenset()
-        except FileNotFoundError:
-            return frozenset()
-        except (OSError, ValueError, LookupError, TypeError) as error:
-            log.warning("ignoring %s: %s", self._file, error)
-            return frozenset()

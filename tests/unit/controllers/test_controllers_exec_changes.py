@@ -1,0 +1,146 @@
+"""The commands `get`, `define`, `set` and `undefine` of `exec` classes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from covey.components import features
+from covey.components.dcm.cluster_file import controller_section
+from covey.controllers.api.base import Failed, Resource
+from covey.controllers.builtin.exec import Exec
+from covey.controllers.builtin.exec.description import read_exec_file
+from covey.controllers.runtime.options import create_controller
+from covey.errors import BadAttribute, InvalidFile, ResourceExists, Unsupported
+from covey.testing import FakeNode, clock, cluster
+
+__all__ = ["clock", "cluster"]  # fixtures
+
+COMMANDS = {
+    "get": ["sh", "-c", '[ ! -e "$1" ] || printf "Text=%s\\n" "$(cat "$1")"', "sh", "{key.Name}"],
+    "set": ["sh", "-c", 'printf %s "$2" > "$1"; env > environment', "sh", "{key.Name}", "{Text}"],
+    "undefine": ["rm", "{key.Name}"],
+}
+NOTE = Resource("Note", {"Name": "a"}, "id")
+
+
+def classes(commands: dict[str, Any], **settings: Any) -> dict[str, Any]:
+    writable = {"type": "string", "kind": "persistent", "writable": True, "optional": True}
+    attributes = {
+        "Name": {"type": "string", "kind": "persistent"},
+        "Text": dict(writable),
+        "Token": writable | {"sensitive": True},
+    }
+    return {"Note": {"version": 1, "key": ["Name"], "attributes": attributes, "exec": commands, **settings}}
+
+
+def start(directory: Path, commands: dict[str, Any] = COMMANDS, **settings: Any) -> Any:
+    node = FakeNode(state=str(directory))
+    controller = create_controller(Exec, {"classes": classes(commands, **settings)}, directory, node)
+    controller.describe()
+    return controller
+
+
+def discovered(controller: Exec) -> dict[str, Any]:
+    return {found.key["Name"]: found.attributes["Text"] for found in controller.discover()}
+
+
+def test_a_declared_resource_is_read_from_the_host_and_stays_listed_while_it_exists(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text('it\'s "as is"')
+    controller = start(tmp_path)
+    assert discovered(controller) == {}
+    for name in ("a", "absent", "-x"):
+        controller.node.declare("Note", key={"Name": name}, Text="wanted")
+    assert discovered(controller) == {"a": 'it\'s "as is"'}
+    restarted = start(tmp_path)
+    assert list(discovered(restarted)) == ["a"]
+    restarted.undefine(NOTE)
+    restarted.undefine(NOTE)
+    assert discovered(restarted) == {}
+
+
+def test_values_are_data_and_sensitive_ones_are_in_the_environment(tmp_path: Path) -> None:
+    controller, text = start(tmp_path), "$(touch x); `touch x` 'a' *"
+    controller.define(NOTE, {"Text": text})
+    controller.set(NOTE, {"Token": "opensesame"})
+    assert discovered(controller) == {"a": text}
+    assert {"COVEY_VALUE_Token=opensesame", "COVEY_CHANGED=Token"} <= {*(tmp_path / "environment").read_text().split()}
+    with pytest.raises(BadAttribute, match="would take it for an option"):
+        controller.set(NOTE, {"Text": "--help"})
+    with pytest.raises(ResourceExists):
+        controller.define(NOTE, {"Text": "again"})
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        (["true"], "true succeeded, but the resource does not exist"),
+        (["sh", "-c", "echo other > a"], "Text is 'other', not 'x'"),
+        (["false"], "false: exit code 1"),
+        (["sleep", "60"], "sleep timed out"),
+    ],
+)
+def test_a_change_fails_unless_the_host_shows_it(tmp_path: Path, command: list[str], message: str) -> None:
+    with pytest.raises(Failed, match=message):
+        start(tmp_path, COMMANDS | {"define": command}, change_deadline="500ms").define(NOTE, {"Text": "x"})
+
+
+def test_discover_can_replace_get(tmp_path: Path) -> None:
+    listing = ["sh", "-c", "[ ! -e a ] || echo Name=a Text=$(cat a)"]
+    controller = start(tmp_path, {"discover": listing, "set": COMMANDS["set"]})
+    controller.define(NOTE, {"Text": "x"})
+    assert discovered(controller) == {"a": "x"}
+    with pytest.raises(Unsupported, match="no `undefine` command"):
+        controller.undefine(NOTE)
+
+
+def test_a_failing_get_does_not_mean_that_the_resource_is_missing(tmp_path: Path) -> None:
+    controller = start(tmp_path, COMMANDS | {"get": ["false"]})
+    controller.node.declare("Note", key={"Name": "a"})
+    assert [failure.reason for failure in controller.discover()] == ["discover: Note: false: exit code 1"]
+
+
+@pytest.mark.parametrize(
+    ("version", "note", "message"),
+    [
+        (3, classes({"get": ["x"]}), "'get' needs format 4"),
+        (4, classes({"resources": [{"Name": "a"}], "set": ["x"]}), "'set' needs 'get' or 'discover'"),
+        (4, classes(COMMANDS | {"set": ["x", "{Token}"]}), "'Token' is sensitive"),
+        (4, classes(COMMANDS | {"set": ["env", "/bin/bash", "-ec", "x {Text}"]}), "would be run as code"),
+        (4, classes(COMMANDS | {"get": ["{key.Name}"]}), "would be run as code"),
+        (4, classes(COMMANDS | {"undefine": ["x", "{Text}"]}), "unknown placeholder"),
+        (4, classes(COMMANDS, change_role="operator"), "requires the role admin"),
+    ],
+)
+def test_unsafe_or_incomplete_commands_are_refused(tmp_path: Path, version: int, note: Any, message: str) -> None:
+    (tmp_path / "f.yaml").write_text(yaml.safe_dump({"covey": version, "controller": "exec", "classes": note}))
+    (finding,) = read_exec_file(tmp_path / "f.yaml")[1]
+    assert message in finding.message
+
+
+def test_a_class_without_the_new_commands_keeps_its_released_revision(tmp_path: Path) -> None:
+    """Failover compares the revision with the one that the previous release computed."""
+    note = classes({"resources": [{"Name": "a"}]})
+    controller = start(tmp_path, note["Note"]["exec"])
+    controller._files["Note"] = controller._files["Note"]._replace(directory=Path("/"))
+    assert controller._class_revision("Note") == "0fd606a176bd6d3e8256ca2ae09117c8"
+
+
+@pytest.mark.slow
+def test_the_cluster_file_needs_upgraded_nodes_for_a_class_that_requires_an_admin(
+    cluster: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = cluster(controllers={"exec": {}})[1]
+    text = yaml.safe_dump({"covey": 1, "controllers": {"exec": {"options": {"classes": classes(COMMANDS)}}}})
+    with monkeypatch.context() as patch:
+
+        def require(bus: Any, feature: str, subject: str) -> Any:
+            return features.require_feature(bus, feature.replace("rollouts", "future"), subject)
+
+        patch.setattr(controller_section, "require_feature", require)
+        with pytest.raises(InvalidFile, match="format 4, such as `set`, needs all nodes upgraded"):
+            node.call("dcm", "cluster_apply", text=text, file="c.yaml")
+    node.call("dcm", "cluster_apply", text=text, file="c.yaml")
+    assert node.call("resources", "class", cls="Note")["change_role"] == "admin"
