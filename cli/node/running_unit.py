@@ -21,7 +21,8 @@ def check_unit(unit: str) -> Path:
         output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
         raise Refused("systemd is not available", "this command restarts a node that runs as a systemd unit") from None
-    properties = dict(line.partition("=")[::2] for line in output.splitlines())
+    properties = dict.fromkeys(PROPERTIES.split(","), "unknown")  # systemctl omits a property that it cannot read.
+    properties.update(line.partition("=")[::2] for line in output.splitlines())
     if properties["LoadState"] != "loaded":
         raise Refused(f"{unit} is {properties['LoadState']}", "name the node's unit: `covey node restart UNIT`")
     if properties["ActiveState"] != "active":
