@@ -657,17 +657,19 @@ def contract(
     folder: str | Path = "",
     actions: Mapping[str, Mapping[str, Any]] | None = None,
     define: Mapping[str, Mapping[str, Any]] | None = None,
+    set: Mapping[str, Mapping[str, Any]] | None = None,
     node: FakeNode | None = None,
 ) -> Callable[..., None]:
     """Return a parametrized test of a controller against its description: `test_contract = contract(Gpu)`.
 
     `options` are the controller's settings, with paths relative to `folder`. Operations with side effects run only if
     listed: `actions={"GpuDevice.Reset": {"Hard": True}}` runs on the first resource found, and `define={"Note":
-    {"Name": "x", "Text": "y"}}` creates a resource and removes it again. `node` supplies declarations and contents.
+    {"Name": "x", "Text": "y"}}` creates a resource and removes it again. `set={"Note": {"Text": "z"}}` changes that
+    resource, or else the first one found, twice. `node` supplies declarations and contents.
     """
     import pytest
 
-    suite = contract_of(controller, options, folder, actions, define, node)
+    suite = contract_of(controller, options, folder, actions, define, node, set)
 
     @pytest.mark.parametrize("promise", list(suite.promises()), ids=lambda promise: promise.name)
     def test(promise: ContractTest) -> None:

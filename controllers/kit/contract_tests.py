@@ -10,7 +10,8 @@ import asyncio
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from ..runtime.binding import BoundController, bind
 from ..runtime.lifecycle import has_hooks
 from ..runtime.rpc import CALL_TIMEOUT_SECONDS
 from ..schema.classes import Action, Attribute, ClassDescription
-from ..schema.conformance import checked_definition, redact_attributes
+from ..schema.conformance import checked_changes, checked_definition, redact_attributes
 from .harness import Harness, assert_no_problems, format_covey_error, is_dynamic, never_reported, open_harness
 
 MAX_DISCOVERY_ATTEMPTS = 3
@@ -63,6 +64,7 @@ class Contract:
     bound: BoundController | None
     problem: str = ""
     node: Node | None = None
+    set: Inputs = field(default_factory=dict)
 
     def promises(self) -> Iterator[ContractTest]:
         """Yield all tests, the most basic first."""
@@ -75,6 +77,8 @@ class Contract:
             yield ContractTest("setup-teardown", _check_lifecycle)
         for cls in self.bound.classes:
             yield from _tests_for_class(cls, self.bound)
+            if cls.name in self.set:
+                yield ContractTest(f"{cls.name}-set", partial(_check_set, cls=cls))
 
     def keep(self, test: ContractTest) -> None:
         """Run one test. Raises AssertionError or Skipped."""
@@ -99,6 +103,7 @@ def contract_of(
     actions: Inputs | None = None,
     define: Inputs | None = None,
     node: Node | None = None,
+    set: Inputs | None = None,
 ) -> Contract:
     """Return a controller's contract. If it does not match its description, that is one failing test."""
     bound, problem = None, ""
@@ -106,7 +111,7 @@ def contract_of(
         bound = bind("", controller)
     except CoveyError as error:
         problem = format_covey_error(error)
-    return Contract(controller, options or {}, folder, actions or {}, define or {}, bound, problem, node)
+    return Contract(controller, options or {}, folder, actions or {}, define or {}, bound, problem, node, set or {})
 
 
 def _tests_for_class(cls: ClassDescription, bound: BoundController) -> Iterator[ContractTest]:
@@ -134,6 +139,8 @@ async def _check_description(contract: Contract) -> None:
         raise AssertionError(contract.problem)
     async with contract.open_harness() as harness:
         classes = harness.bound.classes
+    for name in sorted(contract.set.keys() - {cls.name for cls in contract.bound.classes}):
+        warnings.warn(f"set of {name} was requested but not run: no description file has that class", stacklevel=1)
     tested = {f"{cls.name}.{action.name}" for cls in contract.bound.classes for action in cls.actions}
     for name in sorted(contract.actions.keys() - tested):
         is_declared = any(name == f"{cls.name}.{action.name}" for cls in classes for action in cls.actions)
@@ -247,13 +254,13 @@ async def _check_define(contract: Contract, cls: ClassDescription) -> None:
     target = {"cls": cls.name, "key": key}
     async with contract.open_harness() as harness:
         await _require_absent(harness, cls, key)
-        await harness.call("define", **target, values=values)
+        returned = (await harness.call("define", **target, values=values))["attributes"]
         try:
             await _allow_refusal(harness.call("define", **target, values=values))
             found = await _discover_by_key(harness, cls, key)
             assert found, f"{cls.name} {key} was defined but discover does not find it"
             reported = found[0]["attributes"]
-            expected = redact_attributes(cls, values)
+            expected = {name: returned.get(name, value) for name, value in redact_attributes(cls, values).items()}
             mismatches = {
                 name: value for name, value in reported.items() if name in expected and value != expected[name]
             }
@@ -264,7 +271,7 @@ async def _check_define(contract: Contract, cls: ClassDescription) -> None:
                 if attribute.writable and attribute.name in values
             }
             if writable and contract.controller.set is not Controller.set:
-                await harness.call("set", **target, values=writable)
+                await _set_twice(harness, cls, key, writable)
         finally:
             await harness.call("undefine", **target)
         assert not await _discover_by_key(harness, cls, key), (
@@ -272,6 +279,28 @@ async def _check_define(contract: Contract, cls: ClassDescription) -> None:
         )
         await _allow_refusal(harness.call("undefine", **target))
         assert_no_problems(contract.controller, harness.problems)
+
+
+async def _check_set(contract: Contract, cls: ClassDescription) -> None:
+    """Values that were set are discovered, and a second `set` changes nothing."""
+    values = checked_changes(cls, contract.set[cls.name])
+    async with contract.open_harness() as harness, _resources_or_skip(contract, harness, cls) as resources:
+        await _set_twice(harness, cls, resources[0]["key"], values)
+        assert_no_problems(contract.controller, harness.problems)
+
+
+async def _set_twice(harness: Harness, cls: ClassDescription, key: Mapping[str, Any], values: dict[str, Any]) -> None:
+    """A node repeats `set` after a failure or a crash, and whenever a discovery shows other values."""
+    states = []
+    for _ in range(2):
+        returned = (await harness.call("set", cls=cls.name, key=key, values=values))["attributes"]
+        found = await _discover_by_key(harness, cls, key)
+        assert found, f"{cls.name} {key} was set but discover does not find it"
+        states.append(_persistent_attributes(harness, found))
+    assert states[0] == states[1], f"a second set changed the resource: {_describe_difference(*states)}"
+    expected = {name: returned.get(name, value) for name, value in redact_attributes(cls, values).items()}
+    mismatches = {name: value for name, value in found[0]["attributes"].items() if expected.get(name, value) != value}
+    assert not mismatches, f"{cls.name} {key} was set to {expected} but discover reports {mismatches}"
 
 
 # --- helpers --------------------------------------------------------------------------------------------------

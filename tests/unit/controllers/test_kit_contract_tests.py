@@ -214,3 +214,22 @@ def test_a_supplied_resource_that_already_exists_is_left_alone() -> None:
     failures = failed_contract_tests(Stocked)
     assert "already exists" in failures["Box-define"] and "already exists" in failures["Box-Open"]
     assert Stocked.boxes == {"b": "butter"}
+
+
+def test_a_second_set_must_change_nothing() -> None:
+    class Appending(Shelf):
+        def set(self, resource: covey.Resource, values: dict[str, Any]) -> None:
+            self.boxes[resource.key["Name"]] += values["Label"]
+
+    assert "a second set changed the resource" in failed_contract_tests(Appending, "Box-define")["Box-define"]
+
+
+def test_set_runs_only_on_request_and_must_have_an_effect() -> None:
+    class Ignoring(Shelf):
+        def set(self, resource: covey.Resource, values: dict[str, Any]) -> None:
+            pass
+
+    assert "Box-set" not in [promise.name for promise in contract_of(Ignoring).promises()]
+    contract = contract_of(Ignoring, set={"Box": {"Label": "pears"}})
+    with pytest.raises(AssertionError, match=r"but discover reports .*apples"):
+        contract.keep(next(promise for promise in contract.promises() if promise.name == "Box-set"))
