@@ -47,7 +47,8 @@ async def resource_source(context: ComponentContext, cls: str, key: str) -> dict
         return None
     local, stored = context.local, {}
     description = await query_resources(bus).class_(cls=cls, here=True)
-    if writable := [attribute.name for attribute in description.attributes if attribute.writable]:
+    # A dynamic attribute is state. It changes when the resource starts, which must not look like a new setting.
+    if writable := [each.name for each in description.attributes if each.writable and each.kind == "persistent"]:
         with suppress(ResourceNotFound):
             row = await query_resources(bus, timeout=CALL_TIMEOUT_SECONDS).show(cls=cls, key=key, of_node=local.node)
             stored = {field: row.attributes[field] for field in writable if field in row.attributes}

@@ -15,6 +15,7 @@ from ...config.suggestions import closest_match
 from ...errors import BadAttribute, ResourceNotFound
 from .classes import Action, Attribute, ClassDescription, Field
 from .code_values import for_code
+from .key_notation import UNIT_CLASS, UNIT_NAME_PATTERN, to_key_text
 from .sensitive_values import redact_value
 from .values import format_value, from_text, normalize
 
@@ -175,6 +176,10 @@ def checked_definition(
             valid[name] = declared.default
         elif name not in values and name not in misspelled and (declared.required or name in description.key):
             problems.append(f"{name} ({declared.type_text}) is missing")
+    if description.name == UNIT_CLASS and description.controller == "service" and "Name" in valid:
+        valid["Name"] = to_key_text(UNIT_CLASS, valid["Name"])
+        if not UNIT_NAME_PATTERN.fullmatch(valid["Name"]):
+            problems.append(f"{valid['Name']!r} is not the name of one unit, such as nginx or getty@tty1")
     if problems:
         raise BadAttribute(f"{description.name}: {'; '.join(problems)}", "nothing was defined")
     return {name: valid.pop(name) for name in description.key}, valid

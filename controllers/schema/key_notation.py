@@ -17,6 +17,9 @@ UNIT_CLASS = "Service"
 UNIT_SUFFIXES = (".service", ".socket", ".mount", ".timer")
 """The types of units that the class can have."""
 
+UNIT_NAME_PATTERN = re.compile(r"(?=.{,255}$)[\w:.\\-]+(@[\w:.\\@-]+)?\.(service|socket|mount|timer)", re.ASCII)
+"""Matches the full name of one such unit, as opposed to a pattern or a template."""
+
 
 def to_key_text(cls: str, key: str | float | Mapping[str, Any]) -> str:
     """Return a text that `names_resource` understands for any form of a key."""

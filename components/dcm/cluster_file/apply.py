@@ -33,6 +33,7 @@ from ..model.node_transactions import Transaction
 from ..node.cluster_queries import read_value
 from ..rpc.context import RpcContext
 from .controller_section import check_failover_services
+from .declared_units import check_declared_units
 from .history import versions
 from .history.contents import show_contents
 from .history.recorder import SettingsHistory, require_version
@@ -221,6 +222,7 @@ class ClusterFileHandlers:
                 raise not_running_error(owner.sections[0]) from None
         if not any(finding.severity == "error" for finding in combined.findings):
             combined.findings += await check_failover_services(self._bus, file, combined)
+            combined.findings += await check_declared_units(self._bus, file, combined)
         findings = without_duplicates(combined.findings)
         if any(finding.severity == "error" for finding in findings):
             hint = "; ".join(message for name, message in hidden.items() if name in present)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ....controllers.schema.key_notation import UNIT_SUFFIXES
+from ....controllers.schema.key_notation import UNIT_CLASS, UNIT_SUFFIXES
 from ....errors import ResourceManaged
 from ...interfaces.registry import RegistryEntry
 from ..messages import ChangeRequest
@@ -39,7 +39,7 @@ class ManagedResource:
         owner = self.state.get("owner") if self.state.get("active") else None
         if change.what == "undefine":
             hint = f"take it out of the service first, or run `covey failover undefine {self.service}`"
-        elif self._allows(change.action, node_name, owner):
+        elif self._allows(change.action or self.start_action, node_name, owner):
             return
         elif owner == node_name:
             hint = f"run `covey failover pause {self.service}` first"
@@ -79,7 +79,13 @@ class ManagedResource:
 def needs_check(change: ChangeRequest) -> bool:
     """Return whether a change could be refused if failover manages its resource."""
     may_start_or_stop = change.what == "run" and change.action not in READ_ONLY_ACTIONS
+    may_start_or_stop |= change.what == "set" and controls_unit(change.cls, change.values)
     return not change.force and (may_start_or_stop or change.what == "undefine")
+
+
+def controls_unit(cls: str, values: Mapping[str, Any]) -> bool:
+    """Return whether values would start or stop a systemd unit, now or at boot. Only failover may do so for its own."""
+    return cls == UNIT_CLASS and ("ShouldRun" in values or values.get("StartAtBoot", False) not in (False, "false"))
 
 
 def managed_resources(cls: str, items: Iterable[RegistryEntry]) -> list[ManagedResource]:

@@ -9,8 +9,8 @@ import math
 import re
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,18 +20,25 @@ from ....config.fields.quantities import Duration, between
 from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
 from ....config.node import as_written
-from ....errors import Cancelled, Gone, Unsupported
+from ....errors import Cancelled, Gone, Retry, Unsupported
 from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource, action
 from ...api.progress import cancelled
+from ...api.reporter import Reporter
 from ...commands.command_options import CommandOptions
-from ...runtime.lifecycle import discovery_deadline
-from ...schema.key_notation import UNIT_SUFFIXES
-from . import bus_activation, cgroups, shutdown_order
+from ...runtime.lifecycle import discovery_deadline, task
+from ...schema.key_notation import UNIT_NAME_PATTERN, UNIT_SUFFIXES
+from . import bus_activation, cgroups, changes, shutdown_order
 from .systemctl import Systemctl
 from .units import Unit, find_starters, with_parts
 
 CACHE_SECONDS = 2.0
 """How long unit states are cached, which is enough to poll several hundred units."""
+
+WATCH_SECONDS = 3.0
+"""The interval at which declared units are checked."""
+
+CHANGE_SECONDS = 900.0
+"""The `change_deadline` in `service.yaml`."""
 
 REPLY_MARGIN_SECONDS = 0.5
 """How long before its deadline an action gives up, which leaves time to report the error."""
@@ -88,6 +95,7 @@ class Service(Controller):
 
     description = "service.yaml"
     options: ServiceOptions
+    _define_hint = "a unit is a resource once it is declared or named in `units`, on a host that runs systemd"
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -99,6 +107,10 @@ class Service(Controller):
         """Why the last `systemctl show` of a read failed, so that the other reads of that poll need not wait."""
         self._listed: set[str] = set()
         """Units that stay resources while they exist, so that a condition sees them stop and recover."""
+        self._declared: dict[str, Mapping[str, Any]] = {}
+        """The declared values by unit. Those that only `on_change` names have none."""
+        self._reported: dict[str, dict[str, bool]] = {}
+        """The writable attributes of each declared unit, as last discovered or read."""
         self._action_seconds: dict[str, dict[str, float]] = {}
         self._own_unit = cgroups.find_own_unit() if self.options.supervised else ""
 
@@ -111,15 +123,21 @@ class Service(Controller):
         """Yield the selected units and those that were selected before. Raises Unsupported without systemd."""
         if not shutdown_order.RUNTIME_UNIT_DIRECTORY.is_dir():
             raise Unsupported("systemd is not running on this host", "set `enabled: false` to hide this notice")
+        with suppress(Retry):  # A discovery follows when the declarations arrive. Failover's instance has none.
+            declared = {resource.key["Name"]: resource.attributes for resource in self.node.declared("Service")}
+            self._declared = {name: declared[name] for name in declared if UNIT_NAME_PATTERN.fullmatch(name)}
         with self._lock:
             systemctl = self._systemctl(self.options.timeout)
             units = systemctl.show(self.options.units or ("*.service",))
             if unloaded := self._listed - units.keys():
                 units |= systemctl.show(unloaded)
             names = [name for name, unit in units.items() if self._is_resource(name, unit)]
-            units = systemctl.add_parts(units)
             # An instance of a template exists whatever its name, and some templates have one for each connection.
             self._listed = {name for name in names if "@" not in name}
+            if unknown := self._declared.keys() - units.keys():
+                units |= systemctl.show(unknown)
+            names += sorted((self._declared.keys() & units.keys()) - set(names))
+            units = systemctl.add_parts(units)
             self._units = {name: units[name] for name in names}
             members = {part.name: part for name in names for part in with_parts(units, name)}
             triggers = {name for unit in members.values() for name in unit.unit_names("TriggeredBy")}
@@ -130,7 +148,8 @@ class Service(Controller):
             supervised = [unit for name in names if name in self.options.units for unit in with_parts(units, name)]
             shutdown_order.order_after(self._systemctl(self.options.timeout), self._own_unit, supervised)
         for name in names:
-            found = Found("Service", key={"Name": name}, Description=units[name]["Description"] or None)
+            state = self._attributes(units, name) if name in self._declared else {}
+            found = Found("Service", key={"Name": name}, Description=units[name]["Description"] or None, **state)
             yield found.with_deadlines(read=self._query_deadline(), actions=deadlines[name])
 
     def read(self, resource: Resource) -> dict[str, Any]:
@@ -138,12 +157,65 @@ class Service(Controller):
         name = resource.key["Name"]
         units = self._current_units(name)
         unit = units.get(name)
-        if unit is None or (unit["LoadState"] == "not-found" and not self._is_resource(name, unit)):
+        is_kept = unit is not None and (name in self._declared or self._is_resource(name, unit))
+        if unit is None or (unit["LoadState"] == "not-found" and not is_kept):
             raise Gone(f"systemd unit {name} not found")
-        members = with_parts(units, name)
+        return self._attributes(units, name)
+
+    def set(self, resource: Resource, values: dict[str, Any]) -> None:
+        """Start or stop the unit, and enable or disable it. What is already so is left alone."""
+        name = resource.key["Name"]
+        systemctl = self._systemctl(CHANGE_SECONDS - REPLY_MARGIN_SECONDS)
+        try:
+            unit = systemctl.load(name)
+            self._refuse_conflicts(name, unit, values)
+            if values.get("ShouldRun"):
+                changes.keep_running(systemctl, unit)
+            elif "ShouldRun" in values and not unit.is_stopped:
+                self.stop(resource)
+            if "StartAtBoot" in values:
+                changes.set_start_at_boot(systemctl, name, values["StartAtBoot"])
+        finally:
+            self._cache_is_stale = True
+
+    @task
+    def watch_declared(self, reporter: Reporter) -> None:
+        """Have a declared unit read as soon as it has changed. One that has a job, such as a restart, is left alone."""
+        while not cancelled(WATCH_SECONDS):
+            names = {name for name, values in self._declared.items() if values}
+            with suppress(Failed):  # The next poll reports a failing `systemctl`.
+                units = self._systemctl(self.options.timeout).show(names) if names else {}
+                for name in names & units.keys():
+                    if not units[name]["Job"] and self._writable(name, units[name]) != self._reported.get(name):
+                        self._cache_is_stale = True
+                        reporter.changed("Service", {"Name": name})
+
+    def _writable(self, name: str, unit: Unit) -> dict[str, bool]:
+        """A unit that is starting, stopping or in a restart loop satisfies neither value of `ShouldRun`."""
+        should_stop = self._declared.get(name, {}).get("ShouldRun") is False
+        runs = not unit.is_stopped if should_stop else unit.is_running(time.monotonic())
+        return {"StartAtBoot": unit.starts_at_boot, "ShouldRun": runs}
+
+    def _refuse_conflicts(self, name: str, unit: Unit, values: Mapping[str, Any]) -> None:
+        """Raise Failed for a change that would stop covey, or that the declaration of an alias would undo."""
+        names = {unit.name, *unit.unit_names("Names")}
+        stopped_too = unit.unit_names("ConsistsOf", "RequiredBy", "BoundBy", "Triggers")
+        if values.get("ShouldRun") is False and cgroups.find_own_unit() in {*names, *stopped_too}:
+            raise Failed(f"stopping {name} would stop covey itself", "use `covey node offline`, or systemctl")
+        for alias in sorted(names - {name}):
+            for attribute, value in self._declared.get(alias, {}).items():
+                if values.get(attribute, value) != value:
+                    raise Failed(f"{name} is also declared as {alias}, with another {attribute}", "declare it once")
+
+    def _attributes(self, units: Mapping[str, Unit], name: str) -> dict[str, Any]:
+        unit, members = units[name], with_parts(units, name)
+        writable = self._writable(name, unit)
+        if name in self._declared:
+            self._reported[name] = writable
         paths = [path for member in members if (path := cgroups.cgroup_path(member))]
         populated = [cgroups.is_populated(member) for member in members]
         return unit.attributes(time.time() - time.monotonic()) | {
+            **writable,
             "ControlGroups": paths if cgroups.find_v2_mount() else [],
             "Populated": any(populated) or (None if None in populated else False),
             "Aliases": sorted({unit.name, *unit.unit_names("Names")} - {name}),
@@ -238,8 +310,11 @@ class Service(Controller):
     def _acting(self, action_name: str, resource: Resource) -> Iterator[tuple[Systemctl, str]]:
         """Yield a `Systemctl` that is limited to the action's deadline, and the unit's name."""
         name = resource.key["Name"]
+        systemctl = self._systemctl(self._time_limit(action_name, name))
         try:
-            yield self._systemctl(self._time_limit(action_name, name)), name
+            if action_name != "Stop" and not self.options.supervised:  # A takeover must not wait for a reload.
+                systemctl.load(name)
+            yield systemctl, name
         finally:
             self._cache_is_stale = True
 

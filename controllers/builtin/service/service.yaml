@@ -1,13 +1,18 @@
-covey: 1
+covey: 4
 controller: service
 classes:
   Service:
-    version: 3
+    version: 4
+    format: 1
     summary: A systemd service, socket, mount or timer.
     key: [Name]
+    change_role: admin
+    change_deadline: 15m
     attributes:
       Name:        {type: string, kind: persistent, summary: 'Unit name, such as ssh.service.'}
       Description: {type: string, kind: persistent, summary: Unit description.}
+      StartAtBoot: {type: bool, kind: dynamic, writable: true, summary: Whether the unit is enabled. Setting it enables or disables the unit.}
+      ShouldRun:   {type: bool, kind: dynamic, writable: true, summary: Whether the unit is running. Setting it starts or stops the unit.}
       LoadState:   {type: string, kind: dynamic, summary: 'loaded, not-found, masked or error.'}
       ActiveState: {type: string, kind: dynamic, summary: 'active, inactive, failed, activating, …'}
       SubState:    {type: string, kind: dynamic, summary: 'Detailed state, such as running, exited or dead.'}
@@ -26,8 +31,8 @@ classes:
       ControlGroups: {type: [string], kind: dynamic, summary: 'The cgroups of the unit and its parts, relative to the cgroup v2 mount point.'}
       Populated:   {type: bool, kind: dynamic, summary: Whether a process is in one of those cgroups; null if unknown.}
     actions:
-      Start:   {summary: Start the unit and wait until it is active., deadline: 2m, effects: [ActiveState]}
-      Stop:    {summary: Stop the unit and verify that it and its parts have stopped., deadline: 2m, effects: [ActiveState]}
+      Start:   {summary: Start the unit and wait until it is active., deadline: 2m, effects: [ActiveState, ShouldRun]}
+      Stop:    {summary: Stop the unit and verify that it and its parts have stopped., deadline: 2m, effects: [ActiveState, ShouldRun]}
       Restart: {summary: Restart the unit., deadline: 4m, effects: [ActiveState]}
       Reload:  {summary: Reload the configuration of the unit., deadline: 2m, effects: [ActiveState]}
     discover: {every: 5m}

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterable, Mapping
 
 from ...api.base import Failed
 from .units import PROPERTIES, Unit, parse_units
+
+log = logging.getLogger(__name__)
 
 
 class Systemctl:
@@ -31,6 +34,23 @@ class Systemctl:
     def show(self, names: Iterable[str]) -> dict[str, Unit]:
         """Return the units with these names or patterns. Without `--all`, a pattern would skip inactive ones."""
         return parse_units(self.run("show", "--all", f"--property={','.join(PROPERTIES)}", "--", *sorted(names)))
+
+    def show_one(self, name: str) -> Unit:
+        """Return the unit with this name or alias."""
+        if (unit := self.show([name]).get(name)) is None:
+            raise Failed(f"systemd does not know the unit {name}")
+        return unit
+
+    def load(self, name: str) -> Unit:
+        """Return a unit, after making systemd read its files again if they have changed."""
+        unit = self.show_one(name)
+        if unit["NeedDaemonReload"] != "yes":
+            return unit
+        try:
+            self.run("daemon-reload")
+        except Failed as error:  # A user who may manage a unit need not have this permission too.
+            log.warning("%s has changed on disk, but systemd keeps the old version: %s", name, error.message)
+        return self.show_one(name)
 
     def add_parts(self, units: Mapping[str, Unit]) -> dict[str, Unit]:
         """Return `units` together with their parts, and with the sockets and timers that start them."""

@@ -22,10 +22,15 @@ PROPERTIES = (
     *("MainPID", "MemoryCurrent", "NRestarts", "ActiveEnterTimestampMonotonic", "Slice", "ControlGroup", "KillMode"),
     *("ConsistsOf", "Wants", "Requires", "Before", "After", "TimeoutStartUSec", "TimeoutStopUSec", "TimeoutUSec"),
     *("Triggers", "TriggeredBy", "Type", "Restart", "RemainAfterExit", "BusName", "Where"),
+    *("NeedDaemonReload", "InvocationID"),
     *DEPENDENTS,
     *START_COMMANDS,
     *STOP_COMMANDS,
 )
+
+LOOP_RESTARTS = 2
+LOOP_SECONDS = 10.0
+"""After `LOOP_RESTARTS` automatic restarts, a unit counts as running only once it has been active for this long."""
 
 _UNSET_NUMBER = 2**64 - 1
 """What older versions of systemd print in place of "[not set]"."""
@@ -77,6 +82,29 @@ class Unit:
     def is_stopping(self) -> bool:
         """Whether a requested stop has yet to finish."""
         return bool(self["Job"]) or self["ActiveState"] == "deactivating"
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the unit is at rest, and not about to start."""
+        return self["ActiveState"] in ("inactive", "failed") and not self["Job"]
+
+    @property
+    def keeps_restarting(self) -> bool:
+        """Whether systemd has had to restart the unit repeatedly."""
+        return (self._number("NRestarts") or 0) >= LOOP_RESTARTS
+
+    def is_running(self, now: float) -> bool:
+        """Whether the unit is active, and not just between two crashes. `now` is the monotonic time."""
+        active_seconds = now - (self._number("ActiveEnterTimestampMonotonic") or 0) / 1e6
+        is_in_loop = self.keeps_restarting and active_seconds < LOOP_SECONDS
+        return self["ActiveState"] in ("active", "reloading") and not is_in_loop
+
+    @property
+    def starts_at_boot(self) -> bool:
+        """Whether the unit is enabled or, if it cannot be, whether a target pulls it in."""
+        if self["UnitFileState"] in ("static", "generated", "indirect"):
+            return any(name.endswith(".target") for name in self.unit_names("WantedBy", "RequiredBy"))
+        return self["UnitFileState"] == "enabled"
 
     @property
     def runs_nothing(self) -> bool:

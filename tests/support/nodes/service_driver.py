@@ -1,7 +1,7 @@
 """Calls the `Service` controller from inside a test host: `service_driver.py OPTIONS UNIT:CALL…`.
 
-CALL is `found`, `read`, an action, or `cancel-start`. The call `sigterm` waits for that signal. The results are
-printed as a JSON list, with errors as strings.
+CALL is `found`, `read`, an action, `ATTRIBUTE=true|false` or `cancel-start`. The call `sigterm` waits for that signal.
+The results are printed as a JSON list, with errors as strings.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 from covey.controllers.api import progress
 from covey.controllers.api.base import Resource
-from covey.controllers.builtin.service import Service
+from covey.controllers.builtin.service import Service, changes
 from covey.controllers.runtime.options import create_controller
 from covey.errors import CoveyError
 
@@ -39,11 +39,15 @@ def cancel_start(controller: Any, resource: Resource) -> None:
 
 def main(options: str, *steps: str) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    changes.SETTLE_SECONDS = 0.3
     controller = create_controller(Service, json.loads(options))
     discovered = {found.key["Name"]: found.deadlines["actions"] for found in controller.discover()}
 
     def perform(unit: str, call: str) -> Any:
         resource = Resource("Service", {"Name": f"{unit}.service"}, "id")
+        attribute, _, value = call.partition("=")
+        if value:
+            return controller.set(resource, {attribute: json.loads(value)})
         match call:
             case "found":
                 return discovered

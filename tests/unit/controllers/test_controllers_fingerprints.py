@@ -22,4 +22,4 @@ def test_fingerprint_matches_the_release(name: str) -> None:
 def test_a_class_that_changed_since_the_release_has_a_higher_version() -> None:
     (path,) = description_files("covey.controllers.builtin.service")
     (description,) = load_description(path).classes
-    assert description.version == 3, "the releases have versions 1 and 2, and rows are distinguished by version"
+    assert description.version == 4, "earlier versions have other attributes, and rows are distinguished by version"

@@ -9,12 +9,15 @@ from pathlib import Path
 import pytest
 from covey.controllers.api.base import Controller, Failed, Resource
 from covey.controllers.builtin import service as module
-from covey.controllers.builtin.service import Service, shutdown_order
+from covey.controllers.builtin.service import Service, cgroups, shutdown_order
 from covey.controllers.builtin.service.systemctl import Systemctl
 from covey.controllers.builtin.service.units import parse_units
 from covey.controllers.commands import subprocesses
+from covey.controllers.runtime.binding import bind
 from covey.controllers.runtime.options import create_controller
-from covey.errors import Gone, PluginError, Unsupported
+from covey.controllers.schema.conformance import checked_definition
+from covey.errors import BadAttribute, Gone, PluginError, Unsupported
+from covey.testing import FakeNode
 
 SHOW_OUTPUT = """MainPID=36
 NRestarts=2
@@ -202,3 +205,35 @@ def test_discovery_is_unsupported_without_systemd(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path / "nowhere")
     with pytest.raises(Unsupported, match="systemd is not running on this host"):
         list(create_controller(Service).discover())
+
+
+def test_a_declared_unit_is_a_resource_only_while_it_is_declared(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
+    monkeypatch.setattr(Systemctl, "run", FakeSystemctl(a=("active", "enabled"), b=("active", "enabled")))
+    node = FakeNode()
+    controller = create_controller(Service, {"units": ["a"]}, "", node)
+    for name in ("b", "absent", "*", "template@"):
+        node.declare("Service", key={"Name": f"{name}.service"})
+    assert listed_units(controller) == {"a", "b", "absent"}
+    assert [controller.read(resource)["ShouldRun"] for resource in node.declarations[:2]] == [True, False]
+    node.declarations.clear()
+    assert listed_units(controller) == {"a"}
+
+
+def test_set_does_not_stop_the_unit_of_covey(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Systemctl, "run", FakeSystemctl(a=("active", "enabled")))
+    monkeypatch.setattr(cgroups, "find_own_unit", lambda: "a.service")
+    with pytest.raises(Failed, match="would stop covey itself"):
+        create_controller(Service).set(Resource("Service", {"Name": "a.service"}, "x"), {"ShouldRun": False})
+
+
+def test_a_declaration_names_one_unit_and_changes_none_of_the_settings_that_failover_compares() -> None:
+    (description,) = bind("service", Service).classes
+    assert checked_definition(description, {"Name": "getty@tty1"})[0] == {"Name": "getty@tty1.service"}
+    for name in ("", "nginx*", "getty@", "a b", "../a"):
+        with pytest.raises(BadAttribute, match="is not the name of one unit"):
+            checked_definition(description, {"Name": name})
+    assert {attribute.kind for attribute in description.attributes if attribute.writable} == {"dynamic"}
+    assert (description.change_role, description.change_deadline) == ("admin", module.CHANGE_SECONDS)

@@ -1,0 +1,80 @@
+"""Declared units of a real systemd."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+from typing import Any
+
+import yaml
+from support.nodes import service_driver
+from support.nodes.systemd_shell import SystemdShell, systemd_shell
+from support.waiting import block_until
+
+__all__ = ["systemd_shell"]  # fixtures
+
+DAEMON = "[Service]\nExecStart=/bin/sleep 1000\n"
+INSTALL = "[Install]\nWantedBy=multi-user.target\n"
+ONESHOT = "[Service]\nType=oneshot\nExecStart=/bin/true\n"
+
+
+def test_set_changes_what_it_can_and_explains_the_rest(systemd_shell: SystemdShell) -> None:
+    systemd_shell.add_units(
+        {
+            "static.service": DAEMON,
+            "masked.service": "",
+            "slow@.service": DAEMON + "ExecStartPre=/bin/sleep 0.3\n" + INSTALL,
+            "real.service": DAEMON + INSTALL + "Alias=alias.service\n",
+            "once.service": ONESHOT,
+            "stays.service": ONESHOT + "RemainAfterExit=yes\n",
+            "loop.service": "[Service]\nExecStart=/bin/sleep 0.1\nRestart=always\n",
+        }
+    )
+    systemd_shell.run("systemctl enable real")
+    expected = {
+        "static:StartAtBoot=false": None,
+        "static:StartAtBoot=true": "static.service is static, so systemctl cannot enable it",
+        "masked:ShouldRun=true": "masked.service is masked",
+        "absent:ShouldRun=false": None,
+        "absent:StartAtBoot=true": "the unit absent.service does not exist",
+        "slow@a:ShouldRun=true": None,
+        "slow@a:StartAtBoot=true": None,
+        "alias:ShouldRun=true": None,
+        "alias:StartAtBoot=false": "would remove its alias",
+        "real:ShouldRun=false": None,
+        "real:StartAtBoot=false": None,
+        "once:ShouldRun=true": "does not stay active",
+        "stays:ShouldRun=true": None,
+        "loop:ShouldRun=true": "loop.service did not stay running",
+        "loop:ShouldRun=false": None,
+    }
+    command = shlex.join([sys.executable, "-P", service_driver.__file__, "{}", *expected])
+    for (step, message), result in zip(expected.items(), json.loads(systemd_shell.run(command)), strict=True):
+        assert result is None if message is None else message in str(result), (step, result)
+    assert systemd_shell.run("systemctl is-enabled slow@a real").split() == ["enabled", "disabled"]
+    assert systemd_shell.run("systemctl is-active slow@a real stays").split() == ["active", "inactive", "active"]
+
+
+def test_a_declared_unit_is_kept_running_and_left_alone_afterwards(systemd_shell: SystemdShell) -> None:
+    shell = systemd_shell
+
+    def apply(options: str = "", **sections: Any) -> str:
+        (shell.directory / "cluster.yaml").write_text(yaml.safe_dump({"covey": 1, **sections}))
+        return shell.run(f"covey cluster apply cluster.yaml {options} 2>&1 || echo refused")
+
+    def is_kept() -> bool:
+        return shell.succeeds("systemctl is-enabled web; systemctl is-active web")
+
+    shell.add_units({"web.service": DAEMON + INSTALL})
+    shell.start_node()
+    web = {"class": "Service", "values": {"Name": "web", "StartAtBoot": True, "ShouldRun": True}}
+    assert "refused" not in apply(resources={"web": web})
+    block_until(is_kept, "the unit to be enabled and started")
+    shell.run("systemctl disable web; systemctl kill --signal=KILL web")
+    block_until(is_kept, "the correction", timeout=20)
+
+    shell.run("sed -i s/1000/2000/ /run/systemd/system/web.service; covey resource run Service web Restart")
+    assert "2000" in shell.show("web", "ExecStart")
+    assert "refused" not in apply("--prune --yes", resources={})
+    assert is_kept()
