@@ -36,6 +36,10 @@ def render_node_changes(data: Applied | Resumed) -> Iterator[Block]:
             (", ".join(row.nodes), row.name, f"{row.cls} {row.key}".strip(), row.action, _note(row)) for row in changes
         ]
         yield Table(("nodes", "declaration", "resource", "action", "note"), rows)
+        for row in changes:
+            for attribute, lines in (row.diffs or {}).items():
+                yield f"{attribute} of {row.name} on {', '.join(row.nodes)}:"
+                yield from (f"      {line}" for line in lines)
 
 
 def _note(row: NodeChange) -> str:

@@ -33,6 +33,7 @@ class NodeChange(Result, frozen=True):
 
     `skip` leaves a difference as it is, and `release` leaves a resource that is no longer declared. The `note` of a
     release, if any, says why the resource must not be undefined after this apply. Only the CLI reports `undefine`.
+    `diffs` has the lines of a unified diff for each attribute whose long text differs on these nodes.
     """
 
     section: str
@@ -42,6 +43,7 @@ class NodeChange(Result, frozen=True):
     key: str
     action: Annotated[str, one_of("define", "set", "skip", "release", "undefine", "unknown")]
     note: str
+    diffs: Maybe[dict[str, list[str]]] = UNSET
 
 
 class Effect(Result, frozen=True):

@@ -127,10 +127,11 @@ class DeclaredStatus(Result, frozen=True):
 
 
 class DeclaredChange(DeclaredResource, frozen=True):
-    """What a node would do about a declaration."""
+    """What a node would do about a declaration. `diffs` is as in `NodeChange`."""
 
     action: str
     note: str
+    diffs: Maybe[dict[str, list[str]]] = UNSET
 
 
 class RunError(Result, frozen=True):

@@ -408,3 +408,13 @@ def test_all_declarations_can_be_replaced_in_one_transaction(node: HostedNode, m
     assert refusal(node, account("c"))[0][1] == "there would be 3 declarations; the limit is 2"
     assert apply(node, account("c") | account("d"), prune=True)["changed"]
     assert "the limit is 524288" in refusal(node, account("c", Home="x" * 600_000))[0][1]
+
+
+def test_a_plan_shows_a_long_text_that_differs_on_a_node_as_a_diff(world: Any, cluster: Start) -> None:
+    node, home = cluster(controllers={"accounts": {}})[1], "/home" * 20
+    world.accounts["n1"]["ann"] = {"Home": f"{home}/old", "Quota": 5}
+    node.clock.advance("1s")
+    node.call("resources", "refresh")
+    (row,) = apply(node, account(Home=f"{home}/new"), plan=True)["node_changes"]
+    assert "/old', not '…" in row["note"]
+    assert row["diffs"] == {"Home": ["@@ -1 +1 @@", f"-{home}/old", f"+{home}/new"]}

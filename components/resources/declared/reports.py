@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec import UNSET
+
+from ....config.known_secrets import scrub
+from ....config.text_diff import is_long_text, unified_diff
 from ....controllers.schema.queries import Row
 from ....controllers.schema.values import format_value
 from ...interfaces.resources import ActionOutcome, DeclaredChange, DeclaredCorrection, DeclaredDifference
@@ -16,6 +20,8 @@ HINTS = {
 }
 
 HELD_HINT = "it is tried again when the declaration or the resource changes, or after `covey cluster apply`"
+
+MAX_NODE_DIFF_LINES = 50
 
 
 def status_item(
@@ -69,7 +75,8 @@ def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation)
     """Yield what the node would do if the declarations of `after` replaced those of `before`."""
 
     def row(name: str, entry: Entry, action: str, note: str) -> DeclaredChange:
-        return DeclaredChange(name, entry.declaration.cls, entry.key, action, note)
+        diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
+        return DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
 
     for name, entry in after.entries.items():
         found = after.assess(entry, observation)
@@ -87,6 +94,19 @@ def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation)
             yield row(name, entry, "unknown", f"it cannot be checked: {observation.problem}")
         elif entry.target is not None and observation.attributes(entry.id) is not None:
             yield row(name, entry, "release", "")
+
+
+def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:
+    """Return a diff for each long text that differs. A content is only a reference here, so it has none."""
+    if entry.target is None or observation.description is None:
+        return {}
+    actual, diffs = observation.attributes(entry.id) or {}, {}
+    for name, wanted in entry.target.values.items():
+        found, attribute = actual.get(name), observation.description.attribute(name)
+        is_text = isinstance(found, str) and attribute is not None and attribute.type == "string"
+        if is_text and isinstance(wanted, str) and found != wanted and (is_long_text(found) or is_long_text(wanted)):
+            diffs[name] = unified_diff(scrub(actual[name]), wanted, MAX_NODE_DIFF_LINES)
+    return diffs
 
 
 def manual_change_warning(

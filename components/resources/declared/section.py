@@ -166,9 +166,11 @@ class DeclarationSection:
         grouped: dict[tuple[str, ...], NodeChange] = {}
         for node, rows in zip(nodes, await asyncio.gather(*map(ask, nodes, nodes.values())), strict=True):
             for row in rows:
-                identity = (row.name, row.action, row.cls, row.key, row.note)
+                identity = (row.name, row.action, row.cls, row.key, row.note, repr(row.diffs))
                 if identity not in grouped:
-                    grouped[identity] = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, row.note)
+                    grouped[identity] = NodeChange(
+                        SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs
+                    )
                 grouped[identity].nodes.append(node)
         return [grouped[identity] for identity in sorted(grouped)]
 
