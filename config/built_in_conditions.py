@@ -42,6 +42,11 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "event": 'Code == "doctor.fence_device"',
         "summary": "A fence device has failed its check.",
     },
+    "rollout-failed": {
+        "class": "Finding",
+        "event": 'Code == "doctor.rollout" && Severity == "error"',
+        "summary": "A rollout of declared resources has halted or is stuck.",
+    },
     "registry-at-risk": {
         "class": "ClusterRegistry",
         "event": "FailedServers > 0 && FailuresTolerated == 0",

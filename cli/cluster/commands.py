@@ -16,7 +16,7 @@ from ..core.output import Block, Fields, Table
 from ..core.session import NOT_IN_CLUSTER_HINT, Session, run_query
 from ..core.waiting import confirm_subject, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
 from ..registry.commands import render_registry_status
-from . import check, drift, history, resume, secret
+from . import check, drift, history, resume, rollout, secret
 from .balance import parse_local_time, run_balance
 from .confirmation import if_version_option
 from .node_changes import undefine_option
@@ -42,6 +42,7 @@ command = CommandGroup(
 
 for subcommand in (check.check, drift.command, history.history, history.diff, history.rollback, secret.command):
     command.add_command(subcommand)
+command.add_command(rollout.command)
 command.add_command(resume.command)
 
 
@@ -287,8 +288,9 @@ def balance(file: str, plan: bool, at: Any) -> int:
 @click.option("--prune", is_flag=True, help="Delete the objects that a section of FILE omits.")
 @undefine_option
 @if_version_option
+@rollout.rollout_wait_option
 @yes_option
-def apply(file: str, plan: bool, prune: bool, undefine: bool, if_version: int | None, yes: bool) -> int:
+def apply(file: str, plan: bool, prune: bool, undefine: bool, if_version: int | None, wait: bool, yes: bool) -> int:
     """Apply networks, conditions, declared resources and other settings from a YAML file.
 
     Use - to read standard input. All changes are made in one transaction, and a second run changes nothing. An invalid
@@ -299,7 +301,7 @@ def apply(file: str, plan: bool, prune: bool, undefine: bool, if_version: int | 
 
     On a terminal, it asks before it interrupts a running service. In a script or with -o json, it warns and proceeds.
     """
-    return apply_file(file, plan, prune, undefine, yes, if_version)
+    return apply_file(file, plan, prune, undefine, yes, if_version, wait)
 
 
 @command.subcommand(
@@ -364,13 +366,14 @@ def _count_working_servers(data: ClusterStatus) -> int:
 
 
 READY = "ready"
+CONVERGED = "converged"
 """The only condition of `wait-for` that the cluster status does not decide."""
 
 
 class ClusterPredicate(Converter):
     """Parses `online`, `quorate`, `writable`, `members=N` or `servers=N` into a predicate on the cluster status.
 
-    `ready` is passed through.
+    `ready` and `converged` are passed through.
     """
 
     name = "predicate"
@@ -385,13 +388,14 @@ class ClusterPredicate(Converter):
     }
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if callable(value) or value == READY:
+        if callable(value) or value in (READY, CONVERGED):
             return value
         if value in self.simple:
             return _with_name(value, self.simple[value])
         match = re.fullmatch(r"(members|servers)=(\d+)", value)
         if match is None:
-            self.fail(f"{value!r} is not one of {READY}, {', '.join(self.simple)}, members=N, servers=N", param, ctx)
+            words = ", ".join([READY, CONVERGED, *self.simple])
+            self.fail(f"{value!r} is not one of {words}, members=N, servers=N", param, ctx)
         count, number = self.counts[match[1]], int(match[2])
         return _with_name(value, lambda data: data.quorate and count(data) == number)
 
@@ -405,7 +409,7 @@ def _with_name(name: str, test: Callable[[ClusterStatus], bool]) -> Any:
 
 
 def _complete_predicate(_: click.Context, __: click.Parameter, prefix: str) -> list[str]:
-    words = (READY, "online", "quorate", "writable", "members=", "servers=")
+    words = (READY, CONVERGED, "online", "quorate", "writable", "members=", "servers=")
     return [word for word in words if word.startswith(prefix)]
 
 
@@ -420,7 +424,7 @@ def _complete_predicate(_: click.Context, __: click.Parameter, prefix: str) -> l
 @click.argument(
     "predicate",
     type=ClusterPredicate(),
-    metavar="ready|online|quorate|writable|members=N|servers=N",
+    metavar="ready|converged|online|quorate|writable|members=N|servers=N",
     shell_complete=_complete_predicate,
 )
 def wait_for(predicate: Callable[[ClusterStatus], bool] | str) -> int:
@@ -428,6 +432,7 @@ def wait_for(predicate: Callable[[ClusterStatus], bool] | str) -> int:
 
     \b
     ready      every defined node is online and can be used (see below)
+    converged  the rollout has ended, and the online nodes match their declarations
     online     every defined node is online (requires a quorum)
     quorate    this node is in contact with a quorum
     writable   the registry accepts writes
@@ -441,6 +446,8 @@ def wait_for(predicate: Callable[[ClusterStatus], bool] | str) -> int:
     Exits with code 7 after --timeout (default: 60s), and says what it was waiting for. Only `ready` also waits
     for the local daemon to start; it exits with code 9 if there still is none.
     """
+    if predicate == CONVERGED:
+        return run_query(rollout.wait_until_converged, render_status, timeout=60)
     if isinstance(predicate, str):
         return run_query(_wait_for_ready, render_status, timeout=60, await_daemon=True)
 

@@ -13,6 +13,7 @@ from ..core.session import Session, run_query
 from ..core.waiting import yes_option
 from .confirmation import SettingsChange, if_version_option
 from .node_changes import undefine_option
+from .rollout import rollout_wait_option
 from .settings_file import ACTION_SIGNS, TIMEOUT_SECONDS, render_changes, run_change, take_warnings
 
 if TYPE_CHECKING:
@@ -84,8 +85,9 @@ def diff(old: int, new: int | None) -> int:
 @click.option("--plan", is_flag=True, help="Only show the changes.")
 @undefine_option
 @if_version_option
+@rollout_wait_option
 @yes_option
-def rollback(version: int, plan: bool, undefine: bool, if_version: int | None, yes: bool) -> int:
+def rollback(version: int, plan: bool, undefine: bool, if_version: int | None, wait: bool, yes: bool) -> int:
     """Restore the settings of an earlier version.
 
     This applies that whole version, with the checks and roles of `covey cluster apply --prune`, and makes a new
@@ -101,7 +103,8 @@ def rollback(version: int, plan: bool, undefine: bool, if_version: int | None, y
         count = max(MAX_NAMED_CHANGES, sum(change.action == "delete" for change in changes))
         return f"Roll back to version {version} ({_name_changes(changes, len(changes), count)})?" if changes else ""
 
-    return run_change(SettingsChange(send, ["change"], describe, yes, if_version), f"version {version}", plan, undefine)
+    change = SettingsChange(send, ["change"], describe, yes, if_version)
+    return run_change(change, f"version {version}", plan, undefine, wait)
 
 
 def _name_changes(changes: Sequence[Change | ChangeSummary], count: int, limit: int = MAX_NAMED_CHANGES) -> str:

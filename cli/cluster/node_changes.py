@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
 
-from ...errors import CoveyError, Failed, Refused
+from ...errors import CoveyError, Failed, NoVerb, Refused
 from ..core.node_names import number_by_name
 from ..core.output import Block, Table
 from ..core.session import Session, run_in_session, run_query
 from .confirmation import SettingsChange
+from .rollout import WAIT_TIMEOUT_SECONDS, wait_for_rollout, with_rollout
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import Applied, NodeChange
@@ -46,7 +48,9 @@ def _note(row: NodeChange) -> str:
     return "it is no longer declared, and stays as it is" if row.action == "release" else row.note
 
 
-def apply_and_undefine(change: SettingsChange, render: Callable[[Applied], Iterator[Block]], plan: bool) -> int:
+def apply_and_undefine(
+    change: SettingsChange, render: Callable[[Applied], Iterator[Block]], plan: bool, wait: bool
+) -> int:
     """Apply settings, then undefine the resources that they no longer declare."""
 
     async def preview(session: Session) -> Applied:
@@ -63,15 +67,17 @@ def apply_and_undefine(change: SettingsChange, render: Callable[[Applied], Itera
     async def apply(session: Session) -> Applied:
         result = await change.commit(session)
         removals = _released(result) & confirmed
-        failures = await _undefine(session, removals)
+        superseded = removals & _superseded(result)
+        failures = await _undefine(session, removals - superseded)
+        failures |= await _undefine_after_rollout(session, superseded)
         failures |= dict.fromkeys(confirmed - removals, "its node did not confirm that it is still there")
         if failures:
             lines = [f"{_name_resources({removal})}: {failures[removal]}" for removal in sorted(failures)]
             message = "the settings were applied, but these resources were not undefined:\n" + "\n".join(lines)
             raise Failed(message, "remove them with `covey resource undefine`")
-        return _mark_undefined(result, removals)
+        return await with_rollout(session, _mark_undefined(result, removals), wait)
 
-    return change.run(lambda: run_query(apply, render, timeout=TIMEOUT_SECONDS))
+    return change.run(lambda: run_query(apply, render, timeout=WAIT_TIMEOUT_SECONDS if wait else TIMEOUT_SECONDS))
 
 
 def _require_known_resources(result: Applied) -> None:
@@ -91,6 +97,23 @@ def _require_known_resources(result: Applied) -> None:
 def _released(result: Applied) -> set[Removal]:
     rows = [row for row in result.node_changes or () if row.action in ("release", "undefine") and not row.note]
     return {(row.cls, row.key, node) for row in rows for node in row.nodes}
+
+
+def _superseded(result: Applied) -> set[Removal]:
+    """Return the resources whose declarations stay, such as with another key. Nodes enforce them until their turn."""
+    updated = {change.name for change in result.changes if change.section == "resources" and change.after}
+    return {(row.cls, row.key, node) for row in result.node_changes or () if row.name in updated for node in row.nodes}
+
+
+async def _undefine_after_rollout(session: Session, removals: set[Removal]) -> dict[Removal, str]:
+    if not removals:
+        return {}
+    try:
+        with suppress(NoVerb):
+            await wait_for_rollout(session)
+    except Failed as error:
+        return dict.fromkeys(removals, error.message)
+    return await _undefine(session, removals)
 
 
 def _mark_undefined(result: Applied, removals: set[Removal]) -> Applied:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from msgspec.structs import asdict
@@ -15,7 +16,8 @@ from msgspec.structs import asdict
 from ...bus.rpc.results import Result, Time
 from ...components.interfaces.health import ClusterStatus
 from ...components.interfaces.hold import HOLD_KEY, Hold
-from ...errors import CoveyError, NoService, NotOnline
+from ...components.interfaces.rollouts import RolloutStatus
+from ...errors import CoveyError, NoService, NotOnline, NoVerb
 from ..core.output import Block, Table, fields_of, format_cell, one_line
 from ..core.session import Session
 
@@ -76,6 +78,7 @@ class Overview(ClusterStatus, frozen=True, kw_only=True):
     failing_responses: list[FailingResponseSummary] | None
     failed_plugins: list[FailedPlugin]
     hold: Hold | None
+    rollout: RolloutStatus | None
     unchecked: dict[str, str]
 
 
@@ -94,9 +97,10 @@ async def fetch_overview(session: Session, status: ClusterStatus) -> Overview:
             unchecked[part] = error.message
         return None
 
-    services, alerts, plugins, hold = await asyncio.gather(
+    services, alerts, rollout, plugins, hold = await asyncio.gather(
         attempt("services", _services(session, status)),
         attempt("alerts", _alerts(session, status, unchecked, failing)),
+        attempt("rollout", _rollout(session, status)),
         _failed_plugins(session, status, unchecked, timeout / 2),
         attempt("hold", _hold(session, status)),
     )
@@ -107,6 +111,7 @@ async def fetch_overview(session: Session, status: ClusterStatus) -> Overview:
         failing_responses=None if alerts is None else failing,
         failed_plugins=plugins,
         hold=hold,
+        rollout=rollout,
         unchecked=unchecked,
     )
 
@@ -120,6 +125,13 @@ async def _hold(session: Session, status: ClusterStatus) -> Hold | None:
     """Without a quorum, the status has already warned that it may be stale."""
     items = (await session.registry().ls(prefix=HOLD_KEY)).items if status.quorate else []
     return next((item.value_as(Hold) for item in items if item.key == HOLD_KEY), None)
+
+
+async def _rollout(session: Session, status: ClusterStatus) -> RolloutStatus | None:
+    _require_quorum(status)
+    with suppress(NoVerb):
+        return await session.resources().rollout_status()
+    return None  # This node's release has no rollouts.
 
 
 async def _services(session: Session, status: ClusterStatus) -> list[ServiceSummary]:
@@ -207,6 +219,10 @@ def render_overview(data: Overview) -> list[Block]:
         blocks += ["", title + note, Table(tuple(shown[0]), [list(cells.values()) for cells in shown])]
         if len(shown) < len(rows):
             blocks.append(f"and {len(rows) - len(shown)} more; see `covey {command}`")
+    if data.rollout and data.rollout.is_open:
+        blocks += ["", one_line(data.rollout.message), f"    = {data.rollout.hint}"]
+    elif data.quorate and "rollout" in data.unchecked:
+        blocks += ["", f"rollout: unknown ({one_line(data.unchecked['rollout'])})"]
     return blocks
 
 

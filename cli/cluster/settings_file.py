@@ -10,12 +10,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ...errors import BadArguments, Refused
+from ...errors import BadArguments, Refused, UsageError
 from ..core.output import Block
 from ..core.session import Session, run_query
 from ..resource.condition import read_text
 from .confirmation import SettingsChange, ask_about_deletions, effects_table
 from .node_changes import apply_and_undefine, render_node_changes
+from .rollout import WAIT_TIMEOUT_SECONDS, render_outlook, with_rollout
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import Applied, Change, Conditions, VersionDiff
@@ -27,7 +28,9 @@ ACTION_SIGNS = {"create": "+", "update": "~", "delete": "-"}
 _UNSET = object()
 
 
-def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool, if_version: int | None) -> int:
+def apply_file(
+    file: str, plan: bool, prune: bool, undefine: bool, yes: bool, if_version: int | None, wait: bool
+) -> int:
     """Apply or plan a file, and print the changes."""
     from .sources import Sources
 
@@ -42,18 +45,24 @@ def apply_file(file: str, plan: bool, prune: bool, undefine: bool, yes: bool, if
         return take_warnings(session, result)
 
     change = SettingsChange(send, ["deletion"] if prune else [], ask_about_deletions, yes, if_version)
-    return run_change(change, "the file", plan, undefine)
+    return run_change(change, "the file", plan, undefine, wait)
 
 
-def run_change(change: SettingsChange, source: str, plan: bool, undefine: bool) -> int:
+def run_change(change: SettingsChange, source: str, plan: bool, undefine: bool, wait: bool) -> int:
     """Apply or plan the settings of `source`, and print the changes."""
 
     def render(data: Applied) -> Iterator[Block]:
         return render_result(data, source)
 
+    async def commit(session: Session) -> Applied:
+        return await with_rollout(session, await change.commit(session), wait)
+
+    if plan and wait:
+        raise UsageError("--plan changes nothing, so there is nothing to wait for", "leave out --wait")
     if undefine:
-        return apply_and_undefine(change, render, plan)
-    return change.run(lambda: run_query(change.plan if plan else change.commit, render, timeout=TIMEOUT_SECONDS))
+        return apply_and_undefine(change, render, plan, wait)
+    timeout = WAIT_TIMEOUT_SECONDS if wait else TIMEOUT_SECONDS
+    return change.run(lambda: run_query(change.plan if plan else commit, render, timeout=timeout))
 
 
 def take_warnings(session: Session, result: WithWarnings) -> WithWarnings:
@@ -89,6 +98,7 @@ def render_result(data: Applied, source: str) -> Iterator[Block]:
         yield "plan: " + ", ".join(f"{counts[action]} to {action}" for action in ACTION_SIGNS) + "; nothing was written"
     else:
         yield ", ".join(f"{counts[action]} {action}d" for action in ACTION_SIGNS) + f" at revision {data.revision}"
+    yield from render_outlook(data)
 
 
 def _changed_fields(before: Any, after: Any) -> Iterator[str]:

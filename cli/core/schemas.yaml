@@ -48,6 +48,8 @@ answers:
   cluster.apply: cluster_file:Applied
   cluster.history: [cluster_file:VersionSummary]
   cluster.drift: cluster_file:Drift
+  cluster.rollout.status: rollouts:RolloutStatus
+  cluster.rollout.retry: rollouts:RolloutStatus
   cluster.diff: cluster_file:VersionDiff
   cluster.rollback: cluster_file:RolledBack
   cluster.resume: hold:Resumed

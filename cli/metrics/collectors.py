@@ -17,7 +17,8 @@ from ...components.failover.interface import STATES, call_failover
 from ...components.failover.model.messages import SERVICES
 from ...components.interfaces.health import ClusterStatus
 from ...components.interfaces.registry import failures_tolerated_now
-from ...errors import CoveyError, NoService
+from ...components.interfaces.rollouts import ROLLOUT_STATES
+from ...errors import CoveyError, NoService, NoVerb
 from ..core.options import Settings
 from ..core.session import Session, open_session
 from ..tap.latency import latency_rows
@@ -113,6 +114,7 @@ class _Scrape:
             "registry": self._collect_registry,
             "failover": self._collect_failover,
             "backups": self._collect_backups,
+            "rollout": self._collect_rollout,
             "alerts": self._collect_alerts,
         }
         # Without a quorum, the node's knowledge of the cluster is outdated, and its requests would only wait.
@@ -227,6 +229,10 @@ class _Scrape:
             samples.add("covey_failover_service_enabled", service.enabled is not False, service.name)
             if service.node:
                 samples.add("covey_failover_service_node", 1, service.name, service.node)
+
+    async def _collect_rollout(self, samples: Samples) -> None:
+        with suppress(NoVerb):  # The daemon has not been restarted since an upgrade.
+            samples.add_states("covey_rollout_state", ROLLOUT_STATES, (await self._resources.rollout_status()).state)
 
     async def _collect_alerts(self, samples: Samples) -> None:
         for row in await self._resources.condition_ls(built_in=True):

@@ -77,6 +77,7 @@ CLUSTER_METRICS = (
     _metric("backup_overdue", "schedule", "Whether no node that responds has a current, verified backup."),
     _metric("backup_copies", "schedule", "Nodes that have a current, verified backup."),
     _metric("backup_failing", "schedule name", "Whether a node's last attempt at a backup failed."),
+    _metric("rollout_state", "state", "1 for the state of the last rollout, and 0 for the others."),
     _metric("alerts", "condition severity state", "A condition's alerts that are fired, or whose resource is gone."),
     _metric("condition_evaluable", "condition", "Whether a condition is evaluated on all of its resources."),
     _metric("notifications_pending", "condition", "Responses of a condition that are not yet delivered."),

@@ -7,6 +7,7 @@ import msgspec
 from msgspec import UNSET
 
 from ...bus.rpc.results import Maybe, Result, Time, one_of
+from .rollouts import RolloutStatus
 
 
 class Change(Result, frozen=True):
@@ -95,6 +96,8 @@ class Applied(Result, frozen=True, kw_only=True):
     effects: Maybe[list[Effect]] = UNSET
     current_version: Maybe[int] = UNSET
     digest: Maybe[str] = UNSET
+    rollout: Maybe[RolloutStatus] = UNSET
+    """The CLI adds this, after it has waited or if the rollout continues."""
 
     def raises(self, questions: Collection[Question]) -> bool:
         """Return whether it has anything that one of these questions is about."""

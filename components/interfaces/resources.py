@@ -18,6 +18,7 @@ from ...errors import CoveyError
 from .cluster_file import Change
 from .conditions import ConditionMethods
 from .health import Finding
+from .rollouts import RolloutMethods
 
 RunState = Annotated[str, one_of("queued", "running", "cancelling", "done", "failed", "cancelled", "timeout")]
 
@@ -103,7 +104,7 @@ class DeclaredResource(Result, frozen=True):
 
 
 class DeclaredDifference(DeclaredResource, frozen=True):
-    """A declared resource whose `state` is missing, different, failed, invalid or unknown."""
+    """A declared resource whose `state` is missing, different, failed, invalid, unknown or pending."""
 
     state: str
     attributes: list[str]
@@ -234,7 +235,7 @@ def only_if_forced(force: bool) -> _Force:
     return {"force": True} if force else {}
 
 
-class ResourcesMethods(ResourceQueries, ConditionMethods, Protocol):
+class ResourcesMethods(ResourceQueries, ConditionMethods, RolloutMethods, Protocol):
     """The handlers are in `components/resources/`."""
 
     # service.py
@@ -259,6 +260,7 @@ class ResourcesMethods(ResourceQueries, ConditionMethods, Protocol):
         self, *, cls: str, select: str = ..., token: str = ..., since: int = ..., wait: float = ...
     ) -> LocalChanges: ...
     async def declared(self, *, fresh: bool = ..., wait: float = ...) -> DeclaredStatus: ...
+    async def findings(self) -> list[Finding]: ...
     async def refresh(self, *, wait: float = ...) -> list[DiscoveryOutcome]: ...
     async def discover(self, *, wait: float | None = ...) -> list[DiscoveryOutcome]: ...
     async def set(
@@ -287,7 +289,6 @@ class ResourcesMethods(ResourceQueries, ConditionMethods, Protocol):
     async def action_cancel(self, *, run: str) -> ActionRun: ...
 
     # rpc/condition_rpc.py
-    async def findings(self) -> list[Finding]: ...
     async def purge(self, *, name: str, skip_offline: bool = ..., plan: bool = ...) -> Purged: ...
 
 

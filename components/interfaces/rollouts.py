@@ -4,6 +4,8 @@ from typing import Annotated, Protocol
 
 from ...bus.rpc.results import Result, Time, one_of
 
+ROLLOUT_STATES = ("none", "running", "stuck", "halted", "waiting", "complete")
+
 
 class RolloutNode(Result, frozen=True):
     """A node's part in a rollout.
@@ -26,7 +28,7 @@ class RolloutStatus(Result, frozen=True):
     and each retry makes a new `id`. `revision` is that of the last change of the declarations.
     """
 
-    state: Annotated[str, one_of("none", "running", "stuck", "halted", "waiting", "complete")]
+    state: Annotated[str, one_of(*ROLLOUT_STATES)]
     id: str
     started: Time | None
     revision: int

@@ -39,6 +39,7 @@ from ...controllers.schema.selection import compile_selection
 from ...errors import UsageError
 from ...plugins import debugger
 from ..interfaces.cluster_file import Change
+from ..interfaces.health import Finding
 from ..interfaces.resources import (
     ANY_CHANGE,
     ActionOutcome,
@@ -49,6 +50,7 @@ from ..interfaces.resources import (
     LocalChanges,
     StoredEvents,
 )
+from ..interfaces.rollouts import RolloutStatus
 from ..sections.plan import SERVICE as SECTION_SERVICE
 from ..sections.service import OwnerService
 from .boot import Boot
@@ -80,7 +82,7 @@ from .messages import (
 from .model.health_classes import NODE_HEALTH
 from .model.rows import DynamicValues
 from .rpc.action_rpc import ActionHandlers
-from .rpc.change_router import ChangeRouter
+from .rpc.change_router import ChangeRouter, audit
 from .rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 from .rpc.condition_rpc import ConditionHandlers
 from .rpc.condition_status import ConditionStatus
@@ -107,7 +109,9 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         declared: DeclaredResources,
         health: HealthQueries,
         contents: ContentStore,
+        section: DeclarationSection,
     ) -> None:
+        self._section = section
         self._health = health
         self._contents = contents
         self._declared = declared
@@ -219,9 +223,27 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         """Compare this node's resources with the cluster file's declarations: `{count, items, corrected}`.
 
         `items` has `{name, class, key, state, attributes, message, hint}` for each one that is missing, different,
-        failed, invalid or unknown. `fresh` first runs a discovery, for up to `wait` seconds.
+        failed, invalid, unknown, or pending in a rollout. `fresh` first runs a discovery, for up to `wait` seconds.
         """
         return await self._declared.status(fresh, clamp_wait(wait, MAX_POLL_SECONDS))
+
+    @verb()
+    async def rollout_status(self) -> RolloutStatus:
+        """Describe the last rollout of declarations: `{state, id, started, revision, declarations, nodes, message}`."""
+        return await self._declared.rollouts.status()
+
+    @verb()
+    async def findings(self) -> list[Finding]:
+        """Check conditions, responses, orphans, class versions and the rollout for `covey doctor`."""
+        return [*await self._check_conditions_and_classes(), *await self._declared.rollouts.findings()]
+
+    @verb(Role.OPERATOR)
+    async def rollout_retry(self, request: Request) -> RolloutStatus:
+        """Continue a rollout that cannot go on by itself, and make all nodes retry their failed declarations."""
+        is_retried = await self._declared.rollouts.retry("halted", "stuck", "waiting")
+        await self._section.start_over()
+        await audit(self._bus, request.source, request.uid, "rollout_retry", "done", {"new_rollout": is_retried})
+        return await self._declared.rollouts.status()
 
     @verb(Role.COMPONENT)
     async def declared_preview(
@@ -459,10 +481,10 @@ async def main(context: ComponentContext) -> None:
     declared = DeclaredResources(context, machine, runner)
     router.note_change = declared.note_manual_change
     contents = ContentStore(context.bus, cluster.variants)
+    section = DeclarationSection(context.bus, cluster.variants, contents, declared.rollouts)
     handlers = ResourcesService(
-        context.bus, runner, cluster, router, settings, responder, machine.alerts, declared, health, contents
+        context.bus, runner, cluster, router, settings, responder, machine.alerts, declared, health, contents, section
     )
-    section = DeclarationSection(context.bus, cluster.variants, contents)
     try:
         async with (
             context.bus.serve(context.name, handlers) as service,
@@ -474,6 +496,7 @@ async def main(context: ComponentContext) -> None:
             tasks.create_task(runner.driver.failed())
             tasks.create_task(boot.run())
             tasks.create_task(declared.run())
+            tasks.create_task(declared.rollouts.run())
             tasks.create_task(monitor.run())
     finally:
         runner.driver.stop()

@@ -207,6 +207,8 @@ FINDINGS: dict[str, str] = {
     "doctor.gone": "A resource disappeared while its alert was active. See `covey condition clear --help`.",
     "doctor.unreadable": "Resources have been unreadable for some time, so their values are unknown. See "
     "`covey condition show resource-unreadable`.",
+    "doctor.rollout": "A change of declared resources has not reached all nodes and cannot go on, or a node runs a "
+    "release that ignores rollouts. See `covey cluster rollout status`.",
     "doctor.orphaned": "Stored resources belong to a plugin that is not installed on their node. Reinstall it, or "
     "run `covey plugin purge NAME`.",
     "doctor.class_versions": "Nodes have different versions of a resource class, so attributes and units may differ. "

@@ -92,6 +92,9 @@ node boot-log 2
 cluster ls
 cluster status
 cluster views
+cluster rollout status
+cluster rollout retry --wait
+cluster wait-for converged
 cluster modify --name night
 cluster balance $new/pools.yaml --plan
 registry status

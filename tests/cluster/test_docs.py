@@ -25,7 +25,7 @@ from support.nodes.forked_cli import put_covey
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-REQUIRED_EXAMPLES = {"resources.md": "controller-notes", "declared-resources.md": "controller-notes"}
+REQUIRED_EXAMPLES = dict.fromkeys(("resources.md", "declared-resources.md", "rollouts.md"), "controller-notes")
 """The example package to install before running a page."""
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 

@@ -16,6 +16,7 @@ from explore.steps import KINDS, Step, parse_steps
 READ_ONLY = {
     *(f"{noun} {verb}".strip() for noun, verbs in WEB_QUERIES.items() for verb in verbs),
     *("cluster drift", "cluster dump", "cluster wait-for", "failover history", "registry backups", "registry watch"),
+    "cluster rollout status",
     *("condition examples", "condition test", "group transcript", "group watch", "resource wait", "resource watch"),
     *("config schema", "config show", "plugin check", "plugin docs", "plugin schema", "lab status"),
     *("explain", "metrics", "ping", "subscribe", "support-bundle", "top", "version", "web"),
@@ -33,6 +34,7 @@ WITHOUT_STEP = {
     **dict.fromkeys(("plugin dev", "plugin test"), "It runs a throwaway node of its own."),
     **dict.fromkeys(("registry adopt", "registry accept-rollback"), "It needs the etcd engine; see `make etcd-test`."),
     "cluster resume": "It follows only a restore with --hold; see tests/cluster/test_cluster_declared.py.",
+    "cluster rollout retry": "An apply without changes retries in the same way.",
     "node start": "Every boot of a host runs it, or in this process the function behind it.",
     "node restart": "It needs systemd; see `make ha-test`.",
     "failover fence": "It needs a fence device, and the explorer's services have commands; see `make ha-test`.",

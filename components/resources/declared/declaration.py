@@ -78,6 +78,11 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         """Identifies the wanted state of the resource."""
         return hashlib.sha256(msgspec.json.encode([self.cls, self.values], order="sorted")).hexdigest()[:16]
 
+    @property
+    def needs_rollouts(self) -> bool:
+        """Whether it has a key that a release without rollouts would ignore."""
+        return bool(self.per_node or self.after or self.on_change or self.rollout)
+
     def concerns(self, node_name: str) -> bool:
         """Return whether it applies to a node, provided that the node has the class."""
         return not self.nodes or node_name in self.nodes

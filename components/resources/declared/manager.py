@@ -36,6 +36,7 @@ from .journal import Journal
 from .mirror import DeclarationMirror
 from .planner import ClassPlanner, Entry
 from .reconciler import ClassReconciler, Surroundings
+from .rollout_driver import RolloutDriver
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +54,8 @@ class DeclaredResources:
         self._context = context
         self._machine = machine
         self._runner = runner
-        self._mirror = DeclarationMirror(context.bus, context.local.node)
+        self._mirror = DeclarationMirror(context.bus, context.local.node, context.local.definition_id)
+        self.rollouts = RolloutDriver(context.bus, context.local.node, machine.versions, self._mirror)
         self._reconcilers: dict[str, ClassReconciler] = {}
         self._corrected: deque[DeclaredCorrection] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
         self._observed = asyncio.Event()
@@ -107,6 +109,7 @@ class DeclaredResources:
             count += len(reconciler.planner.entries) - len(exempt)
             items += [item for item in reports.differences(reconciler.planner, observation) if item.name not in exempt]
             adjusted += reports.adjustments(reconciler.planner)
+        items += self.rollouts.withheld(self._node_name)
         return DeclaredStatus(count, items, [*adjusted[:MAX_LISTED_ADJUSTMENTS], *self._corrected])
 
     async def preview(self, before: dict[str, Declaration], after: dict[str, Declaration]) -> list[DeclaredChange]:

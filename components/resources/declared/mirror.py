@@ -13,16 +13,21 @@ from ....bus.rpc.client import Client
 from ...interfaces.hold import HOLD_KEY
 from ...interfaces.registry import RegistryEntry, call_registry
 from ...registry.client import read_prefix
-from ...registry.watch import RegistryWatch
+from ...registry.watch import RegistryBatch, RegistryWatch
 from ..messages import APPLIED_PREFIX
 from ..rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
 from .assignment import Assignment, Outcome, Turn
 from .declaration import GUARD_KEY, PREFIX, Declaration
+from .rollout import Node, Progress, Report, Rollout
+from .rollout_store import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
 
 log = logging.getLogger(__name__)
 
-FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
+FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
 """The keys whose revisions show whether the copy is current."""
+
+MAX_MESSAGE_LENGTH = 1000
+"""The characters of a failure that a rollout keeps."""
 
 POLL_SECONDS = 30.0
 """Long poll duration in seconds."""
@@ -31,9 +36,15 @@ POLL_SECONDS = 30.0
 class DeclarationMirror:
     """The declarations, the failover services, and what this node has applied."""
 
-    def __init__(self, bus: Client, node: int) -> None:
+    def __init__(self, bus: Client, node: int, definition_id: str) -> None:
         self.declarations: dict[str, Declaration] = {}
         self.applied: dict[str, str] = {}
+        self.rollout = Rollout({}, {}, Progress())
+        self.rollout_changed = asyncio.Event()
+        """Wakes the `RolloutDriver`."""
+        self._report: Report | None = None
+        self._rollout_changes: str | None = None
+        self._definition_id = definition_id
         self._bus = bus
         self._node = node
         self._applied_key = f"{APPLIED_PREFIX}{node}/digests"
@@ -53,32 +64,55 @@ class DeclarationMirror:
         """The definitions and states of the failover services."""
         return [item for key, item in self._items.items() if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]
 
+    @property
+    def current_report(self) -> Report | None:
+        """The last outcome of the turn that this node is taking."""
+        is_current = self._report and self._report.turn == self.rollout.progress.active_turn(self._definition_id)
+        return self._report if is_current else None
+
     def assignment(self, node_name: str) -> Assignment:
         """Return what this node must enforce now."""
-        concerning = {name: each for name, each in self.declarations.items() if each.concerns(node_name)}
-        return Assignment({name: each.for_node(node_name) for name, each in concerning.items()})
+        return self.rollout.assignment(Node(self._definition_id, node_name))
+
+    def withheld(self, node_name: str) -> list[str]:
+        """Return the declarations of which this node does not enforce the newest version now."""
+        return self.rollout.withheld(Node(self._definition_id, node_name))
+
+    def revision(self, key: str) -> int:
+        """Return the revision of a key in `FENCING_PREFIXES`, or 0."""
+        return self._items[key].mod_revision if key in self._items else 0
 
     def report(self, turn: Turn, outcome: Outcome) -> None:
         """Note how this node's turn went. It is stored as soon as the registry is available."""
+        progress = self.rollout.progress
+        if turn.id == progress.active_turn(self._definition_id):
+            absent = tuple(sorted(outcome.absent.intersection(progress.unproved)))
+            message = outcome.message[:MAX_MESSAGE_LENGTH]
+            self._report = Report(turn.id, outcome.failed, message, outcome.is_final, absent)
+            self.rollout_changed.set()
 
     async def follow(self, on_change: Callable[[bool], Awaitable[None]]) -> None:
         """Keep the copy current until cancelled. `on_change` learns whether this is the first listing."""
-        prefixes = (PREFIX, self._applied_key, *FENCING_PREFIXES)
+        prefixes = (PREFIX, CHANGES_KEY, self._applied_key, *FENCING_PREFIXES)
         is_first = True
         async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
             self.settled = False
             if batch.is_listing:
                 self.declarations, self._items, self.applied = {}, {}, {}
+                self._rollout_changes = None
             for change in batch.changes:
                 if change.key.startswith(PREFIX):
                     self._update_declaration(change.key.removeprefix(PREFIX), change.value)
                 elif change.key == self._applied_key:
                     self.applied = change.value["digests"] if change.value else {}
+                elif change.key == CHANGES_KEY:
+                    self._rollout_changes = change.value
                 elif change.type == "put":
                     self._items[change.key] = RegistryEntry(change.key, change.value, change.revision)
                 else:
                     self._items.pop(change.key, None)
-            await on_change(is_first)
+            if self._update_rollout(batch):
+                await on_change(is_first)
             is_first, self.settled = False, True
             self._updated.set()
             self._updated = asyncio.Event()
@@ -99,6 +133,18 @@ class DeclarationMirror:
                 value = {"node": self._node, "digests": applied}
                 await call_registry(self._bus).put(key=self._applied_key, value=value)
                 self.applied = applied
+
+    def _update_rollout(self, batch: RegistryBatch) -> bool:
+        """Return whether the batch may concern this node. The turns of other nodes do not."""
+        self.rollout_changed.set()
+        entry = self._items.get(PROGRESS_KEY)
+        before, progress = self.rollout.progress, decode_progress(entry and entry.value)
+        keys = {change.key for change in batch.changes}
+        if batch.is_listing or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY)):
+            self.rollout = Rollout(self.declarations, decode_changes(self._rollout_changes), progress)
+            return True
+        self.rollout.set_progress(progress)
+        return keys != {PROGRESS_KEY} or progress.part_of(self._definition_id) != before.part_of(self._definition_id)
 
     def _update_declaration(self, name: str, value: Any) -> None:
         self.declarations.pop(name, None)

@@ -26,6 +26,7 @@ from ..rpc.class_variants import ClassVariants
 from .content_store import ContentStore
 from .content_values import resolve_contents, warn_about_secrets
 from .declaration import (
+    FEATURE,
     GUARD_KEY,
     MAX_DECLARATIONS,
     MAX_SECTION_BYTES,
@@ -36,6 +37,8 @@ from .declaration import (
     interpret,
 )
 from .effects import declared_effects
+from .rollout_driver import RolloutDriver
+from .rollout_plan import plan_rollout
 
 if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
@@ -66,9 +69,10 @@ class DeclarationSection:
 
     sections = (SECTION,)
 
-    def __init__(self, bus: Client, variants: ClassVariants, contents: ContentStore) -> None:
+    def __init__(self, bus: Client, variants: ClassVariants, contents: ContentStore, rollouts: RolloutDriver) -> None:
         self._contents = contents
         self._bus = bus
+        self._rollouts = rollouts
         self._variants = variants
 
     async def plan(self, file: ClusterFile) -> Plan:
@@ -103,9 +107,17 @@ class DeclarationSection:
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
             plan.node_changes = await self._preview(file, changes, after, nodes)
             plan.effects = declared_effects(_declarations(stored.values), _declarations(after), plan.node_changes)
+        if changes:
+            await plan_rollout(self._bus, self._variants, plan, _declarations(stored.values), _declarations(after))
         return plan
 
-    async def applied(self, changes: list[Change]) -> None:
+    async def applied(self, changes: list[Change]) -> list[str]:
+        """Retry what has failed. An apply with changes has replaced the rollout in its own transaction."""
+        is_retried = not changes and await self._rollouts.retry("halted", "stuck")
+        await self.start_over()
+        return ["the rollout had failed, and is retried; see `covey cluster rollout status`"] if is_retried else []
+
+    async def start_over(self) -> None:
         """Make the nodes check the unchanged declarations too. They learn of the changes by watching the registry."""
         for node in self._variants.table.nodes:
             with suppress(CoveyError):
@@ -128,6 +140,11 @@ class DeclarationSection:
         except Refused as error:
             return [_problem((), error.message, error.hint)]
         declarations = _declarations(after)
+        if needing := next((name for name in changed if declarations[name].needs_rollouts), None):
+            try:
+                await require_feature(self._bus, FEATURE, "using `rollout`, `per_node`, `after` or `on_change`")
+            except Refused as error:
+                return [_problem((needing,), error.message, error.hint)]
         await self._variants.wait_for_reports()
         names = {number: name for name, number in nodes.items()}
         classes: dict[str, Variants] = {}

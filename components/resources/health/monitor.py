@@ -20,6 +20,8 @@ from ...registry.watch import RegistryWatch
 from ..classes.version_exchange import Member
 from ..conditions.local_alerts import LocalAlerts
 from ..conditions.responses import Responder, log_transition
+from ..declared.rollout import FAILED
+from ..declared.rollout_store import PROGRESS_KEY, decode_progress
 from ..effects import EffectRunner
 from ..messages import ConditionsChanged, WatchLocal
 from ..model.health_classes import (
@@ -95,7 +97,7 @@ class HealthMonitor:
                 tasks.create_task(self._follow_node_state())
                 tasks.create_task(self._follow_views())
                 tasks.create_task(self._follow_assignment())
-                tasks.create_task(self._follow_failover())
+                tasks.create_task(self._follow_registry())
                 for cls in HEALTH_CLASSES:
                     tasks.create_task(self._keep_current(cls))
         finally:
@@ -173,11 +175,17 @@ class HealthMonitor:
             async for event in events:
                 self._sources.is_leaving = event.body["state"] == "leaving"
 
-    async def _follow_failover(self) -> None:
-        """Notice changes to the services between two polls. Only the evaluating node needs to."""
+    async def _follow_registry(self) -> None:
+        """Notice changes to the services and the rollout between two polls. Only the evaluating node needs to."""
+        had_failed = False
         while await self._is_evaluating.wait():
-            async for _ in RegistryWatch(self._bus, FAILOVER_PREFIX).batches():
-                self._outdated[FAILOVER_SERVICE].set()
+            async for batch in RegistryWatch(self._bus, (FAILOVER_PREFIX, PROGRESS_KEY)).batches():
+                steps = [change.value for change in batch.changes if change.key == PROGRESS_KEY]
+                if batch.is_listing or len(steps) < len(batch.changes):
+                    self._outdated[FAILOVER_SERVICE].set()
+                if steps and had_failed != (has_failed := decode_progress(steps[-1]).state in FAILED):
+                    had_failed = has_failed
+                    self._outdated[FINDING].set()
                 if not self._is_evaluating.is_set():
                     break
             else:

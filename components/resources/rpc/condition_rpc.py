@@ -225,9 +225,7 @@ class ConditionHandlers:
         """Return the records of the alerts that this node keeps about itself. Called by other nodes."""
         return list(self._health.monitor.local_alerts.records())
 
-    @verb()
-    async def findings(self) -> list[Finding]:
-        """Check conditions, responses, orphans and class versions for `covey doctor`."""
+    async def _check_conditions_and_classes(self) -> list[Finding]:
         orphans, table = self._cluster.orphans, self._cluster.variants.table
         definitions, responses = await self._status.definitions(), await self._read_responses()
         nodes = await defined_nodes(self._bus, table.names)

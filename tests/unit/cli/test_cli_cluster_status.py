@@ -58,7 +58,7 @@ def test_without_quorum_only_this_node_is_asked(covey, bus):
     result = covey("cluster", "status", "-o", "json")
     data = json.loads(result.stdout)["data"]
     assert (result.exit_code, data["services"], data["alerts"]) == (3, None, None)
-    assert data["unchecked"].keys() == {"services", "alerts", "failed_plugins"}
+    assert data["unchecked"].keys() == {"services", "alerts", "rollout", "failed_plugins"}
     assert [options["node"] for options in bus.options] == [None, None]
 
 

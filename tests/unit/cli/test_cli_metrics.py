@@ -73,6 +73,8 @@ def node(bus: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, covey: Any) 
             condition | {"responses": ["chat", "mail"], "pending": 3, "failing": [failing]}
         ],
         ("failover", "ls"): [service_status("db", "blocked", node="n2", enabled=True)],
+        ("resources", "rollout_status"): {"state": "halted", "id": "1", "started": None, "revision": 1}
+        | {"declarations": [], "nodes": [], "message": "", "hint": ""},
         ("backups", "ls"): [schedule | {"age_seconds": 90.0, "overdue": False, "copies": 1}],
     }
     return bus
@@ -132,7 +134,7 @@ def test_classes_can_be_chosen(node: Any, covey: Any) -> None:
     assert listed("--class", "Disk", "--class", "Dsik") == {"Disk": 1, "Dsik": 0}
 
 
-@pytest.mark.parametrize(("words", "quorate", "failed"), [(["--node-only"], True, 0), ([], False, 6)])
+@pytest.mark.parametrize(("words", "quorate", "failed"), [(["--node-only"], True, 0), ([], False, 7)])
 def test_the_cluster_is_not_queried_without_quorum_or_on_request(
     node: Any, covey: Any, words: list[str], quorate: bool, failed: int
 ) -> None:
@@ -152,7 +154,7 @@ def test_a_hung_component_fails_only_its_collectors(node: Any, covey: Any, monke
 
     monkeypatch.setattr(node, "call", call)
     samples = parse_samples(covey("metrics", "--once").stdout)
-    assert failed_collectors(samples) == {"resources", "alerts"}
+    assert failed_collectors(samples) == {"resources", "alerts", "rollout"}
     assert samples["covey_up",] == samples["covey_node_online", "n1"] == 1
 
 

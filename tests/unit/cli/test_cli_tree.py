@@ -17,6 +17,7 @@ GROUPS = {
     "boot-log install restart",
     "cluster": "define undefine modify ls status online offline wait-for views balance apply dump "
     "history diff rollback check resume drift",
+    "cluster rollout": "status retry",
     "cluster secret": "new rotate retire",
     "registry": "status get put delete ls txn watch define-server undefine-server online offline export import backup "
     "backups restore adopt force accept-rollback locks quota",

@@ -17,6 +17,7 @@ from .....errors import CoveyError, NoVerb
 from ....interfaces.cluster_file import Drift, NodeCorrection, NodeDifference
 from ....interfaces.health import Finding
 from ....interfaces.hold import HELD
+from ....interfaces.resources import call_resources
 from ...model.join_token import NONCE_BYTES
 from ...node.state import LocalNode
 from ..hold import describe_hold
@@ -51,6 +52,7 @@ class DriftHandlers:
         self._local_node.require_replica()
         names = self._node_names()
         differences, reports = await self._compare(names, dict.fromkeys(names, "rediscover"))
+        differences += await self._check_rollout(names)
         return Drift(
             clean=not differences,
             nodes=len(names),
@@ -77,6 +79,19 @@ class DriftHandlers:
             for number, each in differences
             if each.kind not in ("version", "missing_plugin")
         ]
+
+    async def _check_rollout(self, names: Mapping[int, str]) -> list[tuple[int, Difference]]:
+        """Report an open rollout for the node that it depends on. Each node matches the version that it was given."""
+        own = self._local_node.require_replica().node.number
+        try:
+            status = await call_resources(self._local_node.bus, timeout=CHECK_TIMEOUT_SECONDS).rollout_status()
+        except CoveyError as error:
+            message = f"the rollout could not be checked: {error.message}"
+            return [(own, Difference("rollout", message, error.hint, state="unknown"))]
+        rows = [row for row in status.nodes if row.number in names and row.state != "done"]
+        rows.sort(key=lambda row: row.state in ("waiting", "offline", "unsupported"))
+        difference = Difference("rollout", status.message, status.hint)
+        return [(rows[0].number if rows else own, difference)] if status.is_open else []
 
     def _node_names(self) -> dict[int, str]:
         """Return the nodes' names by number. A node that is in no cluster has no number, and is listed alone as 0."""

@@ -149,6 +149,7 @@ class LocalReporter:
         # Known differences come first, so the limit drops unknown ones first. The line that stands for the omitted ones
         # is then `unknown` only if all of them are.
         items = sorted(response.items, key=lambda item: item.state == "unknown")
+        items = [item for item in items if item.state != "pending"]  # A rollout is reported once for the cluster.
         differences = [
             Difference(
                 "resource",

@@ -18,6 +18,7 @@ from ....interfaces.resources import call_resources
 from ....registry.client import read_prefix
 from ....resources.declared.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PREFIX
 from ....resources.declared.declaration import GUARD_KEY, PREFIX
+from ....resources.declared.rollout_store import CHANGES_KEY, decode_changes
 from ....sections.service import read_stored, revision_of
 from ...lifecycle.driver import Daemon
 from ...membership.update_driver import submit_transaction
@@ -28,7 +29,7 @@ from .versions import HEAD_KEY
 
 log = logging.getLogger(__name__)
 
-REFERRING_PREFIXES = (PREFIX,)
+REFERRING_PREFIXES = (PREFIX, CHANGES_KEY)
 """The keys that hold declarations. A reference gets there only in a transaction that rewrites their guard key."""
 
 COLLECTION_SECONDS = 600.0
@@ -75,7 +76,9 @@ class ContentCollector:
             return
         # The guards are read before what they cover, so the deletion fails if a reference appears during the search.
         guards = {key: await revision_of(self._bus, key) for key in (GUARD_KEY, HEAD_KEY)}
-        unused = stored.keys() - _find_references(await read_prefix(self._bus, REFERRING_PREFIXES))
+        referring = {entry.key: entry.value for entry in await read_prefix(self._bus, REFERRING_PREFIXES)}
+        referring[CHANGES_KEY] = decode_changes(referring.get(CHANGES_KEY))
+        unused = stored.keys() - _find_references(referring)
         if unused and self._history_identity != (cluster_id, guards[HEAD_KEY]):
             self._in_history = await self._search_history()
             self._history_identity = (cluster_id, guards[HEAD_KEY])

@@ -1,0 +1,175 @@
+"""`covey cluster rollout`, and waiting for declared resources to reach the nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from ...errors import CoveyError, Failed, NoQuorum, NoVerb, Timeout
+from ..core.command_types import CommandGroup
+from ..core.options import settings
+from ..core.output import Block, Table, one_line, print_note
+from ..core.session import Session, run_query
+from ..core.waiting import poll_until
+
+if TYPE_CHECKING:
+    from ...components.interfaces.cluster_file import Applied
+    from ...components.interfaces.health import ClusterStatus
+    from ...components.interfaces.rollouts import RolloutNode, RolloutStatus
+
+WAIT_TIMEOUT_SECONDS = 3600.0
+CALL_TIMEOUT_SECONDS = 10.0
+"""Seconds for one check, so that a request that a lost node would never answer is repeated."""
+
+MAX_NAMED_DECLARATIONS = 10
+
+rollout_wait_option = click.option(
+    "--wait",
+    is_flag=True,
+    help="Show each node's progress with the declared resources, and fail if the rollout does (--timeout: 1h).",
+)
+
+command = CommandGroup("rollout", help="Show or retry the rollout of declared resources.")
+
+
+@command.subcommand("status", examples=["covey cluster rollout status", "covey cluster rollout status -o json"])
+def status() -> int:
+    """Show how far the last change of declared resources has reached each node.
+
+    A rollout is `stuck` while a node fails and retries, and has `halted` after a failure under `rollout:`. It is
+    `waiting` if only offline nodes could try a change. Until their turn, nodes keep the previous values.
+    """
+    return run_query(lambda session: session.resources().rollout_status(), render_rollout)
+
+
+@command.subcommand("retry", examples=["covey cluster rollout retry", "covey cluster rollout retry --wait"])
+@rollout_wait_option
+def retry(wait: bool) -> int:
+    """Continue a rollout that has halted or is stuck, beginning with the node that failed.
+
+    All nodes also retry the declarations that failed outside a rollout.
+    """
+
+    async def request(session: Session) -> RolloutStatus:
+        result = await session.resources().rollout_retry()
+        return await wait_for_rollout(session) if wait else result
+
+    return run_query(request, render_rollout, timeout=WAIT_TIMEOUT_SECONDS if wait else 30.0)
+
+
+def render_rollout(data: RolloutStatus) -> Iterator[Block]:
+    """Render a rollout and its nodes."""
+    if data.declarations:
+        more = len(data.declarations) - MAX_NAMED_DECLARATIONS
+        names = ", ".join(data.declarations[:MAX_NAMED_DECLARATIONS]) + (f" and {more} more" if more > 0 else "")
+        yield f"rollout of {names}, started at {data.started}"
+    if data.nodes:
+        yield Table(("node", "state", "note"), [(row.name, row.state, _note(row)) for row in data.nodes])
+    yield one_line(data.message)
+    if data.hint and data.state != "running":
+        yield f"    = {data.hint}"
+
+
+def render_outlook(applied: Applied) -> Iterator[Block]:
+    """Render what has become of the rollout that an apply has started."""
+    if not (rollout := applied.rollout) or rollout.state == "none":
+        return
+    if rollout.state == "running":
+        yield "the rollout continues; watch it with `covey cluster rollout status`, or use --wait next time"
+    else:
+        yield one_line(rollout.message)
+
+
+def _note(row: RolloutNode) -> str:
+    return one_line(f"resources/{row.declaration}: {row.message}" if row.declaration else row.message)
+
+
+async def with_rollout(session: Session, applied: Applied, wait: bool) -> Applied:
+    """Add the state of the rollout to the result of an apply. With `wait`, raise Failed unless it succeeds."""
+    from msgspec.structs import replace
+
+    if wait:
+        try:
+            rollout = await wait_for_rollout(session, "the settings were applied, but " if applied.changed else "")
+        except NoVerb:  # This node's release has no rollouts.
+            await wait_until_converged(session)
+            return applied
+        if applied.revision is not None and rollout.revision > applied.revision:
+            session.warnings.append("the declarations were changed again meanwhile, and this is their rollout")
+        if any(row.state == "unsupported" for row in rollout.nodes):
+            await wait_until_converged(session)
+        return replace(applied, rollout=rollout)
+    if any(change.section == "resources" for change in applied.changes):
+        with suppress(CoveyError):  # The settings are stored, whatever happens here.
+            rollout = await _fetch_status(session)
+            return replace(applied, rollout=rollout) if rollout.is_open else applied
+    return applied
+
+
+async def wait_for_rollout(session: Session, context: str = "") -> RolloutStatus:
+    """Print each node's progress until the rollout ends. Raises Failed, whose message starts with `context`."""
+    import msgspec
+
+    shown: set[tuple[str, RolloutNode]] = set()
+
+    async def fetch() -> RolloutStatus:
+        rollout = await _fetch_status(session)
+        if (rollout.is_open or shown) and settings().output not in ("json", "yaml"):
+            for row in (row for row in rollout.nodes if (rollout.id, row) not in shown):
+                shown.add((rollout.id, row))
+                print_note(": ".join(filter(None, [row.name, row.state, _note(row)])))
+        return rollout
+
+    rollout = await poll_until(
+        session, fetch, lambda each: each.message, lambda each: each.state != "running", "the rollout", lambda _: None
+    )
+    if not _has_reached_online_nodes(rollout):
+        raise Failed(context + rollout.message, rollout.hint, rollout=msgspec.to_builtins(rollout))
+    if rollout.is_open:
+        session.warnings.append(rollout.message)
+    return rollout
+
+
+async def _fetch_status(session: Session) -> RolloutStatus:
+    try:
+        return await session.resources(timeout=CALL_TIMEOUT_SECONDS).rollout_status()
+    except Timeout as error:  # This is what the loss of the primary can look like, and a wait must go on.
+        raise NoQuorum(error.message) from None
+
+
+def _has_reached_online_nodes(rollout: RolloutStatus) -> bool:
+    if rollout.state == "waiting":
+        return any(row.state == "done" for row in rollout.nodes)
+    return not rollout.is_open
+
+
+async def wait_until_converged(session: Session) -> ClusterStatus:
+    """Wait until the rollout has ended, and each online node matches its declarations. Raises Timeout."""
+    import asyncio
+
+    async def check_node(name: str, number: int) -> list[str]:
+        try:
+            declared = await session.resources(node=number, timeout=CALL_TIMEOUT_SECONDS).declared()
+        except CoveyError as error:
+            return [f"{name}: {error.message}"]
+        return [f"{name}: resources/{item.name}: {item.message}" for item in declared.items]
+
+    async def fetch() -> tuple[ClusterStatus, list[str]]:
+        cluster = await session.dcm(timeout=CALL_TIMEOUT_SECONDS).cluster_status()
+        if not cluster.quorate:
+            raise NoQuorum("this node has no quorum")
+        with suppress(NoVerb):
+            rollout = await _fetch_status(session)
+            if not _has_reached_online_nodes(rollout):
+                return cluster, [rollout.message]
+        online = [node for node in cluster.nodes if node.state == "online" and not node.health]
+        found = await asyncio.gather(*(check_node(node.name, node.number) for node in online))
+        return cluster, [line for lines in found for line in lines]
+
+    def describe(result: tuple[ClusterStatus, list[str]]) -> str:
+        return result[1][0] if result[1] else "the nodes have converged"
+
+    return (await poll_until(session, fetch, describe, lambda result: not result[1], "the nodes to converge"))[0]

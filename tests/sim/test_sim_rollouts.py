@@ -1,0 +1,280 @@
+"""Rollouts under seeded schedules of outcomes, crashes, joins, retries and superseding applies.
+
+Every step goes through the stored form. A declaration whose value is negative fails on every node.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+import msgspec
+import pytest
+from covey.components.resources.declared.declaration import Declaration, RolloutPolicy
+from covey.components.resources.declared.rollout import (
+    MAX_SILENCE_SECONDS,
+    STUCK_AFTER_SECONDS,
+    Node,
+    Progress,
+    Report,
+    Rollout,
+)
+from covey.components.resources.declared.rollout_store import (
+    CHANGES_KEY,
+    PROGRESS_KEY,
+    decode_changes,
+    decode_progress,
+    encode_rollout,
+)
+
+GUARDED = RolloutPolicy()
+ONE_BY_ONE = RolloutPolicy(at_once=1)
+
+
+def note(value: int, rollout: RolloutPolicy | None = None, key: str = "", **more: object) -> Declaration:
+    return msgspec.structs.replace(
+        Declaration(cls="Note", values={"Key": key, "Value": value}, rollout=rollout), **more
+    )
+
+
+class World:
+    """The stored rollout, and nodes that enforce what it assigns to them."""
+
+    def __init__(self, count: int = 3, **declarations: Declaration) -> None:
+        self.nodes = {f"n{number}": Node(f"id{number}", f"n{number}") for number in range(1, count + 1)}
+        self.rollout = Rollout(declarations, {}, Progress())
+        self.reports: list[Report] = []
+        self.applies = 0
+
+    @property
+    def state(self) -> str:
+        return self.rollout.progress.state
+
+    def apply(self, **wanted: Declaration) -> None:
+        self.applies += 1
+        nodes = list(self.nodes.values())
+        self._store(
+            self.rollout.successor(wanted, nodes, f"r{self.applies}", "", lambda each: each.values["Key"] or None)
+        )
+
+    def retry(self) -> None:
+        self.apply(**self.rollout.wanted)
+
+    def advance(self, age: float = 0.0) -> None:
+        ages = {record.id: age for record in self.rollout.progress.turns.values()}
+        nodes = list(self.nodes.values())
+        self.rollout.set_progress(self.rollout.advance(nodes, self.reports, ages))
+        self._store(self.rollout)
+        assert self.rollout.advance(nodes, self.reports, {}) == self.rollout.progress, "other nodes must agree"
+
+    def report(self, name: str, **outcome: object) -> None:
+        turn = self.rollout.assignment(self.nodes[name]).turn
+        assert turn is not None
+        self.reports.append(msgspec.structs.replace(Report(turn.id), **outcome))
+        self.advance()
+
+    def set_online(self, name: str, is_online: bool) -> None:
+        self.nodes[name] = self.nodes[name]._replace(is_online=is_online)
+        self.advance()
+
+    def active(self) -> list[str]:
+        return [name for name, node in self.nodes.items() if self.rollout.assignment(node).turn]
+
+    def values(self, name: str) -> list[int | None]:
+        assigned = (self.rollout.assignment(node).declarations for node in self.nodes.values())
+        return [each[name].values["Value"] if name in each else None for each in assigned]
+
+    def _store(self, rollout: Rollout) -> None:
+        stored = msgspec.json.decode(msgspec.json.encode(encode_rollout(rollout)))
+        wanted = msgspec.json.decode(msgspec.json.encode(rollout.wanted), type=dict[str, Declaration])
+        self.rollout = Rollout(wanted, decode_changes(stored.get(CHANGES_KEY)), decode_progress(stored[PROGRESS_KEY]))
+
+
+@pytest.mark.parametrize(
+    ("at_once", "expected"), [(None, [1, 3, 2, 1]), (1, [1, 1, 1, 1]), (2, [2, 2, 2, 1]), ("all", [4, 3, 2, 1])]
+)
+def test_at_once_sets_the_pace(at_once: int | None, expected: list[int]) -> None:
+    world, counts = World(4), []
+    world.apply(a=note(1, RolloutPolicy(at_once=at_once)))
+    while active := world.active():
+        counts.append(len(active))
+        world.report(active[0])
+    assert (counts, world.state, world.values("a")) == (expected, "complete", [1] * 4)
+
+
+def test_the_strictest_pace_wins() -> None:
+    world = World(4)
+    world.apply(a=note(1, RolloutPolicy(at_once="all")), b=note(1, RolloutPolicy(at_once=2)), c=note(1))
+    assert world.active() == ["n1"]
+    world.report("n1")
+    assert world.active() == ["n2", "n3"]
+
+
+def test_declarations_for_different_nodes_are_tried_concurrently() -> None:
+    world = World()
+    world.apply(a=note(1, nodes=("n1", "n2")), b=note(1, nodes=("n2", "n3")))
+    assert world.active() == ["n1", "n3"]
+
+
+def test_only_the_nodes_whose_values_change_take_a_turn() -> None:
+    world = World(a=note(1, nodes=("n1", "n2")))
+    world.apply(a=note(1, per_node={"n2": {"Value": 2}}))
+    world.report("n2")
+    assert (world.active(), world.values("a")) == (["n3"], [1, 2, 1])
+
+
+def test_an_absent_outcome_proves_nothing_and_leaves_the_previous_values() -> None:
+    world = World(a=note(1))
+    world.apply(a=note(2))
+    world.report("n1", absent=("a",))
+    assert (world.active(), world.values("a")) == (["n2"], [1, 2, 1])
+    world.report("n2", absent=("a",))
+    world.report("n3", absent=("a",))
+    assert (world.state, world.values("a")) == ("complete", [2, 2, 2])
+
+
+def test_a_failure_without_a_policy_is_stuck_until_its_node_succeeds_or_leaves() -> None:
+    world = World(a=note(1))
+    world.apply(a=note(2))
+    world.report("n1", failed="a")
+    assert world.state == "running"
+    world.advance(STUCK_AFTER_SECONDS)
+    assert (world.state, world.values("a")) == ("stuck", [2, 1, 1])
+    world.set_online("n1", False)
+    assert (world.state, world.values("a")) == ("running", [1, 2, 1])
+
+
+@pytest.mark.parametrize(("policy", "state"), [(GUARDED, "halted"), (None, "stuck")])
+def test_a_silent_turn_does_not_run_for_ever(policy: RolloutPolicy | None, state: str) -> None:
+    world = World()
+    world.apply(a=note(1, policy))
+    world.advance(MAX_SILENCE_SECONDS)
+    assert world.state == state
+
+
+def test_a_lost_node_halts_the_rollout_and_a_retry_passes_it_over() -> None:
+    world = World(a=note(1))
+    world.apply(a=note(2, GUARDED))
+    world.set_online("n1", False)
+    assert (world.state, world.values("a")) == ("halted", [1, 1, 1])
+    world.retry()
+    assert world.active() == ["n2"]
+
+
+def test_a_change_that_only_offline_nodes_have_is_still_tried_on_one_first() -> None:
+    world = World()
+    for name in ("n2", "n3"):
+        world.set_online(name, False)
+    world.apply(a=note(1, nodes=("n2", "n3")))
+    assert world.state == "waiting"
+    for name in ("n2", "n3"):
+        world.set_online(name, True)
+    assert world.values("a") == [None, 1, None]
+
+
+def test_a_node_that_replaces_another_has_the_previous_values() -> None:
+    world = World(a=note(1))
+    world.apply(a=note(2, ONE_BY_ONE))
+    world.report("n1")
+    world.report("n2", failed="a", is_final=True)
+    world.nodes["n1"] = Node("other", "n1")
+    assert world.values("a") == [1, 1, 1]
+
+
+def test_a_rollback_needs_turns_only_where_the_change_succeeded() -> None:
+    world = World(a=note(1))
+    world.apply(a=note(2, ONE_BY_ONE))
+    world.report("n1", failed="a", is_final=True)
+    world.apply(a=note(1))
+    assert world.state == "complete"
+    world.apply(a=note(2, ONE_BY_ONE))
+    world.report("n1")
+    world.report("n2", failed="a", is_final=True)
+    world.apply(a=note(3, ONE_BY_ONE))
+    assert world.values("a") == [2, 3, 1], "the node that failed goes first"
+    world.apply(a=note(1))
+    assert (world.active(), world.values("a")) == (["n1"], [1, 1, 1])
+
+
+def test_a_renamed_declaration_stays_enforced_and_a_removed_one_does_not() -> None:
+    world = World(a=note(1, key="k"), gone=note(1, key="g"))
+    world.apply(b=note(1, key="k"), gone=note(1, key="g"))
+    assert world.state == "complete"
+    world.apply(c=note(2, key="k"))
+    assert (world.values("c"), world.values("b"), world.values("gone")) == ([2, 1, 1], [None] * 3, [None] * 3)
+
+
+def test_a_node_that_fails_at_a_proved_change_does_not_hold_the_next_apply_up() -> None:
+    world = World(a=note(1))
+    world.set_online("n1", False)
+    world.apply(a=note(2))
+    world.set_online("n1", True)
+    world.report("n2")
+    world.report("n1", failed="a")
+    world.apply(a=note(2), b=note(1))
+    assert (world.active(), world.values("a")) == (["n2"], [2, 2, 2])
+
+
+def random_steps(world: World, rng: random.Random) -> Iterator[None]:
+    versions = [dict(world.rollout.wanted)]
+    for serial in range(10, 70):
+        action, name = rng.random(), rng.choice(list(world.nodes))
+        if action < 0.15:
+            wanted = dict(world.rollout.wanted)
+            for changed in rng.sample("abc", rng.randint(1, 2)):
+                nodes = tuple(sorted(rng.sample(list(world.nodes), 2))) if rng.random() < 0.2 else ()
+                policy = rng.choice([None, GUARDED, ONE_BY_ONE])
+                wanted[changed] = note(serial * rng.choice([1, 1, -1]), policy, nodes=nodes)
+            wanted.pop(rng.choice("abcdefghij"), None)
+            versions.append(wanted)
+            world.apply(**wanted)
+        elif action < 0.22:
+            world.apply(**rng.choice(versions[-3:]))
+        elif action < 0.37:
+            world.set_online(name, not world.nodes[name].is_online or rng.random() < 0.4)
+        elif action < 0.40:
+            world.nodes[name] = Node(f"new{serial}", name)
+            world.advance()
+        elif action < 0.44:
+            world.advance(MAX_SILENCE_SECONDS)
+        elif active := world.active():
+            take_turn(world, rng.choice(active), rng)
+        yield
+
+
+def take_turn(world: World, name: str, rng: random.Random) -> None:
+    declarations, turn = world.rollout.assignment(world.nodes[name])
+    assert turn is not None
+    failed = [each for each in sorted(turn.names) if declarations[each].values["Value"] < 0 or rng.random() < 0.05]
+    if failed:
+        world.report(name, failed=failed[0], is_final=declarations[failed[0]].rollout is not None)
+    else:
+        world.report(name)
+
+
+@pytest.mark.parametrize("block", range(3))
+def test_a_bad_change_is_on_one_node_at_most_and_a_good_one_reaches_all(block: int) -> None:
+    for seed in range(block * 30, block * 30 + 30):
+        rng, world = random.Random(seed), World(4, a=note(1), b=note(2))
+        succeeded: dict[str, tuple[Declaration | None, set[str]]] = {name: (None, set()) for name in "abc"}
+        for _ in random_steps(world, rng):
+            for name in "abc":
+                values, wanted = world.values(name), world.rollout.wanted.get(name)
+                bad = [node for node, value in zip(world.nodes, values, strict=True) if (value or 0) < 0]
+                assert len(bad) <= 1 and set(bad) <= set(world.active()), seed
+                if wanted != succeeded[name][0]:
+                    succeeded[name] = wanted, set()
+                for node, value in zip(world.nodes.values(), values, strict=True):
+                    record = world.rollout.progress.turns.get(node.id)
+                    if record and record.state == "done":
+                        succeeded[name][1].add(node.id)
+                    if wanted is None or not wanted.concerns(node.name):
+                        assert value is None, seed
+                    elif node.id in succeeded[name][1]:
+                        assert value == wanted.values["Value"], f"seed {seed}: {node.name} lost {name}"
+        world.apply(a=note(98), b=note(99, ONE_BY_ONE))
+        for name in world.nodes:
+            world.set_online(name, True)
+        while active := world.active():
+            world.report(active[0])
+        assert (world.state, world.values("a"), world.values("b")) == ("complete", [98] * 4, [99] * 4), seed
