@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from .controllers.runtime.lifecycle import single_threaded as single_threaded
     from .controllers.runtime.lifecycle import task as task
     from .controllers.runtime.lifecycle import teardown as teardown
+    from .controllers.runtime.lifecycle import validator as validator
     from .controllers.runtime.standalone_resources import StandaloneResource as StandaloneResource
     from .controllers.runtime.standalone_resources import StandaloneResources as StandaloneResources
     from .controllers.runtime.standalone_resources import resource_source as resource_source
@@ -121,7 +122,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("StandaloneResource", "StandaloneResources"), "controllers.runtime.standalone_resources"),
     **dict.fromkeys(("resource_source", "resource_test"), "controllers.runtime.standalone_resources"),
     "now": "bus.wall_clock",
-    **dict.fromkeys(("setup", "task", "teardown"), "controllers.runtime.lifecycle"),
+    **dict.fromkeys(("setup", "task", "teardown", "validator"), "controllers.runtime.lifecycle"),
     **dict.fromkeys(("discovery_deadline", "single_threaded"), "controllers.runtime.lifecycle"),
     "Undiscovered": "controllers.api.partial_discovery",
     **dict.fromkeys(("cancelled", "progress"), "controllers.api.progress"),

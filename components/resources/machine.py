@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from ...bus.machine import Abandoned, Address, Asked, Effect, Notify, Received, Reply, Send
-from ...controllers.schema.catalog import Catalog, Versions
+from ...controllers.schema.catalog import FILE_CLASS, Catalog, Versions
 from ...controllers.schema.selection import compile_selection
 from ...errors import CoveyError
 from ..interfaces.resources import ClassListing
@@ -104,6 +104,7 @@ class ResourcesMachine:
         self._format_time = format_time
         self._last_id = 0
         self._controllers_listed = False
+        self._file_controller_waits = False
         self._builtin_versions: Versions = {}
         self._broadcast_versions: Versions | None = None
         self._published_versions: Versions = {}
@@ -149,6 +150,7 @@ class ResourcesMachine:
                     effects.append(Reply(input.request, error, input.cause))
             case _:
                 effects += self._handle_event(now, input)
+        self._release_file_controller(now)
         effects += self.writer.tick(now)
         effects += self.alerts.tick(now)  # This comes first, because it may request a read.
         for _, supervisor in sorted(self.controllers.items()):
@@ -204,7 +206,7 @@ class ResourcesMachine:
                 )
             case BuiltinClassesLoaded(classes):
                 self._builtin_versions = classes
-                self.catalog.reserve(classes)
+                self.catalog.reserve({cls: version for cls, version in classes.items() if cls != FILE_CLASS})
                 return self._announce_versions()
             case ControllersListed(entries):
                 self._add_controllers(now, entries)
@@ -237,7 +239,7 @@ class ResourcesMachine:
     ) -> list[Effect]:
         match event:
             case ControllerAppeared(name) if self._controllers_listed:  # Otherwise `ControllersListed` will include it.
-                self._ensure_supervisor(name).handle_appeared(now)
+                self._handle_appeared(now, self._ensure_supervisor(name))
             case ControllerGone(name, reason) if name in self.controllers:
                 self.controllers[name].handle_gone(now, reason)
             case ControllerGone(name, reason) if name not in self._unstarted:
@@ -257,11 +259,38 @@ class ResourcesMachine:
         for entry in entries:
             supervisor = self._ensure_supervisor(entry.name)
             if entry.state == "running":
-                supervisor.handle_appeared(now)
+                self._handle_appeared(now, supervisor)
             elif entry.state == "starting":
                 supervisor.handle_started(now)
             else:
                 supervisor.handle_not_started(entry.reason)
+
+    def _handle_appeared(self, now: float, supervisor: ControllerSupervisor) -> None:
+        if self._may_yield(supervisor):
+            self._file_controller_waits = True
+        else:
+            supervisor.handle_appeared(now)
+
+    def _may_yield(self, supervisor: ControllerSupervisor) -> bool:
+        """Return whether this is the built-in controller of `FILE_CLASS`, and it does not have that class yet."""
+        is_built_in = FILE_CLASS in self._builtin_versions and self._builtin_versions[FILE_CLASS][2] == supervisor.name
+        return is_built_in and not supervisor.classes
+
+    def _release_file_controller(self, now: float) -> None:
+        """Describe it once the other controllers have told their classes, so that it never acts on a plugin's files."""
+        if not self._file_controller_waits:
+            return
+        others = [each for each in self.controllers.values() if not self._may_yield(each)]
+        if not any(each.state == "starting" and not each.reachable for each in others):
+            self._file_controller_waits = False
+            for supervisor in filter(self._may_yield, self.controllers.values()):
+                supervisor.handle_appeared(now)
+
+    def _find_file_plugin(self, built_in: ControllerSupervisor) -> str:
+        """Return another controller that has `FILE_CLASS`, or is down and has stored resources of it, or ""."""
+        silent = [name for name, each in (self.controllers | self._unstarted).items() if not each.classes]
+        owners = [name for name in silent if any(each.cls == FILE_CLASS for each in self.writer.resources(name))]
+        return self.catalog.owner(FILE_CLASS) or next((name for name in owners if name != built_in.name), "")
 
     def _handle_controller_message(self, now: float, supervisor: ControllerSupervisor, message: Any) -> list[Effect]:
         if isinstance(message, Changed | CallFailed):
@@ -269,6 +298,8 @@ class ResourcesMachine:
             if effects is not None:
                 return effects
         match message:
+            case Described() if self._may_yield(supervisor) and (owner := self._find_file_plugin(supervisor)):
+                supervisor.yield_classes(message, f"the class {FILE_CLASS} belongs to the controller '{owner}'")
             case Described():
                 if supervisor.handle_described(now, message, self.catalog):
                     return self._announce_versions()

@@ -268,8 +268,10 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         return await list_members(self._bus)
 
     @verb()
-    async def content(self, *, reference: str) -> bytes:
+    async def content(self, request: Request, *, reference: str) -> bytes:
         """Return the bytes of a declared value `sha256:HEX` of `type: content`."""
+        if request.role >= Role.COMPONENT:  # A controller also validates the contents that are only staged.
+            return await self._contents.read(reference)
         return await read_content(self._bus, reference)
 
     @verb(Role.OPERATOR)

@@ -209,6 +209,8 @@ FINDINGS: dict[str, str] = {
     "`covey condition show resource-unreadable`.",
     "doctor.rollout": "A change of declared resources has not reached all nodes and cannot go on, or a node runs a "
     "release that ignores rollouts. See `covey cluster rollout status`.",
+    "doctor.name_taken": "A plugin has the class `File` or the controller `file`, and keeps it. Rename it in the "
+    "plugin to use the built-in one.",
     "doctor.orphaned": "Stored resources belong to a plugin that is not installed on their node. Reinstall it, or "
     "run `covey plugin purge NAME`.",
     "doctor.class_versions": "Nodes have different versions of a resource class, so attributes and units may differ. "

@@ -11,7 +11,7 @@ from ...config.loading.findings import Finding
 from ...config.suggestions import closest_match
 from .source_analysis import ControllerCode, Function, Method, Module, Symbol, last_name, own_nodes
 
-_MAX_HOOK_ARGUMENTS = {"setup": 1, "teardown": 0, "discovery_deadline": 0}
+_MAX_HOOK_ARGUMENTS = {"setup": 1, "teardown": 0, "discovery_deadline": 0, "validator": 1}
 """How many arguments each hook may take besides `self`."""
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from ...errors import CoveyError, PluginError
-from ..api.base import Controller, Method, Seconds, validate_deadline
+from ..api.base import Controller, Method, Resource, Seconds, validate_deadline
 from ..api.reporter import Reporter, Reports
 from .executor import Executor
 from .tasks import Tasks, takes_reporter
@@ -54,6 +54,15 @@ def teardown(method: Method) -> Method:
 def discovery_deadline(method: Callable[[Any], Seconds]) -> Callable[[Any], Seconds]:
     """Mark a method that returns how long `discover` may take, at most a day. It is called once, before set-up."""
     return _mark_hook(method, "discovery_deadline")
+
+
+def validator(method: Method) -> Method:
+    """Mark a method that checks new declarations before they are stored, on the node that applies the cluster file.
+
+    It takes a list of resources of one class, as from `Node.declared`, and returns a message for each: why it would be
+    rejected on any host, or "". It must change nothing.
+    """
+    return _mark_hook(method, "validator")
 
 
 def class_revision(method: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
@@ -137,6 +146,16 @@ class Lifecycle:
             except ValueError as error:
                 raise PluginError(f"{method.__name__}: {error}") from None
         return None
+
+    async def validate(self, resources: list[Resource], deadline: float) -> list[str]:
+        """Return why the controller rejects each declared resource, or "". Raises CoveyError."""
+        for method in _find_hooks(self._controller, "validator")[-1:]:
+            await self.set_up(deadline)
+            messages = await self._executor.call(method, resources, deadline=deadline)
+            if not isinstance(messages, list) or len(messages) != len(resources):
+                raise PluginError(f"{method.__name__}: it must return one message for each resource")
+            return [str(message or "") for message in messages]
+        return [""] * len(resources)
 
     async def set_up(self, deadline: float) -> None:
         """Run the set-up hooks that have not succeeded yet, and then start the tasks. Raises CoveyError."""

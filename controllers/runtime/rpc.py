@@ -37,6 +37,7 @@ from ..schema.conformance import (
     redact_attributes,
     unknown_action_error,
 )
+from ..schema.queries import AssignedResource
 from ..schema.secret_tracking import fields_showing_secrets, register_secrets
 from ..schema.values import format_value
 from .binding import BoundController
@@ -255,6 +256,17 @@ class ControllerService:
         return ReportedAttributes(
             redact_attributes(description, valid), [violation.as_dict() for violation in violations]
         )
+
+    @verb(role=Role.COMPONENT)
+    async def validate(self, request: Request, *, cls: str, items: list[AssignedResource]) -> list[str]:
+        """Return why the controller would reject each of these declared resources, or an empty string."""
+        description = self._find_class(self._require_loaded()[0], cls)
+        resources = []
+        for item in items:
+            resource = self._inventory.resource(description, item.key)
+            resources.append(replace(resource, attributes=attributes_for_code(description, item.values)))
+        with self._logging_bugs():
+            return await self._lifecycle.validate(resources, _limit_timeout(CALL_TIMEOUT_SECONDS, request))
 
     @verb(role=Role.COMPONENT)
     async def set(

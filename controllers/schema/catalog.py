@@ -15,6 +15,9 @@ from .classes import ClassDescription
 Versions = dict[str, tuple[int, str, str]]
 """(version, fingerprint, controller) by class name, as exchanged between nodes."""
 
+FILE_CLASS = "File"
+"""Plugins could use this name before covey did, so it is not reserved, and a plugin that has it keeps it."""
+
 
 class Catalog:
     """Classes by name, each with its controller."""

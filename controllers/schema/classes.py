@@ -108,6 +108,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     result: tuple[Field, ...] = ()
     deadline: float = 30.0
     effects: tuple[str, ...] = ()
+    role: str = "operator"
 
     def argument(self, name: str) -> Field | None:
         """Return the argument of that name."""
@@ -167,6 +168,8 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
         }
         if self.change_deadline or self.change_role != "operator":
             shape["changes"] = [self.change_deadline, self.change_role]
+        if roles := {action.name: action.role for action in self.actions if action.role != "operator"}:
+            shape["roles"] = roles
         return hashlib.sha256(_canonical_json(shape)).hexdigest()[:16]
 
 

@@ -116,6 +116,8 @@ def check_description(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
             yield from _check_names((*path, "attributes", attribute, "deprecated"), {"use": replacement}, attributes)
         for action, body in iter_sections(section.get("actions")):
             action_path = (*path, "actions", action)
+            if "role" in body:
+                reader.require_format(4, (*action_path, "role"))
             for part in ("arguments", "result"):
                 for field, field_body in iter_sections(body.get(part)):
                     reader.read((*action_path, part, field), field, field_body)
@@ -229,6 +231,7 @@ def _build_class(name: str, section: ClassSection, controller: str, file_format:
                 result=tuple(_build_field(*pair, file_format) for pair in body.result.items()),
                 deadline=body.deadline,
                 effects=tuple(body.effects),
+                role=body.role,
             )
             for action_name, body in section.actions.items()
         ),

@@ -198,6 +198,9 @@ class ActionSection(Section):
         default=30.0, description="Timeout, 100ms to 1d. Default 30s."
     )
     effects: list[str] = Setting(default=[], description="Attributes that the action may change.")
+    role: Literal["operator", "admin"] = Setting(
+        default="operator", description="Format 4. The role that it requires: operator (the default) or admin."
+    )
 
 
 class EverySection(Section):

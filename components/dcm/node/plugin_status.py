@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -55,7 +56,12 @@ class PluginList:
     def update(self, installed: Iterable[Candidate]) -> None:
         """Replace the third-party plugins."""
         builtin = [plugin for plugin in self.installed() if plugin.shipped]
-        self._manager.update([*builtin, *(plugin for plugin in installed if not plugin.shipped)])
+        taken = {(plugin.group, plugin.name) for plugin in builtin}
+        others = [plugin for plugin in installed if not plugin.shipped]
+        for index, plugin in enumerate(others):
+            if (plugin.group, plugin.name) in taken and not plugin.shadowed:
+                others[index] = dataclasses.replace(plugin, shadowed="the built-in one is used until the node restarts")
+        self._manager.update([*builtin, *others])
         self._reports = {name: report for name, report in self._reports.items() if name in self.controller_names()}
 
     def configure(self, settings: dict[str, Any], components: Mapping[str, Any]) -> None:

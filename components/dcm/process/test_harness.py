@@ -33,8 +33,8 @@ T = TypeVar("T")
 SHIPPED = ("adapter", "filesystem", "host", "network", "process", "service")
 """Built-in controllers that run by default. They inspect the host, so tests disable them."""
 
-ON_REQUEST = ("exec", "ocf")
-"""Built-in controllers that run only when they have options."""
+ON_REQUEST = ("exec", "file", "ocf")
+"""Built-in controllers that have resources only when they have options or declarations."""
 
 MAX_CLOCK_SPEEDUP = 20.0
 """Maximum ratio of virtual to real time with several nodes, whose messages take real time."""

@@ -149,11 +149,13 @@ class ContentStore:
                 place.holder[place.attribute] = summary if text is None else text
         return shown
 
+    async def read(self, reference: str) -> bytes:
+        """Return a staged or stored content. Raises as `read_content`."""
+        return self._staged[reference] if reference in self._staged else await read_content(self._bus, reference)
+
     async def _read_text(self, reference: str) -> str | None:
         with suppress(CoveyError):
-            return as_text(
-                self._staged[reference] if reference in self._staged else await read_content(self._bus, reference)
-            )
+            return as_text(await self.read(reference))
         return None
 
     async def _write(self, reference: str) -> None:

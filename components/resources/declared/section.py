@@ -25,6 +25,7 @@ from ..messages import SERVICE
 from ..rpc.class_variants import ClassVariants
 from .content_store import ContentStore
 from .content_values import resolve_contents, warn_about_secrets
+from .controller_checks import find_rejections
 from .declaration import (
     FEATURE,
     GUARD_KEY,
@@ -157,7 +158,13 @@ class DeclarationSection:
                     for description, numbers in await self._variants.fetch_variants(cls)
                 ]
         known = [*self._variants.table.variants(), *file.classes]
-        return await asyncio.to_thread(lambda: list(_find_problems(declarations, changed, classes, known, list(nodes))))
+        found = await asyncio.to_thread(list, _find_problems(declarations, changed, classes, known, list(nodes)))
+        for cls in classes.keys() - file.classes.keys():  # A running controller lacks the settings of this file.
+            if classes[cls] and not any(problem.severity == "error" for problem in found):
+                candidates = {name: declarations[name] for name in changed if declarations[name].cls == cls}
+                rejections = await find_rejections(self._bus, classes[cls][0][0], candidates)
+                found += [_problem((name, "values"), message) for name, message in rejections.items()]
+        return found
 
     async def _preview(
         self, file: ClusterFile, changes: Sequence[Change], after: Mapping[str, Any], nodes: Mapping[str, int]

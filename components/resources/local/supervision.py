@@ -28,18 +28,21 @@ TRANSITIONS: dict[tuple[State, str], State] = {
     ("starting", "appeared"): "starting",
     ("starting", "described"): "discovering",
     ("starting", "failed"): "failed",
+    ("starting", "yielded"): "running",
     ("discovering", "appeared"): "starting",
     ("discovering", "discovered"): "running",
     ("discovering", "failed"): "failed",
     ("running", "appeared"): "starting",
     ("running", "due"): "discovering",
     ("running", "failed"): "failed",
+    ("running", "yielded"): "running",
     ("failed", "appeared"): "starting",
     ("failed", "described"): "discovering",
     ("failed", "due"): "discovering",
     ("failed", "discovered"): "running",
     ("failed", "recovered"): "running",
     ("failed", "failed"): "failed",
+    ("failed", "yielded"): "running",
 }
 
 PROCESS_DOWN_CODES = ("bus.no_service", "bus.service_died", "bus.connection_lost")
@@ -232,6 +235,12 @@ class ControllerSupervisor:
         self._restart_deadline = None
         self.next_call_at = None
         return True
+
+    def yield_classes(self, message: Described, reason: str) -> None:
+        """Leave the described classes to another controller. This one then runs without classes, and is not called."""
+        if self._finish_call(message.id, "describe"):
+            self._apply_event("yielded")
+            self.reason, self.outcome, self.finished_attempt = reason, "done", self.attempt
 
     def start_first_discovery(self, now: float) -> None:
         """Start the discovery that was waiting for dependencies."""

@@ -1,4 +1,4 @@
-"""The role that a class requires for `define`, `set` and `undefine`. Pure: no I/O."""
+"""The role that a class requires for `define`, `set`, `undefine` and its actions. Pure: no I/O."""
 
 from __future__ import annotations
 
@@ -14,12 +14,16 @@ def requires_admin(description: ClassDescription) -> bool:
 
 
 def needs_role_check(change: ChangeRequest) -> bool:
-    """Return whether a class could refuse a change because of its caller's role."""
+    """Return whether a class could refuse a change because of its caller's role. Only its own node checks an action."""
     return change.what != "run" and change.role is not None and change.role < Role.ADMIN
 
 
 def require_role(change: ChangeRequest, description: ClassDescription) -> None:
     """Raise Denied unless this version of the class allows the caller to make the change."""
-    if needs_role_check(change) and requires_admin(description):
+    is_restricted = requires_admin(description)
+    if change.what == "run":
+        action = description.action(change.action)
+        is_restricted = action is not None and action.role != "operator"
+    if is_restricted and change.role is not None and change.role < Role.ADMIN:
         hint = "nothing was changed; run it as an admin, and not through a node of an older release"
-        raise Denied(f"{change.what} of a {change.cls} requires the role admin", hint)
+        raise Denied(f"{change.action or change.what} of a {change.cls} requires the role admin", hint)

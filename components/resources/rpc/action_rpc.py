@@ -86,6 +86,8 @@ class ActionHandlers:
     async def detach_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> ActionRun:
         """Submit a detached action forwarded by another node's Resource Manager."""
         self._require_peer(request)
+        if change.role is None:  # An older node has checked only for the role of an operator.
+            change = msgspec.structs.replace(change, role=Role.OPERATOR)
         return await self._changes.detach(change, who, uid, request.cause)
 
     @verb(Role.COMPONENT)

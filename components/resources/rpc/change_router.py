@@ -110,6 +110,7 @@ class ChangeRouter:
 
     async def route_detached(self, request: Request, node: int, change: ChangeRequest) -> ActionRun:
         """Submit an action on `node` on behalf of the caller."""
+        change = msgspec.structs.replace(change, role=request.role)
         if self._choose_peer(node, change) is None:
             return await self.detach(change, request.source, request.uid, request.cause)
         try:

@@ -75,7 +75,14 @@ from ..timestamps import current_timestamp
 from .change_router import audit
 from .cluster_queries import ClusterQueries
 from .condition_status import ConditionStatus, find_incompatibilities, read_definition
-from .findings import class_findings, condition_findings, hidden_class_findings, orphan_findings, webhook_findings
+from .findings import (
+    class_findings,
+    condition_findings,
+    file_plugin_findings,
+    hidden_class_findings,
+    orphan_findings,
+    webhook_findings,
+)
 from .health_queries import HealthQueries
 from .orphans import defined_nodes, delete_all
 
@@ -237,6 +244,7 @@ class ConditionHandlers:
             *(finding for report in reports for finding in condition_findings(report, table.names)),
             *webhook_findings(unusable),
             *hidden_class_findings(self._health.monitor.classes.available()),
+            *await asyncio.to_thread(file_plugin_findings, table.rows(), table.names),
             *orphan_findings(
                 {orphan: await orphans.count(orphan.cls, orphan.node) for orphan in orphaned}, table.names
             ),

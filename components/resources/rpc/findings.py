@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from ....config.node_labels import NodeNames
+from ....controllers.schema.catalog import FILE_CLASS
 from ....controllers.schema.key_notation import key_text
+from ....plugins.discovery import YIELDING, find_plugins
 from ...interfaces.conditions import FailingResponse
 from ...interfaces.health import Finding
+from ...interfaces.resources import ClassSummary
 from ..model.condition_definitions import BUILT_IN_CONDITIONS, EVERY_CLASS, Record
 from .condition_status import ConditionReport
 from .orphans import Orphan
@@ -50,6 +53,22 @@ def hidden_class_findings(available: Collection[str]) -> Iterator[Finding]:
         if condition.cls != EVERY_CLASS and condition.cls not in available:
             message = f"the built-in condition {name} is off, because a plugin has a class named {condition.cls}"
             yield _warning("doctor.condition", [], message, "rename the plugin's class, and purge its old resources")
+
+
+def file_plugin_findings(classes: Iterable[ClassSummary], names: NodeNames) -> list[Finding]:
+    """Report the plugins that have the name of the built-in class `File` or of its controller. Uses blocking I/O."""
+    controller, hint = YIELDING[1], "the plugin keeps the name; rename it to use covey's own File"
+    reasons = [
+        (row.nodes, f"on {names.format(row.nodes)}, because the controller {row.controller} has a class of that name")
+        for row in classes
+        if row.cls == FILE_CLASS and row.controller != controller
+    ]
+    reasons += [
+        ([], f"on this node, because {plugin.package} has a controller named {controller}")
+        for plugin in find_plugins()
+        if (plugin.group, plugin.name) == YIELDING and not plugin.shipped
+    ]
+    return [_warning("doctor.name_taken", nodes, f"the built-in File is off {why}", hint) for nodes, why in reasons]
 
 
 def orphan_findings(counts: Mapping[Orphan, int], names: NodeNames) -> Iterator[Finding]:

@@ -292,5 +292,6 @@ def test_each_method_requires_its_role() -> None:
         "set": Role.COMPONENT,
         "define": Role.COMPONENT,
         "undefine": Role.COMPONENT,
+        "validate": Role.COMPONENT,
         "action": Role.COMPONENT,
     }

@@ -346,6 +346,7 @@ def test_expected_builtin_plugins_are_installed(install: Install) -> None:
     assert {candidate.name for candidate in manager.candidates("covey.controllers") if candidate.shipped} == {
         "adapter",
         "exec",
+        "file",
         "filesystem",
         "host",
         "network",

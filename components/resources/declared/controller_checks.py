@@ -1,0 +1,42 @@
+"""Asks this node's controllers whether they would reject new declarations."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+
+from ....bus.rpc.client import Client
+from ....controllers.runtime.interface import call_controller
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.queries import AssignedResource
+from ....errors import CoveyError
+from .declaration import Declaration, interpret
+
+TIMEOUT_SECONDS = 10.0
+
+
+async def find_rejections(
+    bus: Client, description: ClassDescription, declarations: Mapping[str, Declaration]
+) -> dict[str, str]:
+    """Return a message by name. A controller that does not respond rejects nothing; its nodes report failures later."""
+    with suppress(CoveyError):
+        candidates = await asyncio.to_thread(_list_candidates, description, declarations)
+        controller = call_controller(bus, service=f"controller.{description.controller}", timeout=TIMEOUT_SECONDS)
+        messages = await controller.validate(cls=description.name, items=[item for _, item in candidates])
+        return {name: message for (name, _), message in zip(candidates, messages, strict=True) if message}
+    return {}
+
+
+def _list_candidates(
+    description: ClassDescription, declarations: Mapping[str, Declaration]
+) -> list[tuple[str, AssignedResource]]:
+    candidates = []
+    for name, declaration in declarations.items():
+        # The common values alone may be incomplete if there are overrides, so they count only on a listed node.
+        plain_nodes = [node for node in declaration.nodes if node not in declaration.per_node]
+        for node in [*declaration.per_node, *plain_nodes[:1]] or [""]:
+            with suppress(CoveyError):
+                target = interpret(description, declaration.for_node(node).values)
+                candidates.append((name, AssignedResource(target.key, target.values)))
+    return candidates

@@ -1,0 +1,358 @@
+"""The `File` controller: declared files, directories and symbolic links.
+
+An attribute is reported as it is declared while the host matches. `Variables` and `Validate` always are, so a change of
+them writes nothing unless the output changes too. Other content is reported as `found:ID-WANTED`, where both parts are
+keyed digests: of what is on the host, by which `set` finds its saved copy, and of what should be.
+"""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ....errors import Cancelled
+from ...api.base import Controller, Failed, Found, Resource, Retry, action
+from ...api.progress import cancelled
+from ...api.reporter import Reporter
+from ...runtime.lifecycle import discovery_deadline, setup, task, validator
+from ...schema.content import content_reference
+from .changes import Changer, find_id
+from .diff import format_diff
+from .location import Signature, Snapshot, locate, read_signature
+from .spec import BODY_ATTRIBUTES, Spec, parse_spec
+from .store import Store
+from .templates import Rendering, Templates
+
+SWEEP_SECONDS = 1.0
+SWEPT_FILES_PER_SECOND = 400
+"""With more files than this, the sweeps become less frequent."""
+
+TIMESTAMP_RESOLUTION_NANOSECONDS = 2 * 10**9
+"""A file that changed more recently may change again without a new timestamp, so it is read once more."""
+
+MAX_RELEASED_PATHS = 2000
+"""Paths that stay listed without a declaration, so that they can still be undefined."""
+
+_PERMISSIONS = ("Owner", "Group", "Mode")
+_PATHS = "paths.json"
+_FOUND = "found:"
+_OUTDATED = "found:outdated:"
+
+
+@dataclass
+class _Entry:
+    """A listed path. `reported` is None while it does not exist or cannot be examined; `define` then says why."""
+
+    declared: Mapping[str, Any] = field(default_factory=dict)
+    spec: Spec | None = None
+    rendering: Rendering | None = None
+    signature: Signature | None = None
+    reported: dict[str, Any] | None = None
+
+
+class File(Controller):
+    """Files, directories and links, as declared in the cluster file."""
+
+    description = "file.yaml"
+
+    def __init__(self) -> None:
+        self._state = Path(self.node.state).resolve()
+        self._store = Store(self._state / "files")
+        self._changer = Changer(self.node, self._store)
+        self._templates = Templates(self.node)
+        self._change_lock = threading.Lock()
+        self._lock = threading.Lock()  # Guards the templates and what follows. It is never held during a change.
+        self._entries: dict[str, _Entry] = {}
+        self._held_secrets = self._store.load(_PATHS, dict[str, bool], {})
+        """Whether each listed path has ever been declared with a secret."""
+        self._stored_paths = dict(self._held_secrets)
+        self._changing_path = ""
+        self._lacks_declarations = False
+
+    @discovery_deadline
+    def first_rendering_timeout(self) -> float:
+        """Allow for the first discovery, which renders all templates."""
+        return 120.0
+
+    @setup
+    def recover(self) -> None:
+        """Clean up after a crash."""
+        for path in self._held_secrets:
+            self._entries[path] = _Entry(spec=parse_spec(path, {}))
+            with suppress(Failed), locate(path, self._state) as location:
+                location.remove_temporary()
+        self._changer.recover()
+
+    def discover(self) -> list[Found]:
+        """Return the declared paths that exist, and those that were declared or defined before."""
+        with self._lock:
+            self._load_declarations()
+            self._examine(self._entries)
+            return [_found(path, entry.reported) for path, entry in self._entries.items() if entry.reported]
+
+    @task
+    def watch(self, reporter: Reporter) -> None:
+        """Report edits and new renderings."""
+        while not cancelled(wait=max(SWEEP_SECONDS, len(self._entries) / SWEPT_FILES_PER_SECOND)):
+            with suppress(Retry):
+                self.sweep(reporter, time.monotonic())
+
+    def sweep(self, reporter: Reporter, now: float) -> None:
+        """Report what has changed since it was last reported. Raises Retry if an input is not available."""
+        with self._lock:
+            if self._lacks_declarations:
+                self._load_declarations()
+            if self._templates.inputs.poll(now):
+                for entry in self._entries.values():
+                    entry.rendering = None
+            for path in self._examine([path for path, entry in self._entries.items() if entry.declared]):
+                if reported := self._entries[path].reported:
+                    reporter.found(_found(path, reported))
+                else:
+                    reporter.gone("File", {"Path": path})
+
+    @validator
+    def check_declarations(self, resources: list[Resource]) -> list[str]:
+        """Find contradicting values, and syntax errors in templates."""
+        references = {each.attributes.get("Template") or "" for each in resources} - {""}
+        syntax_errors = self._templates.find_syntax_errors(sorted(references))
+        messages = []
+        for resource in resources:
+            try:
+                spec = parse_spec(resource.key["Path"], resource.attributes)
+                messages.append(syntax_errors.get(spec.values.get("Template", ""), ""))
+            except Failed as error:
+                messages.append("; ".join(filter(None, (error.message, error.hint))))
+        return messages
+
+    def define(self, resource: Resource, values: dict[str, Any]) -> dict[str, Any]:
+        """Create a file, a directory or a link."""
+        return self._apply(resource, values, is_new=True)
+
+    def set(self, resource: Resource, values: dict[str, Any]) -> dict[str, Any]:
+        """Change the given attributes. A value `found:…` puts back what was found."""
+        return self._apply(resource, values, is_new=False)
+
+    def undefine(self, resource: Resource) -> None:
+        """Remove a file or a link after saving it, or an empty directory."""
+        path = resource.key["Path"]
+        with self._changing(path) as entry:
+            self._changer.remove(path)
+            entry.reported = None
+
+    @action("File", "Diff")
+    def diff(self, resource: Resource) -> dict[str, str]:
+        """Compare the host's content with the declared one."""
+        path = resource.key["Path"]
+        with self._lock:
+            spec = self._entries.get(path, _Entry()).spec
+        if spec is None or not spec.body:
+            raise Failed(f"{path} has no declared Content, Template or Target")
+        wanted = self._wanted_data(spec)
+        with locate(path, self._state) as location:
+            found = location.read()
+        public = None
+        if spec.secret_files():
+            with self._lock:
+                rendering = self._templates.render_without_secrets(spec)
+            public = b"" if isinstance(rendering, Failed) else rendering
+        elif self._held_secrets.get(path):
+            public = wanted
+        return {"Diff": format_diff(path, found, wanted, public), "Saved": str(self._store.copies_directory(path))}
+
+    def _apply(self, resource: Resource, values: dict[str, Any], is_new: bool) -> dict[str, Any]:
+        path = resource.key["Path"]
+        bodies = {name: values[name] for name in BODY_ATTRIBUTES if values.get(name) is not None}
+        with self._changing(path) as entry:
+            if found_id := _parse_token(bodies):
+                permissions = {name: values[name] for name in _PERMISSIONS if values.get(name) is not None}
+                self._changer.restore(path, found_id, parse_spec(path, permissions).values)
+            else:
+                replaced = dict.fromkeys(BODY_ATTRIBUTES) if bodies else {}
+                spec = parse_spec(path, {**entry.declared, **replaced, **values})
+                self._refuse_alias(path)
+                self._remember(spec)
+                writes_body = spec.body and (is_new or bodies or "Variables" in values)
+                if not writes_body and not is_new and not os.path.lexists(path):
+                    raise Failed(f"{path} no longer exists")
+                data = self._wanted_data(spec) if writes_body else None
+                self._changer.write(spec, data, _parse_token(resource.attributes))
+            # The given values count as accepted. If the file is edited at this moment, the next sweep says so.
+            with self._lock:
+                entry.reported = (self._describe(path, entry) or {}) | values
+                return entry.reported
+
+    @contextmanager
+    def _changing(self, path: str) -> Iterator[_Entry]:
+        """Wait for the other changes, and keep discoveries and sweeps from seeing the path meanwhile."""
+        undeclared = _Entry(spec=parse_spec(path, {}))
+        with self._change_lock:
+            if cancelled():
+                raise Cancelled(f"the change of {path} did not start in time")
+            with self._lock:
+                self._changing_path = path
+                entry = self._entries.setdefault(path, undeclared)
+            try:
+                yield entry
+            finally:
+                with self._lock:
+                    self._changing_path = ""
+                    entry.signature = None
+
+    def _wanted_data(self, spec: Spec) -> bytes:
+        if spec.body == "Target":
+            return os.fsencode(spec.values["Target"])
+        if spec.body == "Content":
+            return self.node.content(spec.values["Content"])
+        with self._lock:
+            [rendering] = self._templates.render([spec])
+        if isinstance(rendering, Failed):
+            raise Failed(rendering.message, rendering.hint)
+        return rendering
+
+    def _refuse_alias(self, path: str) -> None:
+        """Two declarations that reach one file through a linked directory would undo each other for ever."""
+        directory, name = os.path.split(path)
+        with self._lock:
+            others = [other for other, entry in self._entries.items() if entry.declared and other.endswith(f"/{name}")]
+        for other in others:
+            if other != path and os.path.realpath(Path(other).parent) == os.path.realpath(directory):
+                raise Failed(f"{path} is the same file as {other}, which is also declared", "declare it once")
+
+    def _remember(self, spec: Spec) -> None:
+        """Record a path before it is written, so that the next start finds its temporary file."""
+        with self._lock:
+            self._note_path(spec)
+            try:
+                self._store_paths()
+            except OSError as error:
+                raise Failed(f"cannot write to {self._store.directory}: {error.strerror}") from None
+
+    def _note_path(self, spec: Spec) -> None:
+        self._held_secrets[spec.path] = self._held_secrets.get(spec.path, False) or bool(spec.secret_files())
+
+    def _store_paths(self) -> None:
+        if self._held_secrets != self._stored_paths:
+            self._store.dump(_PATHS, self._held_secrets)
+            self._stored_paths = dict(self._held_secrets)
+
+    def _load_declarations(self) -> None:
+        try:
+            declared = {resource.key["Path"]: resource.attributes for resource in self.node.declared("File")}
+        except Retry:
+            if self._entries:
+                raise
+            self._lacks_declarations = True  # A node that has never had files must not show a failed controller.
+            return
+        self._lacks_declarations = False
+        for path in dict.fromkeys([*self._entries, *declared]):
+            entry, values = self._entries.setdefault(path, _Entry()), declared.get(path, {})
+            if entry.spec is not None and repr(values) == repr(entry.declared):  # For Python, True equals 1.
+                continue
+            entry.declared, entry.spec, entry.rendering, entry.signature = values, None, None, None
+            with suppress(Failed):
+                entry.spec = parse_spec(path, values)
+                self._note_path(entry.spec)
+        released = [path for path in self._entries if path not in declared and path != self._changing_path]
+        absent = [path for path in released if self._entries[path].spec is None or not os.path.lexists(path)]
+        for path in {*absent, *released[:-MAX_RELEASED_PATHS]}:
+            del self._entries[path]
+            self._held_secrets.pop(path, None)
+        specs = [entry.spec for entry in self._entries.values()]
+        self._templates.retain([spec for spec in specs if spec and spec.body == "Template"])
+        with suppress(OSError):  # On a full disk, differences are still reported, and each change says why it fails.
+            self._store_paths()
+
+    def _examine(self, paths: Collection[str]) -> list[str]:
+        """Bring the entries up to date, and return the paths whose reports have changed."""
+        specs = [entry.spec for entry in self._entries.values() if entry.rendering is None]
+        unrendered = [spec for spec in specs if spec and spec.body == "Template"]
+        for spec, rendering in zip(unrendered, self._templates.render(unrendered), strict=True):
+            self._entries[spec.path].rendering = rendering
+            self._entries[spec.path].signature = None
+        changed = []
+        for path in paths:
+            entry, signature = self._entries[path], read_signature(path)
+            if signature == entry.signature or path == self._changing_path:
+                continue
+            reported = self._describe(path, entry)
+            is_recent = abs(time.time_ns() - signature[-1]) < TIMESTAMP_RESOLUTION_NANOSECONDS
+            entry.signature = None if is_recent or reported is None else signature
+            if reported != entry.reported:
+                changed.append(path)
+            entry.reported = reported
+        return changed
+
+    def _describe(self, path: str, entry: _Entry) -> dict[str, Any] | None:
+        if (spec := entry.spec) is None:
+            return None
+        try:
+            with locate(path, self._state) as location:
+                if (found := location.read(with_content=bool(spec.body))) is None:
+                    return None
+                body = self._describe_body(spec, found, entry.rendering)
+        except Failed:
+            return None
+        mode = f"{found.mode:04o}"
+        if int(spec.values.get("Mode", mode), 8) == found.mode:
+            mode = spec.values.get("Mode", mode)
+        return body | {
+            "Type": None if found.kind == "special file" else found.kind,
+            "Owner": _name_id("Owner", found.uid, spec, lambda number: pwd.getpwuid(number).pw_name),
+            "Group": _name_id("Group", found.gid, spec, lambda number: grp.getgrgid(number).gr_name),
+            "Mode": None if found.kind == "link" else mode,
+            "Variables": spec.values.get("Variables"),
+            "Validate": spec.values.get("Validate"),
+        }
+
+    def _describe_body(self, spec: Spec, found: Snapshot, rendering: Rendering | None) -> dict[str, Any]:
+        body: dict[str, Any] = dict.fromkeys(BODY_ATTRIBUTES)
+        if not spec.body:
+            return body
+        declared = spec.values[spec.body]
+        if spec.body == "Content":
+            wanted = declared.encode()
+            matches = found.data is not None and declared == content_reference(found.data)
+        elif spec.body == "Target":
+            wanted = os.fsencode(declared)
+            matches = found.data == wanted
+        else:
+            wanted = rendering if isinstance(rendering, bytes) else str(rendering).encode()
+            matches = found.data == rendering
+        if matches and found.kind == spec.kind and not self._changer.is_unvalidated(spec.path):
+            return body | {spec.body: declared}
+        found_id = self._store.identify(spec.path, found.kind, found.data)
+        wanted_id = self._store.identify(spec.path, "wanted", wanted)[:8]
+        is_outdated = spec.body == "Template" and self._store.was_written(spec.path, found_id)
+        return body | {spec.body: f"{_OUTDATED if is_outdated else _FOUND}{found_id}-{wanted_id}"}
+
+
+def _found(path: str, attributes: Mapping[str, Any]) -> Found:
+    return Found("File", key={"Path": path}, **attributes)
+
+
+def _parse_token(values: Mapping[str, Any]) -> str:
+    """Return the id of the found content that some values name, or ""."""
+    for name in BODY_ATTRIBUTES:
+        if (value := str(values.get(name))).startswith(_FOUND):
+            return value.rpartition(":")[2].partition("-")[0] or value
+    return ""
+
+
+def _name_id(attribute: str, number: int, spec: Spec, find_name: Callable[[int], str]) -> str:
+    """Return an owner or a group as it is declared, or else by its name, or else by its number."""
+    with suppress(Failed):
+        if attribute in spec.values and find_id(attribute, spec.values[attribute]) == number:
+            return str(spec.values[attribute])
+    try:
+        return find_name(number)
+    except KeyError:
+        return str(number)

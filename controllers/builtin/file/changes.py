@@ -1,0 +1,245 @@
+"""Changes one path: saves the old content, validates the new, and finishes what a crash interrupted."""
+
+from __future__ import annotations
+
+import grp
+import logging
+import os
+import pwd
+import shutil
+import stat
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ....errors import CoveyError
+from ...api.base import Failed, Node
+from .location import Location, Snapshot, locate
+from .spec import PATH_PLACEHOLDER, Spec
+from .store import Store
+
+log = logging.getLogger(__name__)
+
+COMMAND_TIMEOUT_SECONDS = 30.0
+
+DEFAULT_MODES = {"file": 0o644, "directory": 0o755, "link": 0o777}
+
+SYSTEMD_MARKER = Path("/run/systemd/system")
+"""This exists only while systemd runs."""
+
+UNIT_DIRECTORIES = tuple(f"{root}/systemd/system/" for root in ("/etc", "/run", "/lib", "/usr/lib", "/usr/local/lib"))
+
+_OWED = "owed.json"
+
+
+class _Owed(msgspec.Struct):
+    """`undo` has the ids of the old and the new content of each file that is in place but not validated."""
+
+    undo: dict[str, tuple[str, str]] = {}
+    reload: bool = False
+
+
+class Changer:
+    """Makes one change at a time, so that a validation sees no other untested file. The methods raise Failed."""
+
+    def __init__(self, node: Node, store: Store) -> None:
+        self._node = node
+        self._store = store
+        self._owed = store.load(_OWED, _Owed, _Owed())
+
+    def is_unvalidated(self, path: str) -> bool:
+        """Return whether the old content of a path has yet to be restored. Any thread may call this."""
+        return path in self._owed.undo
+
+    def recover(self) -> None:
+        """Undo the replacements that were not validated, and make systemd read changed units. Failures are logged."""
+        try:
+            for path in list(self._owed.undo):
+                with self._changing(path):
+                    log.warning("restored %s, because its validation was interrupted", path)
+            self._reload_units()
+        except (OSError, Failed) as error:
+            log.error("cannot finish an interrupted change of a file: %s", error)
+
+    def write(self, spec: Spec, data: bytes | None, reported_id: str = "") -> None:
+        """Make a path match. Without `data`, an existing content or target stays."""
+        with self._changing(spec.path) as location:
+            old = location.read(with_content=data is not None)
+            if old is not None and (data is None or (old.kind, old.data) == (spec.kind, data)):
+                if spec.values.get("Type", old.kind) != old.kind:
+                    raise Failed(f"{spec.path} is a {old.kind}, not a {spec.kind}", "move it away")
+                _change_permissions(spec.path, location, old, spec.values)
+                return
+            if old is not None and old.kind not in ("file", "link"):
+                raise Failed(f"{spec.path} is a {old.kind}, which covey does not replace", "move it away")
+            new = _build_replacement(spec, old, data)
+            if spec.validates_copy:
+                self._validate_copy(spec, new)
+            new_id = self._store.identify(spec.path, new.kind, new.data)
+            self._prepare(spec.path, old, new_id, reported_id)
+            if spec.validate and not spec.validates_copy:
+                self._replace_on_trial(spec, location, old, new)
+            else:
+                location.replace(new)
+
+    def restore(self, path: str, content_id: str, permissions: Mapping[str, Any]) -> None:
+        """Return to a content that was found earlier. It is not validated, since it was in use."""
+        with self._changing(path) as location:
+            old = location.read()
+            if old is not None and self._identify(path, old) == content_id:
+                _change_permissions(path, location, old, permissions)
+                return
+            saved = self._store.find_copy(path, content_id)
+            if old is not None and old.kind not in ("file", "link"):
+                raise Failed(f"{path} is a {old.kind}, which covey does not replace", "move it away")
+            self._prepare(path, old)
+            location.replace(_with_permissions(saved, permissions))
+
+    def remove(self, path: str) -> None:
+        """Remove a file or a link after saving it, or an empty directory."""
+        with self._changing(path) as location:
+            if (old := location.read()) is None:
+                return
+            if old.kind == "special file":
+                raise Failed(f"{path} is a special file, which covey does not remove")
+            if old.kind != "directory":
+                self._prepare(path, old)
+            location.remove()
+
+    @contextmanager
+    def _changing(self, path: str) -> Iterator[Location]:
+        try:
+            with locate(path, self._store.directory.parent) as location:
+                self._undo(path, location)
+                yield location
+        except CoveyError:
+            with suppress(OSError, CoveyError):  # The reload stays owed, and must not hide the first error.
+                self._reload_units()
+            raise
+        if _is_unit(path):
+            self._reload_units()
+
+    def _identify(self, path: str, found: Snapshot | None) -> str:
+        return "" if found is None else self._store.identify(path, found.kind, found.data)
+
+    def _prepare(self, path: str, old: Snapshot | None, new_id: str = "", reported_id: str = "") -> None:
+        if copy := self._store.record_change(path, old, new_id, reported_id):
+            log.info("saved %s as %s", path, copy)
+        if _is_unit(path) and SYSTEMD_MARKER.is_dir():
+            self._owed.reload = True
+            self._store.dump(_OWED, self._owed)
+
+    def _replace_on_trial(self, spec: Spec, location: Location, old: Snapshot | None, new: Snapshot) -> None:
+        self._owed.undo[spec.path] = self._identify(spec.path, old), self._identify(spec.path, new)
+        try:
+            self._store.dump(_OWED, self._owed)
+            location.replace(new)
+            self._validate(spec, spec.path)
+        except BaseException:
+            self._undo(spec.path, location)
+            raise
+        del self._owed.undo[spec.path]
+        self._store.dump(_OWED, self._owed)
+
+    def _undo(self, path: str, location: Location) -> None:
+        if path not in self._owed.undo:
+            return
+        old_id, new_id = self._owed.undo[path]
+        if self._identify(path, location.read()) == new_id:  # Otherwise someone has already repaired the file.
+            if old_id:
+                location.replace(self._store.find_copy(path, old_id))
+            else:
+                location.remove()
+        del self._owed.undo[path]
+        self._store.dump(_OWED, self._owed)
+
+    def _validate_copy(self, spec: Spec, new: Snapshot) -> None:
+        """The copy has the file's name, by which some programs tell its format."""
+        directory = self._store.directory / "trial"
+        shutil.rmtree(directory, ignore_errors=True)
+        try:
+            self._store.write(directory / "new", new.data or b"")
+            self._validate(spec, str((directory / "new").rename(directory / Path(spec.path).name)))
+        finally:
+            shutil.rmtree(directory, ignore_errors=True)
+
+    def _validate(self, spec: Spec, path: str) -> None:
+        from ...commands.subprocesses import CommandResult, run_command
+
+        command = [word.replace(PATH_PLACEHOLDER, path) for word in spec.validate]
+        result = run_command(command, env=self._environment(), timeout=COMMAND_TIMEOUT_SECONDS, max_output=1 << 20)
+        if result.code == 0:
+            return
+        output_file = self._store.copies_directory(spec.path) / "validate.log"
+        self._store.write(output_file, (result.output + result.errors).encode())
+        shown = "" if spec.secret_files() else result.errors or result.output  # It may quote a part of a secret.
+        reason = CommandResult(result.code, "", shown).reason
+        raise Failed(f"{command[0]} rejected the new {spec.path}: {reason}", f"its output is in {output_file}")
+
+    def _reload_units(self) -> None:
+        if not self._owed.reload:
+            return
+        from ...commands.subprocesses import run_command
+
+        command = ["systemctl", "--no-ask-password", "daemon-reload"]
+        result = run_command(command, env=self._environment(), timeout=COMMAND_TIMEOUT_SECONDS)
+        if result.code != 0:
+            raise Failed(f"systemctl daemon-reload: {result.reason}")
+        self._owed.reload = False
+        with suppress(OSError):  # At worst, the next start reloads once more.
+            self._store.dump(_OWED, self._owed)
+
+    def _environment(self) -> dict[str, str]:
+        inherited = {name: os.environ[name] for name in ("PATH", "HOME", "TMPDIR") if name in os.environ}
+        return inherited | {"LC_ALL": "C.UTF-8", "COVEY_STATE": self._node.state, "COVEY_NODE_NAME": self._node.name}
+
+
+def find_id(attribute: str, name: str) -> int:
+    """Return the number of an `Owner` or a `Group`. Raises Failed."""
+    if name.isascii() and name.isdigit() and int(name) < 2**32 - 1:
+        return int(name)
+    try:
+        return pwd.getpwnam(name).pw_uid if attribute == "Owner" else grp.getgrnam(name).gr_gid
+    except KeyError:
+        raise Failed(f"{attribute}: this host has no {'user' if attribute == 'Owner' else 'group'} {name!r}") from None
+
+
+def _is_unit(path: str) -> bool:
+    return f"{os.path.realpath(path.rpartition('/')[0] or '/')}/".startswith(UNIT_DIRECTORIES)
+
+
+def _with_permissions(base: Snapshot, values: Mapping[str, Any]) -> Snapshot:
+    uid = find_id("Owner", values["Owner"]) if "Owner" in values else base.uid
+    gid = find_id("Group", values["Group"]) if "Group" in values else base.gid
+    mode = base.mode
+    if "Mode" in values:
+        mode = int(values["Mode"], 8)
+    elif base.kind == "file" and (uid, gid) != (base.uid, base.gid):
+        mode &= ~(stat.S_ISUID | stat.S_ISGID)  # As with chown, the program must not gain the new owner's rights.
+    return msgspec.structs.replace(base, uid=uid, gid=gid, mode=mode)
+
+
+def _change_permissions(path: str, location: Location, old: Snapshot, values: Mapping[str, Any]) -> None:
+    if old.kind == "link" and "Mode" in values:
+        raise Failed(f"{path} is a link, which has no mode", "declare the path that it points to")
+    new = _with_permissions(old, values)
+    if new == old:
+        return
+    if old.kind == "special file":
+        raise Failed(f"{path} is a special file, which covey does not change")
+    location.set_permissions(new)
+
+
+def _build_replacement(spec: Spec, old: Snapshot | None, data: bytes | None) -> Snapshot:
+    if spec.kind == "link" and data is None:
+        raise Failed(f"the link {spec.path} does not exist, and has no Target")
+    base = old if old is not None and old.kind == spec.kind else Snapshot(spec.kind, DEFAULT_MODES[spec.kind])
+    mode = base.mode
+    if spec.secret_files() and mode & stat.S_IRWXO:  # A group keeps its access only if that was a deliberate choice.
+        mode &= stat.S_IRWXU
+    if spec.kind == "file":
+        data = data or b""
+    return _with_permissions(msgspec.structs.replace(base, mode=mode, data=data), spec.values)

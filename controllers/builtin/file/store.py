@@ -1,0 +1,149 @@
+"""The controller's private directory: saved copies, and the records that must outlast a restart."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import os
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from ....bus.wall_clock import now
+from ....config.atomic_files import write_atomic
+from ...api.base import Failed
+from .location import MAX_FOUND_BYTES, Snapshot
+
+T = TypeVar("T")
+
+MAX_COPIES = {"original": 1, "edited": 10, "previous": 3}
+"""Copies per path: of what covey found first, of what others wrote later, and of what covey wrote."""
+
+MAX_SAVED_BYTES = 256 * 1024 * 1024
+"""The size of all copies. Beyond it, the oldest are deleted."""
+
+
+class _Copy(msgspec.Struct):
+    name: str
+    reason: str
+    ids: list[str]
+    metadata: Snapshot
+
+
+class _History(msgspec.Struct):
+    """`written` has the ids of the last contents that covey wrote to a path. The newest copy comes first."""
+
+    written: list[str] = []
+    copies: list[_Copy] = []
+
+
+class Store:
+    """Creates nothing until it is needed. The methods raise OSError or Failed."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._saved_bytes: int | None = None
+
+    def load(self, name: str | Path, record_type: type[T], default: T) -> T:
+        """Read a record. A damaged one counts as missing, so that it does not stop all changes."""
+        try:
+            return msgspec.json.decode((self.directory / name).read_bytes(), type=record_type)
+        except (FileNotFoundError, msgspec.DecodeError):
+            return default
+
+    def dump(self, name: str | Path, record: Any) -> None:
+        """Write a record durably."""
+        self.write(name, msgspec.json.encode(record))
+
+    def write(self, name: str | Path, data: bytes) -> Path:
+        """Write a private file durably, and return its path."""
+        path = self.directory / name
+        self.directory.mkdir(0o700, exist_ok=True)
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        write_atomic(path, data, mode=0o600, sole_writer=True)
+        return path
+
+    def identify(self, path: str, kind: str, data: bytes | None) -> str:
+        """Return an id of some content, with which nobody who lacks this node's key can test a guess."""
+        header = f"{path}\0{kind}\0{data is None}\0".encode()
+        return hmac.new(self._key, header + (data or b""), "sha256").hexdigest()[:20]
+
+    def copies_directory(self, path: str) -> Path:
+        """Return where the copies of a path are kept."""
+        name = path.rpartition("/")[2].lstrip(".")[:50]
+        return self.directory / "saved" / f"{name}-{hashlib.sha256(path.encode()).hexdigest()[:12]}"
+
+    def was_written(self, path: str, content_id: str) -> bool:
+        """Return whether covey itself wrote this content."""
+        return content_id in self._history(path).written
+
+    def record_change(self, path: str, old: Snapshot | None, new_id: str = "", reported_id: str = "") -> Path | None:
+        """Save what is about to be replaced, and return the copy unless it is covey's own content.
+
+        `reported_id` is what the caller believes to be there. It finds the copy too, in case of an edit in between.
+        """
+        history, notable = self._history(path), None
+        if old is not None:
+            if old.data is None:
+                text = f"{path} is larger than {MAX_FOUND_BYTES >> 20} MiB, so it cannot be saved first"
+                raise Failed(text, "move it away")
+            old_id = self.identify(path, old.kind, old.data)
+            copy = self._add_copy(path, history, old, [old_id, reported_id])
+            notable = None if copy.reason == "previous" else self.copies_directory(path) / copy.name
+            if new_id:
+                history.written = [each for each in history.written if each == old_id]
+        if new_id:
+            history.written = [*history.written[-1:], new_id]
+        self.dump(self.copies_directory(path) / ".history.json", history)
+        return notable
+
+    def find_copy(self, path: str, content_id: str) -> Snapshot:
+        """Return the newest copy with an id."""
+        for copy in self._history(path).copies:
+            if content_id and content_id in copy.ids:
+                with suppress(FileNotFoundError):
+                    data = (self.copies_directory(path) / copy.name).read_bytes()
+                    return msgspec.structs.replace(copy.metadata, data=data)
+        raise Failed(f"{path}: this node has no saved copy of that content")
+
+    @cached_property
+    def _key(self) -> bytes:
+        if not (self.directory / "key").exists():
+            self.write("key", os.urandom(32))
+        return (self.directory / "key").read_bytes()
+
+    def _history(self, path: str) -> _History:
+        return self.load(self.copies_directory(path) / ".history.json", _History, _History())
+
+    def _add_copy(self, path: str, history: _History, old: Snapshot, ids: list[str]) -> _Copy:
+        """Write a copy, and delete those that it displaces. Content that is saved again keeps its one copy."""
+        same = next((copy for copy in history.copies if copy.ids[0] == ids[0]), None)
+        if same is not None:
+            history.copies.remove(same)
+            reason = same.reason
+        elif ids[0] in history.written:
+            reason = "previous"
+        else:
+            reason = "edited" if history.written or history.copies else "original"
+        name = same.name if same else f"{now():%Y%m%dT%H%M%SZ}-{ids[0][:6]}.{reason}"
+        self._make_room(len(old.data or b""))
+        self.write(self.copies_directory(path) / name, old.data or b"")
+        history.copies.insert(0, _Copy(name, reason, ids, msgspec.structs.replace(old, data=None)))
+        for displaced in [copy for copy in history.copies if copy.reason == reason][MAX_COPIES[reason] :]:
+            history.copies.remove(displaced)
+            (self.copies_directory(path) / displaced.name).unlink(missing_ok=True)
+        return history.copies[0]
+
+    def _make_room(self, size: int) -> None:
+        """Keep the copies within their limit. The running total ignores deletions, so it is recounted at the limit."""
+        if self._saved_bytes is None or self._saved_bytes + size > MAX_SAVED_BYTES:
+            copies = {copy: copy.stat() for copy in self.directory.glob("saved/*/[0-9]*")}
+            self._saved_bytes = sum(status.st_size for status in copies.values())
+            for copy in sorted(copies, key=lambda copy: copies[copy].st_mtime_ns):
+                if self._saved_bytes + size > MAX_SAVED_BYTES:
+                    copy.unlink()
+                    self._saved_bytes -= copies[copy].st_size
+        self._saved_bytes += size

@@ -1,0 +1,200 @@
+"""Renders templates from inputs that have settled, and only when those have changed."""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from pydantic import SecretStr, TypeAdapter, ValidationError
+
+from ....config.fields.field_types import Secret
+from ...api.base import Failed, Node, Retry
+from .location import Signature, read_signature
+from .spec import Spec
+
+QUIET_SECONDS = 2.0
+"""How long the inputs must stay the same before they are used."""
+
+MAX_DELAY_SECONDS = 10.0
+"""Inputs that keep changing are used after this long."""
+
+MAX_CPU_SECONDS = 2
+MAX_MEMORY_BYTES = 256 * 1024 * 1024
+MAX_RENDERED_BYTES = 1024 * 1024
+
+BATCH_SIZE = 100
+"""Templates per process, whose start takes longer than most of them."""
+
+PLACEHOLDER = "<redacted>"
+
+_MEMBERS = "members"
+"""The name of that input. The others are named by the absolute paths of secret files."""
+
+Rendering = bytes | Failed
+
+
+class Inputs:
+    """The members and secrets that templates use. A change takes effect after a quiet period."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._settled: dict[str, Any] = {}
+        self._latest: dict[str, Any] = {}
+        self._signatures: dict[str, Signature] = {}
+        self._first_change_at: float | None = None
+        self._last_change_at = 0.0
+
+    def get(self, name: str) -> Any:
+        """Return an input, and follow it from now on. Raises Failed for a secret, and Retry for the members."""
+        if name not in self._settled:
+            self._settled[name] = self._latest[name] = self._read(name)
+        if isinstance(self._settled[name], ValueError):
+            raise Failed(str(self._settled[name]))
+        return self._settled[name]
+
+    def retain(self, names: Collection[str]) -> None:
+        """Stop following the other inputs."""
+        for name in self._settled.keys() - names:
+            del self._settled[name], self._latest[name]
+            self._signatures.pop(name, None)
+
+    def poll(self, now: float) -> bool:
+        """Read the inputs, and return whether a change has taken effect."""
+        latest = dict(self._settled)
+        for name in latest:
+            with suppress(Retry):  # Without quorum, the settled members stay, and a pending change is dropped.
+                latest[name] = self._read(name)
+        if latest != self._latest:
+            self._latest, self._last_change_at = latest, now
+        if latest == self._settled:
+            self._first_change_at = None
+            return False
+        if self._first_change_at is None:
+            self._first_change_at = now
+        if now < min(self._last_change_at + QUIET_SECONDS, self._first_change_at + MAX_DELAY_SECONDS):
+            return False
+        self._settled, self._first_change_at = dict(latest), None
+        return True
+
+    def _read(self, name: str) -> Any:
+        if name == _MEMBERS:
+            return self._node.members()
+        signature = read_signature(name, follow=True)
+        if self._signatures.get(name) == signature:
+            return self._latest[name]
+        self._signatures[name] = signature
+        try:
+            return _secret_reader().validate_python({"file": name}).get_secret_value()
+        except ValidationError as error:
+            return ValueError(error.errors()[0]["msg"])
+
+
+class Templates:
+    """Keeps the last rendering of each path. Not thread-safe."""
+
+    def __init__(self, node: Node) -> None:
+        self.inputs = Inputs(node)
+        self._node = node
+        self._sources: dict[str, str] = {}
+        self._renderings: dict[str, tuple[int, Rendering]] = {}
+
+    def render(self, specs: Sequence[Spec]) -> list[Rendering]:
+        """Return the output or the error of each template. Raises Retry if an input is not available yet."""
+        jobs: dict[str, tuple[Spec, str]] = {}
+        for spec in specs:
+            try:
+                job = self._job(spec, spec.variables(self.inputs.get))
+            except Failed as error:
+                self._renderings[spec.path] = (0, error)
+                continue
+            if spec.path not in self._renderings or self._renderings[spec.path][0] != hash(job):
+                jobs[spec.path] = spec, job
+        for (spec, job), rendering in zip(jobs.values(), _run([job for _, job in jobs.values()]), strict=True):
+            if isinstance(rendering, Failed) and spec.secret_files():  # The error may quote a secret in any form.
+                rendering = self.render_without_secrets(spec)
+                if not isinstance(rendering, Failed):
+                    rendering = Failed("Template: it fails with the values of its secrets, so the error is not shown")
+            self._renderings[spec.path] = (hash(job), rendering)
+        return [self._renderings[spec.path][1] for spec in specs]
+
+    def render_without_secrets(self, spec: Spec) -> Rendering:
+        """Render a template with a placeholder for each secret."""
+        return next(_run([self._job(spec, spec.variables(lambda _: PLACEHOLDER))]))
+
+    def find_syntax_errors(self, references: Sequence[str]) -> dict[str, str]:
+        """Compile templates without rendering them, and return the errors by reference. Any thread may call this."""
+        errors, jobs = {}, {}
+        for reference in references:
+            try:
+                jobs[reference] = json.dumps([_decode(self._node.content(reference)), None])
+            except Failed as error:
+                errors[reference] = error.message
+        results = zip(jobs, _run(list(jobs.values())), strict=True)
+        return errors | {reference: result.message for reference, result in results if isinstance(result, Failed)}
+
+    def retain(self, specs: Collection[Spec]) -> None:
+        """Forget what these templates do not need."""
+        references, paths = {spec.values["Template"] for spec in specs}, {spec.path for spec in specs}
+        self._sources = {name: source for name, source in self._sources.items() if name in references}
+        self._renderings = {path: rendering for path, rendering in self._renderings.items() if path in paths}
+        names = {path for spec in specs for path in spec.secret_files()}
+        if any("node" in source for source in self._sources.values()):
+            names.add(_MEMBERS)
+        self.inputs.retain(names)
+
+    def _job(self, spec: Spec, context: dict[str, Any]) -> str:
+        reference = spec.values["Template"]
+        if reference not in self._sources:
+            self._sources[reference] = _decode(self._node.content(reference))
+        source = self._sources[reference]
+        if "node" in source:  # A template can reach a variable only by its name.
+            members = self.inputs.get(_MEMBERS)
+            own = next((member for member in members if member.number == self._node.number), None)
+            if own is None:
+                raise Retry("this node is not yet among the cluster's nodes")
+            context["node"] = {"name": own.name, "address": own.address}
+            if "nodes" in source:
+                context["nodes"] = [{"name": m.name, "address": m.address, "online": m.online} for m in members]
+        return json.dumps([source, context], sort_keys=True)
+
+
+def _decode(source: bytes) -> str:
+    try:
+        return source.decode()
+    except UnicodeDecodeError:
+        raise Failed("Template is not UTF-8 text", "use Content for a binary file") from None
+
+
+@cache
+def _secret_reader() -> TypeAdapter[SecretStr]:
+    return TypeAdapter(Secret)
+
+
+def _run(jobs: Sequence[str]) -> Iterator[Rendering]:
+    """Yield the result of each job. Raises Retry if the renderer fails for a reason other than a template."""
+    from ...commands.subprocesses import run_command
+
+    limits = map(str, (MAX_CPU_SECONDS, MAX_MEMORY_BYTES, MAX_RENDERED_BYTES))
+    command = [sys.executable, "-P", str(Path(__file__).with_name("renderer.py")), *limits]
+    while jobs:
+        batch = jobs[:BATCH_SIZE]
+        max_output = 7 * MAX_RENDERED_BYTES * len(batch)  # JSON needs up to six bytes for one.
+        try:
+            result = run_command(command, input="\n".join(batch), timeout=60, max_output=max_output)
+        except Failed as error:
+            raise Retry(f"cannot render templates: {error.message}") from None
+        lines = result.output.split("\n")[:-1]
+        for text, message in map(json.loads, lines):
+            yield text.encode() if message is None else Failed(f"Template: {message}")
+        jobs = jobs[len(lines) :]
+        if len(lines) < len(batch):
+            is_timeout = result.code == -signal.SIGPROF
+            reason = f"it takes more than {MAX_CPU_SECONDS} s" if is_timeout else f"the renderer ended: {result.reason}"
+            yield Failed(f"Template: {reason}")
+            jobs = jobs[1:]

@@ -1,0 +1,79 @@
+"""Declared files on real daemons."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import covey
+import pytest
+from covey.testing import Answer, Cluster, running_cluster
+from support.nodes.fake_packages import put_package
+from support.waiting import block_until
+
+pytestmark = pytest.mark.cluster
+
+TEMPLATE = "{{ node.name }} {{ password }}{% for each in nodes if each.online %} {{ each.name }}{% endfor %}\n"
+
+PLUGIN = """\
+import covey
+
+
+class Mine(covey.Controller):
+    def describe(self):
+        name = {"type": "string", "kind": "persistent"}
+        return {"File": {"version": 7, "key": ["Name"], "attributes": {"Name": name}}}
+
+    def discover(self):
+        yield covey.Found("File", key={"Name": "mine"})
+"""
+
+
+def apply(cluster: Cluster, site: dict[str, Any], *options: str) -> Answer:
+    file = cluster.folder / "cluster.yaml"
+    file.write_text(json.dumps({"covey": 1, "resources": {"site": site}}))
+    return cluster[1].covey("cluster", "apply", str(file), *options, "-o", "json")
+
+
+def test_a_template_follows_its_inputs_and_keeps_its_secret(tmp_path: Path) -> None:
+    def declare(template: str) -> dict[str, Any]:
+        values = {"Path": str(paths[0]), "Template": template, "Variables": {"password": {"file": str(secret)}}}
+        values["Validate"] = ["sh", "-c", "! grep broken {path}"]
+        return {"class": "File", "values": values, "per_node": {"n2": {"Path": str(paths[1])}}}
+
+    def wait_for(text: str) -> None:
+        block_until(lambda: paths[0].exists() and paths[0].read_text() == text, text)
+
+    paths, secret = [tmp_path / "first", tmp_path / "second"], tmp_path / "password"
+    covey.write_atomic(secret, b"hunter-one\n", mode=0o600)
+    with running_cluster(2) as cluster:
+        refused = apply(cluster, declare("\n{% if %}"), "--plan")
+        assert refused.code != 0 and "Template: line 2" in json.dumps(refused.error)
+        assert apply(cluster, declare(TEMPLATE)).code == 0
+        wait_for("n1 hunter-one n1 n2\n")
+        block_until(paths[1].exists, "the second node's file")
+
+        paths[0].write_text("edited by hand\n")
+        wait_for("n1 hunter-one n1 n2\n")
+        [saved] = cluster[1].state.glob("files/saved/*/*.edited")
+        assert saved.read_text() == "edited by hand\n"
+
+        covey.write_atomic(secret, b"hunter-two\n", mode=0o600)
+        cluster[2].stop()
+        wait_for("n1 hunter-two n1\n")
+
+        assert apply(cluster, declare("broken {{ password }}\n")).code == 0
+        cluster[1].wait("the failure", lambda status: "rejected" in str(status), ask=("resources", "declared"))
+        diff = cluster[1].covey("resource", "run", "File", str(paths[0]), "Diff", "-o", "json")
+        assert "+<redacted>" in json.dumps(diff.data) and paths[0].read_text() == "n1 hunter-two n1\n"
+        public = [path for path in cluster[1].state.rglob("*") if path.is_file() and "files" not in path.parts]
+        assert not [path for path in public if b"hunter" in path.read_bytes()]
+
+
+@pytest.mark.parametrize("controller", ["mine", "file"])
+def test_a_plugin_keeps_its_names(tmp_path: Path, controller: str) -> None:
+    put_package(tmp_path, "covey-mine", {"mine/__init__.py": PLUGIN}, {controller: "mine:Mine"})
+    with running_cluster(1, environment={"PYTHONPATH": str(tmp_path)}) as cluster:
+        assert [row["key"] for row in cluster[1].call("resources", "ls", cls="File")["items"]] == [{"Name": "mine"}]
+        assert "doctor.name_taken" in [finding["code"] for finding in cluster[1].call("resources", "findings")]

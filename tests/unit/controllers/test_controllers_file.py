@@ -1,0 +1,425 @@
+"""The `File` controller, on real files and with a fake node."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import stat
+import struct
+from pathlib import Path
+from typing import Any
+
+import covey
+import pytest
+from covey.components.resources.messages import ChangeRequest
+from covey.components.resources.model.change_roles import require_role
+from covey.controllers.builtin.file import File, changes, location, store, templates
+from covey.controllers.runtime.options import create_controller
+from covey.controllers.schema.description import load_description
+from covey.testing import FakeNode
+
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to change owners")
+
+
+class Host:
+    """A controller, with the part of the engine that sets what differs. It also receives the pushed reports."""
+
+    def __init__(self, directory: Path) -> None:
+        (directory / "state").mkdir()
+        (directory / "etc").mkdir()
+        self.node = FakeNode(state=str(directory / "state"))
+        self.path = directory / "etc" / "site"
+        self.pushed: list[Any] = []
+        self.restart()
+
+    def restart(self) -> None:
+        controller = create_controller(File, node=self.node)
+        assert isinstance(controller, File)
+        self.controller = controller
+        controller.recover()
+
+    def declare(self, path: Path | str | None = None, **values: Any) -> None:
+        values |= {name: self.node.store(values[name]) for name in ("Content", "Template") if name in values}
+        self.resource = self.node.declare("File", key={"Path": str(path or self.path)}, **values)
+
+    def reported(self) -> dict[str, Any] | None:
+        return next(
+            (dict(each.attributes) for each in self.controller.discover() if each.key == self.resource.key), None
+        )
+
+    def set(self, values: dict[str, Any]) -> None:
+        self.controller.set(covey.Resource("File", self.resource.key, "", self.reported() or {}), values)
+
+    def apply(self, path: Path | str | None = None, **values: Any) -> dict[str, Any]:
+        """Declare and converge. Return the found values of what was set."""
+        self.declare(path, **values)
+        wanted, reported = dict(self.resource.attributes), self.reported()
+        differing = {name: value for name, value in wanted.items() if reported and reported[name] != value}
+        if reported is None:
+            self.controller.define(self.resource, wanted)
+        elif differing:
+            self.set(differing)
+        assert wanted.items() <= (self.reported() or {}).items()
+        return {name: (reported or {})[name] for name in differing}
+
+    def sweep(self, now: float = 0.0) -> list[Any]:
+        self.pushed = []
+        reporter: Any = self
+        self.controller.sweep(reporter, now)
+        return self.pushed
+
+    def found(self, found: covey.Found) -> None:
+        self.pushed.append(found.attributes)
+
+    def gone(self, class_name: str, key: Any) -> None:
+        self.pushed.append("gone")
+
+    def saved(self) -> list[tuple[str, str]]:
+        return sorted((each.suffix, each.read_text()) for each in Path(self.node.state).glob("files/saved/*/[0-9]*"))
+
+    def secret(self, value: str) -> dict[str, str]:
+        path = self.path.parent.parent / "password"
+        covey.write_atomic(path, value.encode(), mode=0o600)
+        return {"file": str(path)}
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Host:
+    return Host(tmp_path)
+
+
+def mode_of(path: Path) -> int:
+    return stat.S_IMODE(path.lstat().st_mode)
+
+
+def test_a_node_without_files_stores_nothing(host: Host) -> None:
+    assert host.controller.discover() == [] and host.sweep() == []
+    assert list(Path(host.node.state).iterdir()) == []
+
+
+def test_files_directories_and_links_are_created_with_safe_defaults(host: Host) -> None:
+    host.apply(Type="directory")
+    host.apply(host.path / "data", Content=b"\0\xff", Owner=str(os.geteuid()))
+    host.apply(host.path / "empty", Mode="600")
+    host.apply(host.path / "link", Target="data")
+    assert [mode_of(host.path / name) for name in (".", "data", "empty")] == [0o755, 0o644, 0o600]
+    assert (host.path / "link").read_bytes() == b"\0\xff"
+    assert sorted(each.name for each in host.path.iterdir()) == ["data", "empty", "link"]
+
+
+@pytest.mark.parametrize(
+    ("path", "values", "message"),
+    [
+        ("etc/x", {}, "absolute"),
+        ("{}/../x", {}, "extra slashes"),
+        ("/{}", {}, "extra slashes"),
+        ("{}/missing/x", {}, "does not exist"),
+        ("{}", {"Content": "a", "Target": "b"}, "exclude each other"),
+        ("{}", {"Content": "a", "Type": "directory"}, "cannot have a Content"),
+        ("{}", {"Mode": "u+x"}, "octal"),
+        ("{}", {"Owner": "no such user"}, "no user"),
+        ("{}", {"Template": "", "Variables": {"nodes": 1}}, "cannot be named nodes"),
+        ("{}", {"Template": b"\xff"}, "UTF-8"),
+    ],
+)
+def test_bad_declarations_write_nothing(host: Host, path: str, values: dict[str, Any], message: str) -> None:
+    with pytest.raises(covey.Failed, match=message):
+        host.apply(path.format(host.path), **values)
+    assert list(host.path.parent.iterdir()) == []
+
+
+def test_the_state_directory_is_refused(host: Host) -> None:
+    host.path.symlink_to(host.node.state)
+    with pytest.raises(covey.Failed, match="state directory"):
+        host.apply(host.path / "x", Content="a")
+
+
+@as_root
+def test_a_replacement_keeps_what_was_not_declared(host: Host) -> None:
+    host.path.write_text("old")
+    os.chown(host.path, 1234, 5678)
+    entries = [(1, 6, 2**32 - 1), (2, 4, 4321), (4, 0, 2**32 - 1), (0x10, 4, 2**32 - 1), (0x20, 4, 2**32 - 1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    xattrs = {"user.note": b"kept", "system.posix_acl_access": acl}
+    try:
+        for name, value in xattrs.items():
+            os.setxattr(host.path, name, value)
+    except OSError:
+        pytest.skip("the file system lacks extended attributes or ACLs")
+    with host.path.open() as reader:
+        host.apply(Content="new")
+        assert reader.read() == "old"
+    assert (host.path.stat().st_uid, host.path.stat().st_gid, mode_of(host.path)) == (1234, 5678, 0o644)
+    assert {name: os.getxattr(host.path, name) for name in xattrs} == xattrs
+
+
+@as_root
+def test_a_new_owner_changes_neither_a_links_target_nor_gains_setuid(host: Host) -> None:
+    host.apply(Content="program", Mode="4755")
+    host.apply(host.path.with_name("link"), Target="site", Owner="1234")
+    assert host.path.stat().st_uid == 0
+    host.apply(Content="another", Owner="1234")
+    assert mode_of(host.path) == 0o755
+
+
+@pytest.mark.parametrize("control", ["mode", pytest.param("link", marks=as_root), pytest.param("owner", marks=as_root)])
+def test_a_link_that_another_user_controls_is_refused(host: Host, tmp_path: Path, control: str) -> None:
+    (tmp_path / "real").mkdir()
+    host.path.symlink_to("../real")
+    host.apply(host.path / "x", Content="trusted")
+    if control == "mode":
+        host.path.parent.chmod(0o777)
+    else:
+        os.lchown(host.path if control == "link" else host.path.parent, 1234, -1)
+    with pytest.raises(covey.Failed, match="another user controls"):
+        host.apply(host.path / "x", Content="redirected")
+    assert (tmp_path / "real" / "x").read_text() == "trusted"
+
+
+def test_one_file_cannot_be_declared_by_two_paths(host: Host) -> None:
+    host.apply(Content="a")
+    host.path.with_name("alias").symlink_to(".")
+    with pytest.raises(covey.Failed, match="also declared"):
+        host.apply(host.path.with_name("alias") / "site", Content="b")
+
+
+def test_a_link_at_the_path_is_replaced_and_can_be_put_back(host: Host) -> None:
+    host.path.with_name("available").write_text("default")
+    host.path.symlink_to("available")
+    found = host.apply(Content="new", Mode="0640")
+    assert not host.path.is_symlink() and host.path.with_name("available").read_text() == "default"
+    host.set(found)
+    assert host.path.readlink() == Path("available")
+
+
+@pytest.mark.parametrize("create", [os.mkfifo, os.mkdir, lambda path: path.write_bytes(bytes(2000))])
+def test_what_cannot_be_saved_is_left_alone(host: Host, create: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(location, "MAX_FOUND_BYTES", 1000)
+    create(host.path)
+    before = host.path.lstat()
+    with pytest.raises(covey.Failed, match=r"does not replace|cannot be saved"):
+        host.apply(Content="new")
+    host.set({"Content": (host.reported() or {})["Content"]})
+    assert host.path.lstat() == before
+
+
+def test_other_hard_links_are_never_changed(host: Host) -> None:
+    other = host.path.with_name("other")
+    covey.write_atomic(other, b"old", mode=0o600)
+    host.path.hardlink_to(other)
+    with pytest.raises(covey.Failed, match="hard links"):
+        host.apply(Mode="0644")
+    host.apply(Content="new", Mode="0644")
+    assert (other.read_text(), mode_of(other)) == ("old", 0o600)
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EBUSY])
+def test_a_failed_replacement_leaves_only_the_old_file(
+    host: Host, number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: Any, **__: Any) -> None:
+        raise OSError(number, os.strerror(number))
+
+    host.apply(Content="old")
+    monkeypatch.setattr(os, "rename", fail)
+    with pytest.raises(covey.Failed, match=os.strerror(number)):
+        host.apply(Content="new")
+    assert [each.read_text() for each in host.path.parent.iterdir()] == ["old"]
+
+
+def test_a_token_hides_the_content_and_puts_it_back_after_a_restart(host: Host) -> None:
+    covey.write_atomic(host.path, b"found", mode=0o640)
+    found = host.apply(Content="new", Mode="0644")
+    assert found["Content"].startswith("found:") and hashlib.sha256(b"found").hexdigest()[:8] not in found["Content"]
+    host.restart()
+    host.set(found)
+    assert (host.path.read_text(), mode_of(host.path)) == ("found", 0o640)
+    assert found.items() <= (host.reported() or {}).items()
+    assert host.apply(Content="newer")["Content"] != found["Content"]
+    with pytest.raises(covey.Failed, match="no saved copy"):
+        host.set({"Content": "found:../../key"})
+
+
+def test_saved_copies_are_private_and_bounded(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "MAX_COPIES", {"original": 1, "edited": 2, "previous": 1})
+    for text in ("first", "edit 1", "edit 2", "edit 3"):
+        host.path.write_text(text)
+        host.apply(Content="a")
+    for text in "bcd":
+        host.apply(Content=text)
+    assert host.saved() == [(".edited", "edit 2"), (".edited", "edit 3"), (".original", "first"), (".previous", "c")]
+    assert mode_of(Path(host.node.state, "files")) == 0o700
+    monkeypatch.setattr(store, "MAX_SAVED_BYTES", 1)
+    host.apply(Content="e")
+    assert host.saved() == [(".previous", "d")]
+
+
+def test_a_released_file_stays_until_it_is_undefined(host: Host) -> None:
+    host.apply(Type="directory")
+    directory = host.resource
+    host.apply(host.path / "x", Content="a")
+    host.node.declarations.clear()
+    host.restart()
+    assert len(host.controller.discover()) == 2
+    with pytest.raises(covey.Failed, match="not empty"):
+        host.controller.undefine(directory)
+    host.controller.undefine(host.resource)
+    host.controller.undefine(directory)
+    assert host.controller.discover() == [] and not host.path.exists() and host.saved() == [(".previous", "a")]
+
+
+def test_a_sweep_reports_each_edit_once(host: Host) -> None:
+    host.apply(Content="aaa")
+    assert host.sweep() == []
+    host.path.write_text("bbb")
+    assert host.sweep()[0]["Content"].startswith("found:") and host.sweep() == []
+    host.path.unlink()
+    assert host.sweep() == ["gone"]
+
+
+@pytest.mark.parametrize("argument", ["{path}", "in place"])
+def test_rejected_content_does_not_stay(host: Host, argument: str) -> None:
+    validate = ["grep", "-q", "good", argument.replace("in place", str(host.path))]
+    with pytest.raises(covey.Failed, match="grep rejected"):
+        host.apply(Content="bad", Validate=validate)
+    assert not host.path.exists()
+    host.apply(Content="good", Validate=validate)
+    with pytest.raises(covey.Failed, match="grep rejected"):
+        host.apply(Content="bad", Validate=validate)
+    assert [each.read_text() for each in host.path.parent.iterdir()] == ["good"]
+
+
+def test_a_crash_during_validation_is_undone_at_the_next_start(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.apply(Content="good")
+    with monkeypatch.context() as crash, pytest.raises(covey.Failed):
+        crash.setattr(changes.Changer, "_undo", lambda *_: None)
+        host.apply(Content="bad", Validate=["false"])
+    assert host.path.read_text() == "bad" and (host.reported() or {})["Content"].startswith("found:")
+    host.path.with_name(f".covey-{hashlib.sha256(b'site').hexdigest()[:16]}~").touch()
+    host.restart()
+    assert [each.read_text() for each in host.path.parent.iterdir()] == ["good"]
+
+
+def test_a_changed_unit_is_reloaded_until_that_succeeds(
+    host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = f'#!/bin/sh\n[ -e {tmp_path}/up ] && echo "$2" >> {tmp_path}/calls\n'
+    covey.write_atomic(tmp_path / "systemctl", script.encode(), mode=0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(changes, "SYSTEMD_MARKER", tmp_path)
+    monkeypatch.setattr(changes, "UNIT_DIRECTORIES", (f"{host.path.parent}/",))
+    with pytest.raises(covey.Failed, match="daemon-reload"):
+        host.apply(Content="a")
+    (tmp_path / "up").touch()
+    host.restart()
+    host.restart()
+    host.apply(Content="b")
+    host.apply(Content="b", Mode="0600")
+    host.apply(tmp_path / "other", Content="c")
+    assert (tmp_path / "calls").read_text() == "daemon-reload\n" * 2
+
+
+def test_a_template_follows_the_members_after_a_quiet_period(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    def set_online(online: bool) -> None:
+        host.node.member_list[:] = [
+            covey.Member("n1", "192.0.2.1", True, 1),
+            covey.Member("n2", "192.0.2.2", online, 2),
+        ]
+
+    def lose_quorum(_: FakeNode) -> None:
+        raise covey.Retry("no quorum")
+
+    set_online(True)
+    template = "{{ node.name }} {{ text }}{% for each in nodes if each.online %} {{ each.address }}{% endfor %}\n"
+    host.apply(Template=template, Variables={"text": "{{ 1 + 1 }}"})
+    assert host.path.read_text() == "n1 {{ 1 + 1 }} 192.0.2.1 192.0.2.2\n"
+    assert host.apply(Template=template, Variables={"text": "{{ 1 + 1 }}", "unused": 1}) == {}
+    set_online(False)
+    assert host.sweep(0) == []
+    with monkeypatch.context() as partition:
+        partition.setattr(FakeNode, "members", lose_quorum)
+        assert host.sweep(50) == []
+    assert host.sweep(51) == host.sweep(52) == []
+    assert host.sweep(53)[0]["Template"].startswith("found:outdated:")
+
+
+def test_inputs_that_keep_changing_are_used_after_a_bound() -> None:
+    node = FakeNode()
+    inputs = templates.Inputs(node)
+    inputs.get("members")
+    settled = []
+    for second in range(12):
+        node.member_list[:] = [covey.Member("n1", str(second))]
+        settled.append(inputs.poll(second))
+    assert settled.index(True) == templates.MAX_DELAY_SECONDS
+
+
+def test_a_bad_template_fails_alone(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(templates, "MAX_CPU_SECONDS", 0.3)
+    errors = {
+        "\n{{ missing }}": "line 2: 'missing' is undefined",
+        "{{ [missing] }}": "undefined",
+        "{% if %}": "line 1: Expected an expression",
+        "{% include 'other' %}": "no loader",
+        "{{ ''.__class__ }}": "unsafe",
+        "{{ [1] | select }}": "cannot be printed",
+        "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}": "takes more than",
+        "{{ 'a' * 2000000 }}": "larger than",
+        "{{ ('a' * 10**10) | length }}": "memory",
+    }
+    for number, template in enumerate(errors):
+        host.declare(f"{host.path}{number}", Template=template)
+    host.apply(Template="{{ 1 + 1 }}\r\n")
+    assert host.path.read_bytes() == b"2\r\n"
+    for number, (template, message) in enumerate(errors.items()):
+        with pytest.raises(covey.Failed, match=message):
+            host.apply(f"{host.path}{number}", Template=template)
+
+
+def test_a_secret_is_private_and_appears_in_no_diff(host: Host) -> None:
+    host.path.write_text("public")
+    template = "user app\npassword {{ password | upper }}\n"
+    host.apply(Template=template, Variables={"password": host.secret("first-secret")})
+    assert (host.path.read_text(), mode_of(host.path)) == ("user app\npassword FIRST-SECRET\n", 0o600)
+    host.secret("second-secret")
+    assert host.sweep(0) == [] and len(host.sweep(2)) == 1
+    assert host.controller.diff(host.resource)["Diff"].endswith(" user app\n-<redacted>\n+<redacted>\n")
+    host.restart()
+    host.declare(Content="user app\n")
+    host.reported()
+    assert host.controller.diff(host.resource)["Diff"].endswith(" user app\n-<redacted>\n")
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"Template": "{{ {}[password | upper] }}"},
+        {"Template": "{{ password | upper }}", "Validate": ["sh", "-c", "cat {path} >&2; exit 1"]},
+    ],
+)
+def test_a_secret_appears_in_no_error(host: Host, values: dict[str, Any]) -> None:
+    with pytest.raises(covey.Failed) as raised:
+        host.apply(Variables={"password": host.secret("hunter-two")}, **values)
+    assert "hunter" not in f"{raised.value.message} {raised.value.hint}".lower()
+
+
+def test_a_secret_file_must_be_private(host: Host) -> None:
+    secret = host.secret("hunter-two")
+    Path(secret["file"]).chmod(0o644)
+    with pytest.raises(covey.Failed, match="others can read"):
+        host.apply(Template="{{ password }}", Variables={"password": secret})
+
+
+def test_a_diff_shows_an_edit(host: Host) -> None:
+    host.apply(Content="a\nb\n")
+    host.path.write_text("a\nc\n")
+    assert host.controller.diff(host.resource)["Diff"].endswith("@@\n a\n-c\n+b\n")
+
+
+def test_only_an_admin_can_see_a_diff() -> None:
+    [description] = load_description(Path(changes.__file__).with_name("file.yaml")).classes
+    require_role(ChangeRequest("run", "File", "id", {}, action="Diff", role=covey.Role.ADMIN), description)
+    with pytest.raises(covey.Denied, match="Diff of a File requires the role admin"):
+        require_role(ChangeRequest("run", "File", "id", {}, action="Diff", role=covey.Role.OPERATOR), description)
+    assert description.actions[0].result[0].sensitive, "so that taps and the action history omit it"
