@@ -1,7 +1,8 @@
 """Measure the time from `covey cluster apply` until every node has its declared resources.
 
 The resources are notes of examples/controller-notes. The cluster has converged when all their files have the declared
-text and no node reports a difference. The program fails if a second apply of the same file writes to the registry.
+text, the rollout is complete and no node reports a difference. The program fails if a second apply of the same file
+writes to the registry.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from covey.testing import Cluster, Node
 from lib.rounds import describe_machine, summarize
 from targets import grade
 
-FLOOR_SECONDS, GOAL_SECONDS = 15.0, 3.0
+FLOOR_SECONDS, GOAL_SECONDS = 10.0, 3.0
 TIMEOUT_SECONDS = 600.0
 POLL_SECONDS = 0.02
 EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "controller-notes" / "src"
@@ -60,6 +61,9 @@ def wait_converged(cluster: Cluster, paths: list[Path], text: str) -> None:
         while not (path.exists() and path.read_text() == text):
             assert time.monotonic() < deadline, f"{path} did not converge"
             time.sleep(POLL_SECONDS)
+    while (rollout := cluster[1].call("resources", "rollout_status"))["state"] != "complete":
+        assert time.monotonic() < deadline and rollout["state"] == "running", rollout["message"]
+        time.sleep(POLL_SECONDS)
     for node in cluster:
         node.wait("no differences", lambda status: not status["items"], ask=("resources", "declared"))
 

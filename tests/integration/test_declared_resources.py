@@ -18,7 +18,7 @@ from covey.components import features
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.rpc.reload import ReloadHandlers
 from covey.components.registry.settings import MAX_OPERATIONS
-from covey.components.resources.declared import section
+from covey.components.resources.declared import rollout_plan, section
 from covey.errors import Busy, InvalidFile, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
@@ -401,8 +401,54 @@ def test_the_section_is_refused_until_every_node_supports_it(node: HostedNode, m
     assert "n1 runs an older release" in refusal(node, account())[0][1]
 
 
+def test_until_every_node_supports_rollouts_an_apply_warns_and_refuses_their_keys(
+    node: HostedNode, world: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (section, rollout_plan):
+        monkeypatch.setattr(module, "FEATURE", "future")
+    assert "n1 runs an older release" in refusal(node, account(entry={"rollout": {}}))[0][1]
+    assert apply(node, account())["warnings"][0].startswith("all nodes apply these declarations at once")
+    assert (world.calls, node.call("resources", "rollout_status")["state"]) == (["n1 define ann"], "none")
+
+
+def test_a_failing_first_node_holds_the_others_back_until_a_retry_succeeds(world: Any, cluster: Start) -> None:
+    first, second = cluster(2, controllers={"accounts": {}})
+
+    def findings() -> list[str]:
+        return [each["message"] for each in second.call("resources", "findings") if each["code"] == "doctor.rollout"]
+
+    first.clock.advance("2s")
+    apply(first, account(Quota=1))
+    world.faults.add("set")
+    assert not apply(first, account("renamed", Name="ann", Quota=2), prune=True)["warnings"]
+    world.accounts["n2"].clear()
+    first.clock.advance("25s")
+    assert world.accounts["n2"]["ann"]["Quota"] == 1, "the previous values are enforced, also under a new name"
+    assert "n2 set ann" not in world.calls and states(second) == {"renamed": "pending"}
+    assert findings()[0].startswith("the rollout is stuck on n1: resources/renamed: ")
+
+    world.faults.clear()
+    assert second.call("resources", "rollout_retry")["state"] == "running"
+    first.clock.advance("2s")
+    assert ([world.accounts[name]["ann"]["Quota"] for name in ("n1", "n2")], findings()) == ([2, 2], [])
+    assert [item["key"] for item in first.call("registry", "ls", prefix="/declared-rollout/")["items"]] == [
+        "/declared-rollout/progress"
+    ]
+
+
+def test_an_unchanged_apply_retries_a_halted_rollout(node: HostedNode, world: Any) -> None:
+    entries = account(entry={"rollout": {"timeout": "90s"}})
+    world.faults.add("define")
+    apply(node, entries)
+    assert node.call("resources", "rollout_status")["state"] == "halted"
+    assert node.call("dcm", "cluster_dump")["resources"] == entries
+    world.faults.clear()
+    assert "is retried" in apply(node, entries)["warnings"][0]
+    assert (node.call("resources", "rollout_status")["state"], list(world.accounts["n1"])) == ("complete", ["ann"])
+
+
 def test_all_declarations_can_be_replaced_in_one_transaction(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert 2 * section.MAX_DECLARATIONS + 2 <= MAX_OPERATIONS
+    assert 2 * section.MAX_DECLARATIONS + 4 <= MAX_OPERATIONS
     monkeypatch.setattr(section, "MAX_DECLARATIONS", 2)
     apply(node, account("a") | account("b"))
     assert refusal(node, account("c"))[0][1] == "there would be 3 declarations; the limit is 2"

@@ -1,0 +1,68 @@
+"""Rollouts on real daemons: a halt with its reports, a rollback, and the loss of the first node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from covey.testing import Answer, Cluster, Node, running_cluster
+from support.nodes.fake_packages import put_example
+from support.waiting import block_until
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    put_example(tmp_path, Path(__file__).parents[2] / "examples" / "controller-notes")
+    environment = {"PYTHONPATH": str(tmp_path), "COVEY_NOTES": str(tmp_path / "{node}")}
+    with running_cluster(3, servers=3, environment=environment) as cluster:
+        yield cluster
+
+
+def apply(node: Node, directory: Path, entry: str, *options: str) -> Answer:
+    file = directory / "cluster.yaml"
+    file.write_text(f"covey: 1\nresources:\n  list: {{class: Note, {entry}}}\n")
+    return node.covey("cluster", "apply", str(file), *options, "-o", "json", timeout=90)
+
+
+def test_a_bad_change_reaches_one_node_even_if_that_node_is_lost(cluster: Cluster, tmp_path: Path) -> None:
+    first, second, third = cluster
+
+    def texts(name: str = "list") -> list[str | None]:
+        paths = [tmp_path / node.name / f"{name}.txt" for node in cluster]
+        return [path.read_text() if path.exists() else None for path in paths]
+
+    def checked(text: str, script: str) -> str:
+        return f"values: {{Name: list, Text: {text}}}, rollout: {{timeout: 30s, check: [sh, -c, '{script}']}}"
+
+    assert apply(third, tmp_path, "values: {Name: old, Text: milk}", "--wait").data["rollout"]["state"] == "complete"
+    assert apply(third, tmp_path, "values: {Name: list, Text: milk}", "--undefine", "--yes").code == 0
+    assert (texts("old"), texts()) == ([None] * 3, ["milk"] * 3)
+
+    failed = apply(third, tmp_path, checked("beer", "exit 1").replace("30s", "1s"), "--wait")
+    assert failed.code == 1 and "the rollout has halted on n1: resources/list" in failed.error["message"]
+    assert texts() == ["milk"] * 3
+    drift = second.covey("cluster", "drift", "-o", "json")
+    assert [(row["kind"], row["node_name"]) for row in drift.data["differences"]] == [("rollout", "n1")]
+    assert "the rollout has halted" in second.covey("cluster", "status").out
+
+    def alerts() -> list[str]:
+        return [row["name"] for row in second.call("resources", "condition_ls", built_in=True) if row["fired"]]
+
+    block_until(lambda: "rollout-failed" in alerts(), "the alert")
+    assert second.covey("cluster", "rollback", "2", "--wait", "--yes").code == 0
+    block_until(lambda: "rollout-failed" not in alerts(), "the end of the alert")
+
+    script = f"touch {tmp_path}/began; while [ $COVEY_NODE_NAME = n1 -a -e {tmp_path}/began ]; do sleep 0.1; done"
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(apply, third, tmp_path, checked("wine", script), "--wait")
+        block_until((tmp_path / "began").exists, "the check on n1")
+        first.kill()
+        (tmp_path / "began").unlink()
+        assert "n1: it went offline during its turn" in waiting.result().error["message"]
+    assert texts() == ["wine", "milk", "milk"]
+    first.start()
+    block_until(lambda: texts() == ["milk"] * 3, "n1 to return to the previous text")
