@@ -123,6 +123,21 @@ def test_a_content_is_collected_once_no_version_refers_to_it(node: HostedNode, m
     assert len(node.call("registry", "ls", prefix=DATA_PREFIX)["items"]) == 2
 
 
+def test_a_content_stays_while_a_halted_rollout_refers_to_it(
+    pages: Any, node: HostedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: Any) -> None:
+        raise Failed("the page is broken")
+
+    monkeypatch.setattr(versions, "MAX_VERSIONS", 2)
+    apply(node, page("a"))
+    monkeypatch.setattr(pages.Pages, "set", refuse)
+    for text in "bc":
+        apply(node, {"home": page(text)["home"] | {"rollout": {"at_once": 1}}})
+    node.clock.advance("11s")
+    assert reference("a") in stored(node)
+
+
 def test_an_apply_stores_a_content_again_that_was_collected_meanwhile(
     node: HostedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

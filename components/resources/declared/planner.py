@@ -20,6 +20,7 @@ from ....config.known_secrets import scrub
 from ....config.text_diff import differing_excerpts
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....controllers.schema.conformance import checked_changes
+from ....controllers.schema.content import is_content_reference
 from ....controllers.schema.key_notation import key_text, names_resource
 from ....controllers.schema.values import format_value
 from ....errors import BadAttribute, CoveyError
@@ -595,7 +596,7 @@ def _paths(entry: Entry) -> list[str]:
 
 
 def _describe_difference(name: str, actual: Any, wanted: Any) -> str:
-    if isinstance(wanted, list | dict):
+    if isinstance(wanted, list | dict) or is_content_reference(wanted):
         return f"{name} is not as declared"
     if (
         isinstance(actual, str)
