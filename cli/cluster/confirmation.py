@@ -51,6 +51,8 @@ class SettingsChange:
     describe: Callable[[Applied], str]
     yes: bool
     if_version: int | None = None
+    undefine: Sequence[tuple[str, str, str]] = ()
+    """The resources to remove, each as its class, key and node."""
     _confirmed: Applied | None = None
 
     async def plan(self, session: Session) -> Applied:
@@ -127,6 +129,8 @@ class SettingsChange:
         return [*self.questions, "interruption"] if is_interactive else list(self.questions)
 
     async def _call(self, session: Session, plan: bool, conditions: Conditions) -> Applied:
+        if self.undefine and not plan:
+            conditions = {**conditions, "undefine": list(self.undefine)}
         if self.if_version is None:
             return await self.send(session, plan, conditions)
         try:

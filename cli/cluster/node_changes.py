@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
 
-from ...errors import CoveyError, Failed, NoVerb, Refused
+from ...errors import BadArguments, CoveyError, Failed, Refused, Unsupported
 from ..core.node_names import number_by_name
 from ..core.output import Block, Table
 from ..core.session import Session, run_in_session, run_query
 from .confirmation import SettingsChange
-from .rollout import WAIT_TIMEOUT_SECONDS, wait_for_rollout, with_rollout
+from .rollout import WAIT_TIMEOUT_SECONDS, with_rollout
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import Applied, NodeChange
@@ -22,6 +21,8 @@ if TYPE_CHECKING:
 TIMEOUT_SECONDS = 600.0
 MAX_CONCURRENT_REMOVALS = 8
 MAX_NAMED_RESOURCES = 10
+POLL_SECONDS = 0.2
+STATUS_TIMEOUT_SECONDS = 15.0
 
 undefine_option = click.option(
     "--undefine", is_flag=True, help="Also remove the resources that are no longer declared, with their data."
@@ -65,23 +66,30 @@ def apply_and_undefine(
     change.ask(planned, f"Undefine {_name_resources(confirmed)}? This destroys their data." if confirmed else "")
 
     async def apply(session: Session) -> Applied:
-        result = await change.commit(session)
-        removals = _released(result) & confirmed
-        superseded = removals & _superseded(result)
-        failures = await _undefine(session, removals - superseded)
-        failures |= await _undefine_after_rollout(session, superseded)
-        failures |= dict.fromkeys(confirmed - removals, "its node did not confirm that it is still there")
+        try:
+            change.undefine = sorted(confirmed)
+            result = await change.commit(session)
+        except (BadArguments, Unsupported):  # A node of an older release cannot remember removals.
+            change.undefine = []
+            result = await change.commit(session)
+        if change.undefine and any(each.section == "resources" for each in result.changes):
+            removals, failures = confirmed, await _wait_for_removals(session, confirmed)
+            hint = "the nodes keep trying; `covey cluster drift` shows that, and `covey resource keep` gives up"
+        else:
+            removals, hint = _released(result) & confirmed, "remove them with `covey resource undefine`"
+            failures = await _undefine(session, removals)
+            failures |= dict.fromkeys(confirmed - removals, "its node did not confirm that it is still there")
         if failures:
             lines = [f"{_name_resources({removal})}: {failures[removal]}" for removal in sorted(failures)]
             message = "the settings were applied, but these resources were not undefined:\n" + "\n".join(lines)
-            raise Failed(message, "remove them with `covey resource undefine`")
+            raise Failed(message, hint)
         return await with_rollout(session, _mark_undefined(result, removals), wait)
 
     return change.run(lambda: run_query(apply, render, timeout=WAIT_TIMEOUT_SECONDS if wait else TIMEOUT_SECONDS))
 
 
 def _require_known_resources(result: Applied) -> None:
-    """Raise Refused unless each resource to undefine can be found. Nothing remembers it without its declaration."""
+    """Raise Refused unless each resource to undefine can be found. The user confirms only what exists."""
     replaced = {change.name for change in result.changes if change.section == "resources" and change.before}
     for row in result.node_changes or ():
         if row.action == "unknown" and row.name in replaced:
@@ -99,23 +107,6 @@ def _released(result: Applied) -> set[Removal]:
     return {(row.cls, row.key, node) for row in rows for node in row.nodes}
 
 
-def _superseded(result: Applied) -> set[Removal]:
-    """Return the resources whose declarations stay, such as with another key. Nodes enforce them until their turn."""
-    updated = {change.name for change in result.changes if change.section == "resources" and change.after}
-    return {(row.cls, row.key, node) for row in result.node_changes or () if row.name in updated for node in row.nodes}
-
-
-async def _undefine_after_rollout(session: Session, removals: set[Removal]) -> dict[Removal, str]:
-    if not removals:
-        return {}
-    try:
-        with suppress(NoVerb):
-            await wait_for_rollout(session)
-    except Failed as error:
-        return dict.fromkeys(removals, error.message)
-    return await _undefine(session, removals)
-
-
 def _mark_undefined(result: Applied, removals: set[Removal]) -> Applied:
     from msgspec.structs import replace
 
@@ -124,6 +115,33 @@ def _mark_undefined(result: Applied, removals: set[Removal]) -> Applied:
         return replace(row, action="undefine") if is_removed else row
 
     return replace(result, node_changes=[mark(row) for row in result.node_changes]) if result.node_changes else result
+
+
+async def _wait_for_removals(session: Session, removals: set[Removal]) -> dict[Removal, str]:
+    """Wait until the nodes have tried each pending removal, and return the reason for each failure."""
+    import asyncio
+
+    from ...components.interfaces.resources import NOT_REMOVED, REMOVING
+
+    nodes = await session.dcm().node_ls()
+    failures: dict[Removal, str] = {}
+
+    async def wait(node: str) -> None:
+        resources = session.resources(node=number_by_name(nodes, node), timeout=STATUS_TIMEOUT_SECONDS)
+        pending = {removal for removal in removals if removal[2] == node}
+        try:
+            while True:
+                items = [item for item in (await resources.declared()).items if (item.cls, item.key, node) in pending]
+                if all(item.state != REMOVING for item in items):
+                    break
+                await asyncio.sleep(POLL_SECONDS)
+        except CoveyError as error:
+            failures.update(dict.fromkeys(pending, f"its node did not respond: {error.message}"))
+        else:
+            failures.update({(item.cls, item.key, node): item.message for item in items if item.state == NOT_REMOVED})
+
+    await asyncio.gather(*map(wait, {node for _, _, node in removals}))
+    return failures
 
 
 async def _undefine(session: Session, removals: set[Removal]) -> dict[Removal, str]:

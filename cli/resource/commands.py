@@ -23,7 +23,13 @@ from .declarations import Declarations
 from .named_nodes import add_names, fetch_names
 
 if TYPE_CHECKING:
-    from ...components.interfaces.resources import ActionOutcome, ClassSummary, DiscoveryOutcome, ResourcesMethods
+    from ...components.interfaces.resources import (
+        ActionOutcome,
+        ClassSummary,
+        DiscoveryOutcome,
+        KeptResource,
+        ResourcesMethods,
+    )
     from ...controllers.schema.queries import Row
 
 command = CommandGroup(
@@ -319,6 +325,27 @@ def undefine(name: str, key: str, node: str | None, yes: bool, force: bool) -> i
         return [f"{name} {format_cell(data.key)} on node {data.node_name}: removed"]
 
     return _change_resource(name, node, remove, render)
+
+
+@command.subcommand("keep", examples=["covey resource keep Lamp desk --node n2"])
+@click.argument("name", metavar="CLASS")
+@click.argument("key")
+@_node_option
+def keep(name: str, key: str, node: str | None) -> int:
+    """Give up the pending removal of a resource.
+
+    After `covey cluster apply --undefine`, each node tries until the resource is gone. This makes all nodes, or that of
+    --node, leave it as it is.
+    """
+
+    async def request(session: Session) -> KeptResource:
+        kept = await session.resources().keep(
+            cls=name, key=key, of_node=await node_number(session, node) if node else None
+        )
+        await add_names(session, groups=[kept])
+        return kept
+
+    return run_query(request, lambda data: [f"{name} {key} stays on {format_cell(data.node_names)}"])
 
 
 class _RunArguments(TypedDict):

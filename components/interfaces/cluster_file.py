@@ -77,6 +77,7 @@ class Conditions(TypedDict, total=False):
     if_version: int
     ask: list[Question]
     confirmed: str
+    undefine: list[tuple[str, str, str]]
 
 
 class Applied(Result, frozen=True, kw_only=True):
@@ -220,6 +221,7 @@ class ClusterFileMethods(Protocol):
         if_version: int | None = ...,
         ask: list[Question] | None = ...,
         confirmed: str | None = ...,
+        undefine: list[tuple[str, str, str]] | None = ...,
     ) -> Applied: ...
     async def cluster_rollback(
         self,
@@ -229,6 +231,7 @@ class ClusterFileMethods(Protocol):
         if_version: int | None = ...,
         ask: list[Question] | None = ...,
         confirmed: str | None = ...,
+        undefine: list[tuple[str, str, str]] | None = ...,
     ) -> RolledBack: ...
     async def cluster_dump(self, *, version: int | None = ...) -> dict[str, Any]: ...
 

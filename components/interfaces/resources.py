@@ -112,6 +112,19 @@ class DeclaredDifference(DeclaredResource, frozen=True):
     hint: str
 
 
+REMOVING, NOT_REMOVED = "removing", "not_removed"
+"""The further states of a `DeclaredDifference`: a pending removal before and after a failed attempt."""
+
+
+class KeptResource(msgspec.Struct):
+    """A resource whose pending removal was given up on some nodes."""
+
+    cls: str = msgspec.field(name="class")
+    key: str
+    nodes: list[int]
+    node_names: Maybe[list[str]] = UNSET
+
+
 class DeclaredCorrection(DeclaredResource, frozen=True):
     """A correction of drift."""
 
@@ -269,6 +282,8 @@ class ResourcesMethods(ResourceQueries, ConditionMethods, RolloutMethods, Protoc
     async def define(
         self, *, cls: str, values: dict[str, Any], of_node: int | None = ..., as_text: bool = ...
     ) -> Row: ...
+    async def keep(self, *, cls: str, key: str, of_node: int | None = ...) -> KeptResource: ...
+    async def spell_out_units(self, *, entries: dict[str, Any]) -> dict[str, Any]: ...
     async def undefine(self, *, cls: str, key: Key, of_node: int | None = ..., force: bool = ...) -> Row: ...
     async def run(
         self,

@@ -47,11 +47,13 @@ from ..interfaces.resources import (
     DeclaredChange,
     DeclaredStatus,
     DiscoveryOutcome,
+    KeptResource,
     LocalChanges,
     StoredEvents,
 )
 from ..interfaces.rollouts import RolloutStatus
 from ..sections.plan import SERVICE as SECTION_SERVICE
+from ..sections.plan import ClusterFile
 from ..sections.service import OwnerService
 from .boot import Boot
 from .conditions.responses import Responder, log_transition
@@ -60,6 +62,8 @@ from .declared.content_store import ContentStore, read_content
 from .declared.controller_view import list_members
 from .declared.declaration import SECTION, Declaration
 from .declared.manager import DeclaredResources
+from .declared.removals import give_up_removal
+from .declared.review import Review
 from .declared.section import DeclarationSection
 from .effects import EffectRunner
 from .health.classes import HealthClasses, load_descriptions
@@ -79,6 +83,7 @@ from .messages import (
     SelectLocal,
     WatchLocal,
 )
+from .model.change_roles import require_role
 from .model.health_classes import NODE_HEALTH
 from .model.rows import DynamicValues
 from .rpc.action_rpc import ActionHandlers
@@ -353,6 +358,21 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         return await self._changes.route(request, row.node, ChangeRequest("undefine", cls, row.id, force=force), Row)
 
     @verb(Role.OPERATOR)
+    async def keep(self, request: Request, *, cls: str, key: str, of_node: int | None = None) -> KeptResource:
+        """Give up the pending removal of a resource that is no longer declared: `{class, key, nodes}`."""
+        for variant in await self._cluster.variants.fetch_variants(cls):
+            require_role(ChangeRequest("undefine", cls, role=request.role), variant.description)
+        kept = await give_up_removal(self._bus, cls, key, of_node)
+        await audit(self._bus, request.source, request.uid, "resource_keep", "done", msgspec.to_builtins(kept))
+        return kept
+
+    @verb(Role.COMPONENT)
+    async def spell_out_units(self, *, entries: dict[str, Any]) -> dict[str, Any]:
+        """Return declarations with the unit of each number that its class would take for another by now."""
+        review = await Review.load(self._bus, self._cluster.variants, ClusterFile(""), entries)
+        return {name: review.spell_out_units(entry) for name, entry in entries.items()}
+
+    @verb(Role.OPERATOR)
     async def run(
         self,
         request: Request,
@@ -480,7 +500,7 @@ async def main(context: ComponentContext) -> None:
     runner.on("respond", responder.respond)
     runner.on("log_transition", log_transition)
     runner.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))
-    declared = DeclaredResources(context, machine, runner)
+    declared = DeclaredResources(context, machine, runner, cluster.variants)
     router.note_change = declared.note_manual_change
     contents = ContentStore(context.bus, cluster.variants)
     section = DeclarationSection(context.bus, cluster.variants, contents, declared.rollouts)

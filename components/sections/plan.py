@@ -68,6 +68,9 @@ class ClusterFile(msgspec.Struct, frozen=True):
     sources: dict[str, ContentSource] = {}
     """The files that the client has read, by their paths as written."""
     binds_effects: bool = False
+    is_rollback: bool = False
+    undefine: list[tuple[str, str, str]] = []
+    """The class, key and node name of each resource whose removal the user has confirmed."""
 
 
 def hidden_sections(offered_by: Mapping[str, str]) -> dict[str, str]:

@@ -34,6 +34,7 @@ TESTED_ELSEWHERE = {
     **dict.fromkeys(("cluster.apply", "cluster.check", "cluster.dump"), "cluster/test_cluster_apply.py"),
     **{f"cluster.{verb}": "cluster/test_cluster_apply.py" for verb in ("history", "diff", "rollback")},
     "cluster.resume": "cluster/test_cluster_declared.py",
+    "resource.keep": "cluster/test_cluster_declared.py",
     "cluster.drift": "cluster/test_cluster_drift.py",
     "node.readmit": "cluster/test_cluster_enrolment.py",
     **{f"cluster.secret.{verb}": "cluster/test_cluster_enrolment.py" for verb in ("new", "rotate", "retire")},

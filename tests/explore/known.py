@@ -88,9 +88,7 @@ REPRODUCTIONS = {
         edit_declarations edit=declare-groups undefine=false
         """,
         {
-            "rollback-leaves-value": "a rollback silently keeps a value that only the later version declared",
             "drift-not-reported/failed-change": "a `set` that writes and then fails is forgotten",
-            "removal-forgotten": "a removal that fails is not retried",
             "drift-never-clean/normal-form": "a value that the host normalizes is corrected for ever",
         },
     ),

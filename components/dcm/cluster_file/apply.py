@@ -83,6 +83,7 @@ class ClusterFileHandlers:
         if_version: int | None = None,
         ask: list[Question] | None = None,
         confirmed: str | None = None,
+        undefine: list[tuple[str, str, str]] | None = None,
         sources: dict[str, ContentSource] | None = None,
     ) -> Applied:
         """Apply a cluster file in one transaction.
@@ -94,9 +95,11 @@ class ClusterFileHandlers:
         If the changes have something that is listed in `ask`, only their plan is returned. Pass its `digest` as
         `confirmed` to apply it. Raises ChangedMeanwhile if the plan is another by then, or if the settings are not at
         `if_version`. `sources` describes the file of each `{source: PATH}`; see `resources.content_stage`.
+
+        `undefine` has the class, key and node name of resources that are no longer declared, for their nodes to remove.
         """
         conditions = _Conditions(if_version, ask or (), confirmed)
-        cluster_file = ClusterFile(text, file, prune, sources=sources or {})
+        cluster_file = ClusterFile(text, file, prune, sources=sources or {}, undefine=undefine or [])
         return await self.apply(request, cluster_file, conditions, plan=plan, sections=sections)
 
     @verb(Role.OPERATOR)
@@ -109,6 +112,7 @@ class ClusterFileHandlers:
         if_version: int | None = None,
         ask: list[Question] | None = None,
         confirmed: str | None = None,
+        undefine: list[tuple[str, str, str]] | None = None,
     ) -> RolledBack:
         """Apply a whole version, deleting the settings that it lacks. Returns and raises like `cluster_apply`."""
         self._rpc.require_online("roll back the settings")
@@ -122,7 +126,8 @@ class ClusterFileHandlers:
         if missing := sorted(sections.keys() - (await self._owners.read_settings(0)).keys()):
             message = f"version {version} changes the section '{missing[0]}', and no component of this node owns it"
             raise Refused(message, "see `covey plugin ls`, or use another node")
-        file = ClusterFile(versions.as_cluster_file(sections), f"version {version}", prune=True)
+        text = versions.as_cluster_file(sections)
+        file = ClusterFile(text, f"version {version}", prune=True, is_rollback=True, undefine=undefine or [])
         conditions = _Conditions(if_version, ask or (), confirmed)
         try:
             applied = await self.apply(request, file, conditions, plan=plan, rollback_to=version)
@@ -142,12 +147,16 @@ class ClusterFileHandlers:
         if version is not None:
             self._rpc.require_online("read the history")
             content = await self._history.content(version)
-            return data | {section: entries for section, entries in content.items() if entries is not None}
-        for owner in await self._owners.find(None):
+            data |= {section: entries for section, entries in content.items() if entries is not None}
+        for owner in await self._owners.find(None) if version is None else ():
             try:
                 data |= await owner.dump()
             except NoService:
                 raise not_running_error(owner.sections[0]) from None
+        if entries := data.get("resources"):
+            data["resources"] = await call_resources(self._bus, timeout=TIMEOUT_SECONDS).spell_out_units(
+                entries=entries
+            )
         return data
 
     async def apply(

@@ -29,6 +29,7 @@ from ...registry.administration import Backup, BackupHeader, Conflict, NewReplic
 from ...registry.keys import SERVERS_KEY, unpack_value
 from ...registry.messages import Comparison, Operation
 from ...resources.declared.declaration import PREFIX as DECLARATIONS_PREFIX
+from ...resources.declared.declaration import REMOVALS_KEY
 from ..cluster_file.history.versions import HEAD_KEY, Head, Restore
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
 from ..identity.sources import adopt_generated, read_original_id
@@ -143,7 +144,9 @@ def record_restore(backup: Backup, restore: Restore, *, hold: bool) -> list[Oper
     stored = backup.store.get(HEAD_KEY)
     head = msgspec.convert(unpack_value(stored.value), Head) if stored else Head()
     record = msgspec.convert(msgspec.structs.replace(head, restore=restore).put(), Operation)
-    return [record, hold_cluster(restore.at) if hold else Operation("delete", HOLD_KEY)]
+    # The key of a removal that was pending at the time of the backup may name a newer resource by now.
+    no_removals = Operation("delete", REMOVALS_KEY)
+    return [record, no_removals, hold_cluster(restore.at) if hold else Operation("delete", HOLD_KEY)]
 
 
 def has_anything_to_hold(backup: Backup) -> bool:

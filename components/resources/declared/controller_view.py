@@ -26,7 +26,7 @@ FIRST_LISTING_SECONDS = 1.0
 
 
 class _Inputs(NamedTuple):
-    """The declarations of a class, and the keys that `on_change` names."""
+    """The declarations of a class, and the keys that `on_change` and pending removals name."""
 
     declarations: list[Declaration]
     trigger_keys: list[str]
@@ -46,12 +46,13 @@ class ControllerView:
         """The classes whose controllers had to discover without the declarations."""
         self._rediscover = rediscover
         self._declarations: Mapping[str, Declaration] = {}
+        self._removals: Sequence[tuple[str, str]] = ()
         self._listings: dict[str, _Listing] = {}
         self._is_known = asyncio.Event()
 
-    def update(self, declarations: Mapping[str, Declaration]) -> None:
-        """Replace the declarations that this node enforces."""
-        self._declarations = declarations
+    def update(self, declarations: Mapping[str, Declaration], removals: Sequence[tuple[str, str]] = ()) -> None:
+        """Replace the declarations that this node enforces, and the classes and keys of its pending removals."""
+        self._declarations, self._removals = declarations, removals
         self._is_known.set()
         outdated = {cls for cls, listing in self._listings.items() if listing.inputs != self._inputs(cls)}
         for cls in outdated | self.too_early:
@@ -76,13 +77,14 @@ class ControllerView:
     def _inputs(self, cls: str) -> _Inputs:
         declarations = [declaration for _, declaration in sorted(self._declarations.items())]
         keys = {trigger.key for each in declarations for trigger in each.on_change if trigger.cls == cls}
+        keys |= {key for removed_class, key in self._removals if removed_class == cls}
         return _Inputs([each for each in declarations if each.cls == cls], sorted(keys))
 
 
 def _list_resources(description: ClassDescription, inputs: _Inputs) -> AssignedResources:
     """Leave out what does not fit the class, which `cluster drift` reports."""
     by_key: dict[bytes, AssignedResource] = {}
-    for declaration in inputs.declarations:
+    for declaration in (each for each in inputs.declarations if not each.lacks_approval(description)):
         with suppress(CoveyError):
             target = interpret(description, declaration.values)
             by_key.setdefault(msgspec.json.encode(target.key), AssignedResource(target.key, target.values))

@@ -13,6 +13,8 @@ from ....controllers.schema.conformance import checked_definition, redact_attrib
 from ....controllers.schema.values import from_text
 from ....errors import BadAttribute, CoveyError
 from ...sections.plan import GUARDS
+from ..model.change_roles import requires_admin
+from .units import parse_quantities
 
 SECTION = "resources"
 
@@ -21,6 +23,9 @@ FEATURE = "rollouts"
 
 PREFIX = "/declared/"
 """A `Declaration` for each name."""
+
+REMOVALS_KEY = "/declared-removals"
+"""The `Removals` that are pending."""
 
 GUARD_KEY = GUARDS + SECTION
 """Rewritten with every change of the declarations, so its revision identifies their state."""
@@ -72,6 +77,8 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     after: tuple[str, ...] = ()
     on_change: tuple[Trigger, ...] = ()
     rollout: RolloutPolicy | None = None
+    approval: str = ""
+    """Set if an admin has applied it: `required` if its class required that at the time, and otherwise `given`."""
 
     @property
     def digest(self) -> str:
@@ -82,6 +89,10 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     def needs_rollouts(self) -> bool:
         """Whether it has a key that a release without rollouts would ignore."""
         return bool(self.per_node or self.after or self.on_change or self.rollout)
+
+    def lacks_approval(self, description: ClassDescription) -> bool:
+        """Return whether a class requires the role admin, and no admin is known to have applied this."""
+        return requires_admin(description) and not self.approval
 
     def concerns(self, node_name: str) -> bool:
         """Return whether it applies to a node, provided that the node has the class."""
@@ -143,6 +154,16 @@ def resolve(description: ClassDescription, values: Mapping[str, Any], secrets: S
     return key | {name: value for name, value in checked.items() if name in declared}
 
 
+def declared_key(description: ClassDescription, values: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the key of a declaration in normal form, whatever its other values are, or None if it is invalid."""
+    fields = tuple(attribute for attribute in description.attributes if attribute.name in description.key)
+    given = {name: value for name, value in values.items() if name in description.key}
+    try:
+        return checked_definition(msgspec.structs.replace(description, attributes=fields), given, as_text=True)[0]
+    except BadAttribute:
+        return None
+
+
 def has_reference(value: Any) -> bool:
     """Return whether anything in a value has the form `{file: PATH}`."""
     if isinstance(value, Mapping):
@@ -185,6 +206,7 @@ def _replace_references(
         hint = "write {file: PATH}, and store the secret in that file on each node with mode 0600"
         raise error("has a sensitive value, and every local user can read the cluster's settings", hint)
 
+    values = parse_quantities(description, values)
     current = {name: description.current_name(name) for name in values}
     return {name: visit(current[name], value, description.attribute(current[name])) for name, value in values.items()}
 

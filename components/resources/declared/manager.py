@@ -27,6 +27,7 @@ from ...registry.client import NODES_PREFIX, read_prefix
 from ..effects import EffectRunner
 from ..machine import ResourcesMachine
 from ..messages import ChangeRequest, ClassesDeclared, DiscoverClass
+from ..rpc.class_variants import ClassVariants
 from . import reports
 from .controller_view import ControllerView
 from .convergence import Convergence, Job, Step
@@ -36,7 +37,9 @@ from .journal import Journal
 from .mirror import DeclarationMirror
 from .planner import ClassPlanner, Entry
 from .reconciler import ClassReconciler, Surroundings
+from .remover import Remover
 from .rollout_driver import RolloutDriver
+from .unit_record import UnitRecord
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +53,9 @@ MAX_LISTED_ADJUSTMENTS = 100
 class DeclaredResources:
     """The declared resources of this node."""
 
-    def __init__(self, context: ComponentContext, machine: ResourcesMachine, runner: EffectRunner) -> None:
+    def __init__(
+        self, context: ComponentContext, machine: ResourcesMachine, runner: EffectRunner, variants: ClassVariants
+    ) -> None:
         self._context = context
         self._machine = machine
         self._runner = runner
@@ -72,7 +77,9 @@ class DeclaredResources:
             self._corrected.append,
             self._journal,
             self._progressed,
+            UnitRecord(context.bus, variants),
         )
+        self._remover = Remover(context, self._surroundings, lambda: self._node_name)
         self._convergence = Convergence(self._journal.records, self._new_planner, self._surroundings.observe)
         self.view = ControllerView(lambda cls: runner.feed(DiscoverClass(cls, asyncio.get_running_loop().time())))
         runner.on("class_observed", self._on_class_observed)
@@ -83,6 +90,7 @@ class DeclaredResources:
         await self._context.run_blocking(self._journal.load)
         async with self._tasks:
             self._tasks.create_task(self._follow_up())
+            self._tasks.create_task(self._remover.run())
             await self._mirror.follow(self._on_registry_change)
 
     async def status(self, fresh: bool, wait: float) -> DeclaredStatus:
@@ -96,6 +104,7 @@ class DeclaredResources:
         if self._mirror.declarations and await self._refresh_node_name():
             self._distribute()
         items = [item async for item in self._find_orphans()]
+        items += self._remover.differences()
         if fresh:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(now + wait):
@@ -138,6 +147,7 @@ class DeclaredResources:
 
     def note_manual_change(self, change: ChangeRequest, outcome: Row | ActionOutcome) -> list[str]:
         """Return the warnings about an operator's completed change."""
+        self._remover.note_manual_change(change, outcome)
         if (reconciler := self._reconcilers.get(change.cls)) is None:
             return []
         planner = reconciler.planner
@@ -168,7 +178,8 @@ class DeclaredResources:
         assignment = self._mirror.assignment(self._node_name)
         if self._mirror.held:  # The time of a turn must not run while nothing may be changed.
             assignment = assignment._replace(turn=None)
-        self.view.update(assignment.declarations)
+        self._remover.update()
+        self.view.update(assignment.declarations, list(self._remover.pending))
         self._convergence.assign(now, self._node_name, assignment, since, self._mirror.applied if is_first else {})
         for cls in self._convergence.planners.keys() - self._reconcilers.keys():
             self._reconcilers[cls] = ClassReconciler(cls, self._convergence, self._surroundings)

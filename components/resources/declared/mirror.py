@@ -17,13 +17,13 @@ from ...registry.watch import RegistryBatch, RegistryWatch
 from ..messages import APPLIED_PREFIX
 from ..rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
 from .assignment import Assignment, Outcome, Turn
-from .declaration import GUARD_KEY, PREFIX, Declaration
+from .declaration import GUARD_KEY, PREFIX, REMOVALS_KEY, Declaration
 from .rollout import Node, Progress, Report, Rollout
 from .rollout_store import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
 
 log = logging.getLogger(__name__)
 
-FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
+FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
 """The keys whose revisions show whether the copy is current."""
 
 MAX_MESSAGE_LENGTH = 1000
@@ -58,6 +58,11 @@ class DeclarationMirror:
     def held(self) -> bool:
         """Whether nothing may be changed until `covey cluster resume`. It is current after `catch_up`."""
         return HOLD_KEY in self._items
+
+    @property
+    def removals(self) -> Any:
+        """The pending removals, as they are stored."""
+        return self._items[REMOVALS_KEY].value if REMOVALS_KEY in self._items else {}
 
     @property
     def failover_items(self) -> list[RegistryEntry]:

@@ -28,6 +28,7 @@ from ..messages import ChangeRequest
 from ..rpc.failover_rules import ManagedResource
 from .declaration import Declaration, Secrets, Target, interpret, resolve
 from .record import Record
+from .units import Units, with_units
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""
@@ -169,6 +170,7 @@ class ClassPlanner:
         self.node_name = node_name
         self._backoff = backoff
         self._description: ClassDescription | None = None
+        self._units: Units = {}
 
     def declare(self, now: float, declarations: Mapping[str, Declaration], applied: Mapping[str, str]) -> None:
         """Replace the declarations. `applied` has the digests of those that were applied in an earlier run."""
@@ -208,10 +210,11 @@ class ClassPlanner:
             entry.declared_at, entry.grace_until, entry.standing = changed_at, None, "busy"
             self.needs_plan = True
 
-    def describe(self, description: ClassDescription | None) -> None:
-        """Interpret the declarations for this version of the class."""
-        if description is not self._description:
-            self._description = description
+    def describe(self, description: ClassDescription | None, units: Units | None = None) -> None:
+        """Interpret the declarations for this version of the class, and the recorded `units` if they are given."""
+        units = self._units if units is None else units
+        if description is not self._description or units != self._units:
+            self._description, self._units = description, units
             for entry in self.entries.values():
                 entry.target = None
             self._index()
@@ -393,7 +396,7 @@ class ClassPlanner:
     def change(self, entry: Entry, assessment: Assessment, secrets: Secrets) -> ChangeRequest:
         """Return the request for an assessment's action. Raises CoveyError if a secret file cannot be used."""
         assert self._description is not None
-        cls, values = entry.declaration.cls, resolve(self._description, entry.declaration.values, secrets)
+        cls, values = entry.declaration.cls, resolve(self._description, self._values(entry), secrets)
         if assessment.action == "define":
             return ChangeRequest("define", cls, "", values)
         return ChangeRequest("set", cls, entry.id, {name: values[name] for name in assessment.attributes})
@@ -511,7 +514,7 @@ class ClassPlanner:
         """Return why a secret file of a declaration cannot be used."""
         try:
             if self._description is not None and _paths(entry):
-                resolve(self._description, entry.declaration.values, secrets)
+                resolve(self._description, self._values(entry), secrets)
         except CoveyError as error:
             return error
         return None
@@ -536,13 +539,19 @@ class ClassPlanner:
                 continue
             try:
                 if entry.target is None:
-                    entry.target = interpret(self._description, entry.declaration.values)
+                    entry.target = interpret(self._description, self._values(entry))
                     entry.id = resource_id(self._node, entry.target.key)
             except BadAttribute as error:
                 entry.invalid = f"does not fit this node's class: {error.message}"
                 continue
             if (first := self.names_by_id.setdefault(entry.id, name)) != name:
                 entry.invalid = f"is also declared as {first}"
+            elif entry.declaration.lacks_approval(self._description):
+                entry.invalid = "is left alone until an admin applies its declaration, as its class requires"
+
+    def _values(self, entry: Entry) -> dict[str, Any]:
+        assert self._description is not None
+        return with_units(self._description, entry.declaration.values, self._units)
 
     def _is_writable(self, name: str) -> bool:
         attribute = self._description.attribute(name) if self._description else None

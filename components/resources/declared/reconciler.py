@@ -30,6 +30,7 @@ from .mirror import DeclarationMirror
 from .planner import Assessment, ClassPlanner, Entry, Observation
 from .record import Record
 from .reports import status_item
+from .unit_record import UnitRecord
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +56,7 @@ class Surroundings:
     corrected: Callable[[DeclaredCorrection], None]
     journal: Journal
     progressed: asyncio.Event
+    units: UnitRecord
 
     def observe(self, cls: str, *planners: ClassPlanner) -> Observation:
         """Return the current state of a class, without secrets, and give the planners its description."""
@@ -81,9 +83,11 @@ class Surroundings:
         problem = supervisor.listing_problem(cls)
         return Observation(local_class.description, problem, supervisor.listed_at, attributes, {}, managed, find)
 
-    async def observe_with_secrets(self, cls: str, planner: ClassPlanner) -> Observation:
-        """Like `observe`, but read the planner's secret files first."""
-        self.observe(cls, planner)
+    async def observe_with_secrets(self, cls: str, planner: ClassPlanner, record_units: bool = False) -> Observation:
+        """Like `observe`, but read the units of the planner's numbers and its secret files first."""
+        if description := self.observe(cls, planner).description:
+            all_values = [entry.declaration.values for entry in planner.entries.values()]
+            planner.describe(description, await self.units.fetch(description, all_values, record_units))
         paths = planner.secret_files()
         secrets, stamps = await asyncio.to_thread(_read_secrets, paths) if paths else ({}, {})
         return replace(self.observe(cls, planner), secrets=secrets, stamps=stamps)
@@ -127,7 +131,7 @@ class ClassReconciler:
     async def _reconcile(self) -> float | None:
         """Do what is due, and return when to plan again."""
         surroundings = self._surroundings
-        observation = await surroundings.observe_with_secrets(self._cls, self.planner)
+        observation = await surroundings.observe_with_secrets(self._cls, self.planner, record_units=True)
         work = self._convergence.plan(asyncio.get_running_loop().time(), self._cls, observation)
         surroundings.progressed.set()
         if work.discover_since is not None:

@@ -38,6 +38,8 @@ from .declaration import (
     interpret,
 )
 from .effects import declared_effects
+from .removals import plan_removals
+from .review import Review, without_approval
 from .rollout_driver import RolloutDriver
 from .rollout_plan import plan_rollout
 
@@ -87,7 +89,9 @@ class DeclarationSection:
             for name, entry in parsed.entries[SECTION].items()
         }
         resolved, content_plan = await self._contents.resolve(file, wanted, stored.values)
-        wanted = resolved.entries
+        await self._variants.wait_for_reports()
+        review = await Review.load(self._bus, self._variants, file, stored.values, resolved.entries)
+        wanted = await review.revise(self._bus, resolved.entries, stored.values)
         after = stored.updated(wanted, parsed.written.get(SECTION), file.prune)
         plan = Plan(follow_up=[SECTION] if after else [])
         changes = plan.describe(SECTION, stored.values, after, parsed.written.get(SECTION))
@@ -102,9 +106,11 @@ class DeclarationSection:
         nodes = {entry.value["name"]: entry.value["number"] for entry in await read_prefix(self._bus, NODES_PREFIX)}
         changed = [change.name for change in changes if change.after]
         problems = await self._check(file, changed, after, nodes) if changed else []
-        plan.findings = await asyncio.to_thread(parsed.findings, [*resolved.problems, *problems])
+        plan.findings = await asyncio.to_thread(parsed.findings, [*resolved.problems, *review.problems, *problems])
         if any(finding.severity == "error" for finding in plan.findings):
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
+        review.complete(plan, nodes)
+        await plan_removals(self._bus, file, plan, _declarations(stored.values), _declarations(after), review.classes)
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
             plan.node_changes = await self._preview(file, changes, after, nodes)
             plan.effects = declared_effects(_declarations(stored.values), _declarations(after), plan.node_changes)
@@ -127,7 +133,7 @@ class DeclarationSection:
     async def dump(self) -> dict[str, dict[str, Any]]:
         """Leave an empty section out, so that a node of an older release can apply the dump."""
         entries = (await read_stored(self._bus, PREFIX)).values
-        return {SECTION: entries} if entries else {}
+        return {SECTION: {name: without_approval(entry) for name, entry in entries.items()}} if entries else {}
 
     async def _check(
         self, file: ClusterFile, changed: Sequence[str], after: Mapping[str, Any], nodes: Mapping[str, int]
@@ -146,7 +152,6 @@ class DeclarationSection:
                 await require_feature(self._bus, FEATURE, "using `rollout`, `per_node`, `after` or `on_change`")
             except Refused as error:
                 return [_problem((needing,), error.message, error.hint)]
-        await self._variants.wait_for_reports()
         names = {number: name for name, number in nodes.items()}
         classes: dict[str, Variants] = {}
         for cls in {declarations[name].cls for name in changed}:

@@ -28,7 +28,7 @@ GROUPS = {
     "address": "define modify undefine ls",
     "liveness": "status paths",
     "group": "ls show watch join expel state propose broadcast transcript",
-    "resource": "classes class ls show set define undefine run actions wait cancel watch refresh",
+    "resource": "classes class ls show set define undefine keep run actions wait cancel watch refresh",
     "condition": "define undefine ls show clear test examples",
     "response": "define undefine ls show test",
     "plugin": "ls why restart log-level dev block unblock purge new check test docs types schema",

@@ -1,0 +1,271 @@
+"""What a class means for its changes: their role and deadline, the units of declared numbers, and removals."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import yaml
+from covey.bus.messages import Role
+from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
+from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
+from covey.components.resources.declared.review import Review
+from covey.components.resources.rpc.change_router import ChangeRouter
+from covey.components.resources.rpc.class_variants import ClassVariants
+from covey.errors import ChangedMeanwhile, Denied, InvalidFile, ResourceNotFound
+from covey.testing import clock, cluster
+from support.nodes.fake_packages import put_package
+
+__all__ = ["clock", "cluster"]  # fixtures
+
+pytestmark = pytest.mark.usefixtures("instant_threads")
+
+CODE = """\
+import asyncio
+from collections import defaultdict
+
+import covey
+
+roles, removed, locked, extra, timeout = defaultdict(dict), [], set(), {}, {"unit": "s"}
+
+
+class Roles(covey.Controller):
+    def describe(self):
+        writable = {"kind": "persistent", "writable": True}
+        attributes = {
+            "Name": {"type": "string", "kind": "persistent"},
+            "Timeout": {"type": "uint32", "default": 0, **timeout, **writable},
+            "Limits": {"type": "map", "values": {"type": "uint32", **timeout}, "default": {}, **writable},
+            "ReadOnly": {"type": "bool", "default": False, **writable},
+        }
+        return {"covey": 4, "classes": {"Role": {"version": 1, "key": ["Name"], "attributes": attributes, **extra}}}
+
+    async def discover(self):
+        return [covey.Found("Role", key={"Name": name}, **values) for name, values in roles[self.node.name].items()]
+
+    async def set(self, resource, values):
+        await asyncio.sleep(12 if resource.key["Name"] == "slow" else 0)
+        roles[self.node.name].setdefault(resource.key["Name"], {}).update(values)
+
+    define = set
+
+    async def undefine(self, resource):
+        if resource.key["Name"] in locked:
+            raise covey.Failed("it owns a database")
+        removed.append(f"{self.node.name} {resource.key['Name']}")
+        del roles[self.node.name][resource.key["Name"]]
+"""
+
+Start = Callable[..., HostedCluster]
+
+
+@pytest.fixture
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    put_package(tmp_path, "covey-roles", {"roles/__init__.py": CODE}, {"roles": "roles:Roles"})
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("roles")
+    del sys.modules["roles"]
+
+
+@pytest.fixture
+def node(world: Any, cluster: Start) -> HostedNode:
+    node = cluster(controllers={"roles": {}})[1]
+    node.clock.advance("2s")
+    return node
+
+
+def role(name: str = "ann", *, after: tuple[str, ...] = (), **values: Any) -> dict[str, Any]:
+    return {name: {"class": "Role", "values": {"Name": name, **values}, **({"after": list(after)} if after else {})}}
+
+
+def apply(node: HostedNode, entries: dict[str, Any], others: str = "", **options: Any) -> dict[str, Any]:
+    text = yaml.safe_dump({"covey": 1, "resources": entries}) + others
+    result = node.call("dcm", "cluster_apply", text=text, file="c.yaml", timeout=60, **options)
+    node.clock.advance("3s")
+    return result
+
+
+def states(node: HostedNode) -> dict[str, str]:
+    return {item["name"]: item["state"] for item in node.call("resources", "declared")["items"]}
+
+
+def upgrade_plugin(node: HostedNode) -> None:
+    node.call("dcm", "plugin_restart", name="roles", timeout=60)
+    node.clock.advance("5s")
+
+
+@contextmanager
+def as_operator() -> Iterator[None]:
+    """Lower the role of the test's requests, since its user owns the nodes."""
+
+    def lower(method: Any) -> Any:
+        def lowered(self: Any, request: Any, *rest: Any, **named: Any) -> Any:
+            return method(self, msgspec.structs.replace(request, role=Role.OPERATOR), *rest, **named)
+
+        return lowered
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ClusterFileHandlers, "apply", lower(ClusterFileHandlers.apply))
+        patch.setattr(ChangeRouter, "route", lower(ChangeRouter.route))
+        yield
+
+
+def test_a_class_sets_the_deadline_of_its_changes(node: HostedNode, world: Any) -> None:
+    world.extra["change_deadline"] = "1m"
+    upgrade_plugin(node)
+    assert node.call("resources", "deadline", cls="Role", action="*change") == 60
+    apply(node, role("slow"))
+    node.clock.advance("12s")
+    assert ("slow" in world.roles["n1"], states(node)) == (True, {})
+
+
+def test_an_operator_cannot_change_a_class_that_requires_an_admin(node: HostedNode, world: Any) -> None:
+    world.extra["change_role"] = "admin"
+    upgrade_plugin(node)
+    apply(node, role(Timeout=1))
+    apply(node, role(Timeout=2))
+    assert node.call("dcm", "cluster_dump")["resources"] == role(Timeout=2)
+    attempts = [
+        lambda: apply(node, role("bob")),
+        lambda: apply(node, {"ann": role(Timeout=2)["ann"] | {"drift": "report"}}),
+        lambda: node.call("dcm", "cluster_rollback", version=1),
+        lambda: apply(node, {}, prune=True),
+        lambda: node.call("resources", "define", cls="Role", values={"Name": "bob"}),
+        lambda: node.call("resources", "set", cls="Role", key="ann", values={"Timeout": 3}),
+        lambda: node.call("resources", "undefine", cls="Role", key="ann", force=True),
+    ]
+    with as_operator():
+        assert not apply(node, role(Timeout=2))["changed"]
+        for attempt in attempts:
+            with pytest.raises(Denied):
+                attempt()
+
+        async def unknown(self: ClassVariants, cls: str) -> list[Any]:
+            return []
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ClassVariants, "fetch_variants", unknown)
+            for attempt in attempts[3:]:
+                with pytest.raises(Denied):
+                    attempt()
+    assert [(name, values["Timeout"]) for name, values in world.roles["n1"].items()] == [("ann", 2)]
+
+
+def test_a_request_without_a_role_counts_as_an_operators(world: Any, cluster: Start) -> None:
+    """That is how a node of an older release forwards it."""
+    world.extra["change_role"] = "admin"
+    first = cluster(2, controllers={"roles": {}})[1]
+    first.clock.advance("2s")
+    first.call("resources", "define", cls="Role", values={"Name": "ann"}, of_node=2)
+    forwarding = ChangeRouter._forwarding
+
+    def without_role(self: Any, request: Any, node: int, change: Any) -> Any:
+        return forwarding(self, request, node, msgspec.structs.replace(change, role=None))
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Denied, match="requires the role admin"):
+        patch.setattr(ChangeRouter, "_forwarding", without_role)
+        first.call("resources", "undefine", cls="Role", key="ann")
+
+
+def test_an_operators_declaration_waits_for_an_admin_once_its_class_requires_one(node: HostedNode, world: Any) -> None:
+    apply(node, role("bob", Timeout=1))
+    with as_operator():
+        apply(node, role(Timeout=1))
+    world.extra["change_role"] = "admin"
+    world.roles["n1"].clear()
+    upgrade_plugin(node)
+    assert (list(world.roles["n1"]), states(node)) == (["bob"], {"ann": "invalid"})
+    assert "this approves resources/ann" in apply(node, role(Timeout=1))["warnings"][0]
+    assert (sorted(world.roles["n1"]), states(node)) == (["ann", "bob"], {})
+
+
+def test_a_number_keeps_its_unit_across_a_plugin_upgrade(node: HostedNode, world: Any) -> None:
+    def timeouts() -> tuple[int, int]:
+        return world.roles["n1"]["ann"]["Timeout"], world.roles["n1"]["ann"]["Limits"]["idle"]
+
+    original = role(Timeout=30, Limits={"idle": 2})
+    apply(node, original)
+    world.timeout["unit"] = "ms"
+    upgrade_plugin(node)
+    assert timeouts() == (30_000, 2000)
+
+    again = apply(node, original)
+    assert not again["changed"] and any("30 still means 30 s" in warning for warning in again["warnings"])
+    dumped = node.call("dcm", "cluster_dump")["resources"]
+    assert dumped == role(Timeout="30 s", Limits={"idle": "2 s"}) and not apply(node, dumped)["changed"]
+    with pytest.raises(InvalidFile, match="from s to ms, so 60 is ambiguous"):
+        apply(node, role(Timeout=60))
+    apply(node, role(Timeout="60ms", Limits={"idle": "1m"}))
+    assert timeouts() == (60, 60_000)
+    node.call("dcm", "cluster_rollback", version=1)
+    node.clock.advance("3s")
+    assert timeouts() == (30_000, 2000)
+
+
+def test_a_node_records_the_unit_of_a_released_declaration(node: HostedNode, world: Any) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Review, "complete", lambda *_: None)
+        apply(node, role(Timeout=30))
+    world.timeout["unit"] = "By"
+    world.roles["n1"]["ann"]["Timeout"] = 5
+    upgrade_plugin(node)
+    assert (world.roles["n1"]["ann"]["Timeout"], states(node)) == (5, {"ann": "invalid"})
+
+
+def test_a_leading_zero_names_both_readings(node: HostedNode) -> None:
+    text = "covey: 1\nresources: {ann: {class: Role, values: {Name: ann, Timeout: 0644}}}"
+    results = [node.call("dcm", "cluster_apply", text=text), apply(node, role(Timeout="0644"))]
+    results.append(node.call("resources", "set", cls="Role", key="ann", values={"Limits": "a=0644"}, as_text=True))
+    for result in results:
+        assert ["decimal 644, not as octal, which is 420" in warning for warning in result["warnings"]] == [True]
+
+
+def test_a_value_that_is_no_longer_declared_is_said_to_stay(node: HostedNode) -> None:
+    apply(node, role())
+    assert not apply(node, role(ReadOnly=True))["warnings"]
+    for plan in (True, False):
+        (warning,) = node.call("dcm", "cluster_rollback", version=1, plan=plan)["warnings"]
+        assert "ReadOnly, so its present value stays on n1" in warning and "resource set Role ann ReadOnly=" in warning
+
+
+def undefine(node: HostedNode, *names: str, place: str = "n1") -> None:
+    apply(node, {}, prune=True, undefine=[("Role", name, place) for name in names])
+
+
+def test_removals_are_retried_in_reverse_order_and_survive_a_restart(node: HostedNode, world: Any) -> None:
+    apply(node, role("ann") | role("bob", after=("ann",)) | role("cid") | role("dan"))
+    with pytest.raises(ChangedMeanwhile):
+        undefine(node, "eve")
+    world.locked.add("bob")
+    undefine(node, "ann", "bob", "cid")
+    assert (world.removed, states(node)) == (["n1 cid"], {"ann": "not_removed", "bob": "not_removed"})
+    node.call("dcm", "node_offline")
+    world.locked.clear()
+    node.clock.advance("3s")
+    node.call("dcm", "node_online")
+    node.clock.advance("15s")
+    assert (world.removed, states(node), list(world.roles["n1"])) == (["n1 cid", "n1 bob", "n1 ann"], {}, ["dan"])
+
+
+def test_a_pending_removal_ends_when_its_resource_is_wanted_or_may_be_another(node: HostedNode, world: Any) -> None:
+    names = ["ann", "bob", "cid", "dan"]
+    apply(node, {name: role(name)[name] for name in names})
+    world.locked.update(names)
+    undefine(node, *names)
+    assert "cancels its pending removal" in apply(node, {"other": role()["ann"]})["warnings"][0]
+    assert node.call("resources", "keep", cls="Role", key="bob")["nodes"] == [1]
+    with pytest.raises(ResourceNotFound):
+        node.call("resources", "keep", cls="Role", key="bob")
+    world.locked.remove("cid")
+    node.call("resources", "undefine", cls="Role", key="cid")
+    node.call("resources", "define", cls="Role", values={"Name": "cid"})
+    apply(node, {}, "controllers: {roles: {memory: 2GiB}}", prune=True)
+    world.locked.clear()
+    node.clock.advance("20s")
+    assert (sorted(world.roles["n1"]), states(node)) == (names, {"dan": "not_removed"})
