@@ -50,7 +50,7 @@ class Roles(covey.Controller):
         return [covey.Found("Role", key={"Name": name}, **values) for name, values in roles[self.node.name].items()]
 
     async def set(self, resource, values):
-        await asyncio.sleep(12 if resource.key["Name"] == "slow" else 0)
+        await asyncio.sleep(0.5 if resource.key["Name"] == "slow" else 0)
         roles[self.node.name].setdefault(resource.key["Name"], {}).update(values)
 
     define = set
@@ -116,12 +116,14 @@ def as_operator() -> Iterator[None]:
         yield
 
 
-def test_a_class_sets_the_deadline_of_its_changes(node: HostedNode, world: Any) -> None:
+def test_a_class_sets_the_deadline_of_its_changes(
+    node: HostedNode, world: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     world.extra["change_deadline"] = "1m"
     upgrade_plugin(node)
+    monkeypatch.setattr("covey.controllers.runtime.rpc.CALL_TIMEOUT_SECONDS", 0.3)
     assert node.call("resources", "deadline", cls="Role", action="*change") == 60
     apply(node, role("slow"))
-    node.clock.advance("12s")
     assert ("slow" in world.roles["n1"], states(node)) == (True, {})
 
 
