@@ -5,6 +5,7 @@ from typing import Annotated, Protocol
 from ...bus.rpc.results import Result, Time, one_of
 
 ROLLOUT_STATES = ("none", "running", "stuck", "halted", "waiting", "complete")
+FAILED_STATES = ("halted", "stuck")
 
 
 class RolloutNode(Result, frozen=True):

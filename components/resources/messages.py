@@ -20,6 +20,9 @@ from .model.condition_definitions import Condition, Response
 SERVICE = "resources"
 GROUP = "sys.resources"
 PREFIX = "/resources/"
+ROLLOUT_KEY = "/declared-rollout/progress"
+"""The progress of the last rollout of declarations."""
+
 APPLIED_PREFIX = "/declared-applied/"
 """Under `NODE/digests`, each node has the declarations with `drift: report` that it has applied."""
 

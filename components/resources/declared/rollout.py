@@ -30,7 +30,6 @@ MAX_SILENCE_SECONDS = 600.0
 """How long a turn without `rollout:` may last without an outcome."""
 
 RolloutState = Literal["none", "running", "stuck", "halted", "waiting", "complete"]
-FAILED: tuple[RolloutState, ...] = ("halted", "stuck")
 TurnState = Literal["applying", "failing", "done", "failed", "lost", "offline"]
 ACTIVE = ("applying", "failing")
 HALTING = ("failed", "lost")

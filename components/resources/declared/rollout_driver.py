@@ -21,7 +21,7 @@ from ....errors import Busy, CoveyError, Timeout
 from ...interfaces.health import Finding
 from ...interfaces.registry import Comparison, Operation, call_registry
 from ...interfaces.resources import DeclaredDifference
-from ...interfaces.rollouts import RolloutStatus
+from ...interfaces.rollouts import FAILED_STATES, RolloutStatus
 from ...registry.client import read_prefix
 from ...registry.watch import RegistryWatch
 from ..messages import SERVICE
@@ -30,7 +30,7 @@ from ..rpc.change_router import audit
 from ..timestamps import current_timestamp
 from .declaration import GUARD_KEY, Declaration
 from .mirror import DeclarationMirror
-from .rollout import FAILED, Progress, Report, Rollout, RolloutState
+from .rollout import Progress, Report, Rollout, RolloutState
 from .rollout_store import (
     CHANGES_KEY,
     MEMBER_PREFIXES,
@@ -100,7 +100,7 @@ class RolloutDriver:
     async def findings(self) -> list[Finding]:
         """Report a rollout that cannot continue, and the nodes that would ignore one."""
         status, findings = await self.status(), []
-        if status.state in FAILED:
+        if status.state in FAILED_STATES:
             findings.append(Finding("doctor.rollout", "error", None, status.message, status.hint))
         elif status.state == "waiting":
             findings.append(Finding("doctor.rollout", "warning", None, status.message, status.hint))

@@ -10,11 +10,12 @@ from ....bus.rpc.client import Client
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....errors import BadAttribute, CoveyError, Refused, TooLarge
 from ...features import require_feature
+from ...interfaces.rollouts import FAILED_STATES
 from ...registry.client import read_prefix
 from ...sections.plan import Plan, Stored
 from ..rpc.class_variants import ClassVariants
 from .declaration import FEATURE, Declaration, interpret
-from .rollout import FAILED, Rollout
+from .rollout import Rollout
 from .rollout_driver import fetch_members, next_rollout
 from .rollout_store import CHANGES_KEY, MAX_CHANGES_BYTES, PROGRESS_KEY, decode_changes, decode_progress, encode_rollout
 
@@ -48,7 +49,7 @@ async def plan_rollout(
     plan.put |= values
     if CHANGES_KEY not in values:
         plan.delete.append(CHANGES_KEY)
-    if progress.state in FAILED and (retried := sorted(rollout.changes.keys() - changed.keys())):
+    if progress.state in FAILED_STATES and (retried := sorted(rollout.changes.keys() - changed.keys())):
         others = f" and {len(retried) - 1} more" if retried[1:] else ""
         plan.warnings.append(f"this also retries resources/{retried[0]}{others} of the {progress.state} rollout")
     if obstacle:

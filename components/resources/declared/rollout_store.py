@@ -12,10 +12,11 @@ import msgspec
 from ...features import FEATURES_PREFIX
 from ...interfaces.rollouts import RolloutNode, RolloutStatus
 from ...registry.client import NODES_PREFIX
+from ..messages import ROLLOUT_KEY
 from .declaration import FEATURE
 from .rollout import ACTIVE, HALTING, Change, Node, Progress, Rollout, TurnRecord
 
-PROGRESS_KEY = "/declared-rollout/progress"
+PROGRESS_KEY = ROLLOUT_KEY
 """The `Progress` of the last rollout. Whoever writes a rollout compares this key and rewrites it."""
 
 CHANGES_KEY = "/declared-rollout/changes"

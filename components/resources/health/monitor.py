@@ -15,15 +15,14 @@ from ....bus.rpc.driver import Background
 from ....controllers.api.base import Node
 from ....errors import CoveyError
 from ...interfaces.resources import LocalChanges
+from ...interfaces.rollouts import FAILED_STATES
 from ...liveness.messages import VIEW_TOPIC
 from ...registry.watch import RegistryWatch
 from ..classes.version_exchange import Member
 from ..conditions.local_alerts import LocalAlerts
 from ..conditions.responses import Responder, log_transition
-from ..declared.rollout import FAILED
-from ..declared.rollout_store import PROGRESS_KEY, decode_progress
 from ..effects import EffectRunner
-from ..messages import ConditionsChanged, WatchLocal
+from ..messages import ROLLOUT_KEY, ConditionsChanged, WatchLocal
 from ..model.health_classes import (
     CLUSTER_CLASSES,
     CLUSTER_NODE,
@@ -179,11 +178,11 @@ class HealthMonitor:
         """Notice changes to the services and the rollout between two polls. Only the evaluating node needs to."""
         had_failed = False
         while await self._is_evaluating.wait():
-            async for batch in RegistryWatch(self._bus, (FAILOVER_PREFIX, PROGRESS_KEY)).batches():
-                steps = [change.value for change in batch.changes if change.key == PROGRESS_KEY]
+            async for batch in RegistryWatch(self._bus, (FAILOVER_PREFIX, ROLLOUT_KEY)).batches():
+                steps = [change.value or {} for change in batch.changes if change.key == ROLLOUT_KEY]
                 if batch.is_listing or len(steps) < len(batch.changes):
                     self._outdated[FAILOVER_SERVICE].set()
-                if steps and had_failed != (has_failed := decode_progress(steps[-1]).state in FAILED):
+                if steps and had_failed != (has_failed := steps[-1].get("state") in FAILED_STATES):
                     had_failed = has_failed
                     self._outdated[FINDING].set()
                 if not self._is_evaluating.is_set():
