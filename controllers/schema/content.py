@@ -15,6 +15,9 @@ REFERENCE_PREFIX = "sha256:"
 FOUND_PREFIX = "found:"
 """Begins a controller's own name for a content that it found on its host."""
 
+OUTDATED_PREFIX = FOUND_PREFIX + "outdated:"
+"""Begins such a name if the controller itself made the content, from inputs that have changed since."""
+
 REFERENCE_PATTERN = re.compile(REFERENCE_PREFIX + "[0-9a-f]{64}")
 
 _CONTROL_CHARACTER_PATTERN = re.compile(r"[\x00-\x08\x0b\x0e-\x1f\x7f]")

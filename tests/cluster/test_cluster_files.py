@@ -62,6 +62,7 @@ def test_a_template_follows_its_inputs_and_keeps_its_secret(tmp_path: Path) -> N
         covey.write_atomic(secret, b"hunter-two\n", mode=0o600)
         cluster[2].stop()
         wait_for("n1 hunter-two n1\n")
+        assert len(cluster[1].call("resources", "declared")["corrected"]) == 1, "only the edit is drift"
 
         assert apply(cluster, declare("broken {{ password }}\n")).code == 0
         cluster[1].wait("the failure", lambda status: "rejected" in str(status), ask=("resources", "declared"))

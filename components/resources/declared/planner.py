@@ -20,7 +20,7 @@ from ....config.known_secrets import scrub
 from ....config.text_diff import differing_excerpts
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....controllers.schema.conformance import checked_changes
-from ....controllers.schema.content import is_content_reference
+from ....controllers.schema.content import OUTDATED_PREFIX, is_content_reference
 from ....controllers.schema.key_notation import key_text, names_resource
 from ....controllers.schema.values import format_value
 from ....errors import BadAttribute, CoveyError
@@ -93,6 +93,8 @@ class Assessment:
     obstacle: str = ""
     is_resend: bool = False
     """Whether only secrets are sent, which have not changed since an earlier run sent them."""
+    is_refresh: bool = False
+    """Whether only contents differ that the controller derives from inputs that have changed. That is not drift."""
 
 
 @dataclass
@@ -390,8 +392,9 @@ class ClassPlanner:
         writable = tuple(name for name in differences if self._is_writable(name))
         if not writable:
             return Assessment("different", message, tuple(differences), "", NOT_WRITABLE)
-        obstacle = self._obstacle(entry, observation)
-        return Assessment("different", message, writable, "" if obstacle else "set", obstacle, is_resend)
+        is_refresh = all(str(actual.get(name)).startswith(OUTDATED_PREFIX) for name in differences)
+        obstacle = self._obstacle(entry, observation, is_refresh)
+        return Assessment("different", message, writable, "" if obstacle else "set", obstacle, is_resend, is_refresh)
 
     def change(self, entry: Entry, assessment: Assessment, secrets: Secrets) -> ChangeRequest:
         """Return the request for an assessment's action. Raises CoveyError if a secret file cannot be used."""
@@ -568,10 +571,10 @@ class ClassPlanner:
             if self._is_writable(name) and (sent is None or any(sent.get(path) != secrets.get(path) for path in paths))
         ]
 
-    def _obstacle(self, entry: Entry, observation: Observation) -> str:
+    def _obstacle(self, entry: Entry, observation: Observation, is_refresh: bool = False) -> str:
         """Return why a difference must be left alone, or ""."""
         assert entry.target is not None
-        if entry.applied and entry.declaration.drift == "report":
+        if entry.applied and entry.declaration.drift == "report" and not is_refresh:
             return "its declaration has `drift: report`"
         record = self.record_of(entry)
         is_new = observation.attributes(entry.id) is None or (record.is_new and record.is_pending)
@@ -605,6 +608,8 @@ def _paths(entry: Entry) -> list[str]:
 
 
 def _describe_difference(name: str, actual: Any, wanted: Any) -> str:
+    if str(actual).startswith(OUTDATED_PREFIX):
+        return f"{name} now gives another result"
     if isinstance(wanted, list | dict) or is_content_reference(wanted):
         return f"{name} is not as declared"
     if (

@@ -250,11 +250,15 @@ class ClassReconciler:
     def _note_attempt(self, change: _Change, observation: Observation, error: CoveyError | None) -> str:
         name, entry, assessment, _ = change
         was_applied, previous_error = entry.applied, entry.error
+        if assessment.is_refresh and error is None:
+            entry.attempts = 0  # The back-off is for fights with other programs, and must not delay the next input.
         self.planner.record_attempt(asyncio.get_running_loop().time(), entry, observation, error, assessment.action)
         if error is not None:
             if previous_error is not None and previous_error.message == error.message:
                 return ""  # Endless retries must not flush the logs.
             log.warning("resources/%s: %s failed: %s", name, assessment.action, error.message)
+        elif was_applied and assessment.is_refresh:
+            log.info("resources/%s: updated, because its inputs have changed", name)
         elif was_applied:
             cause = assessment.message.removeprefix("differs: ") if assessment.action == "set" else "it does not exist"
             item = status_item(name, entry, assessment.state, f"was corrected: {cause}", "")

@@ -32,7 +32,7 @@ from .store import Store
 from .templates import Rendering, Templates
 
 SWEEP_SECONDS = 1.0
-SWEPT_FILES_PER_SECOND = 400
+SWEPT_FILES_PER_SECOND = 250
 """With more files than this, the sweeps become less frequent."""
 
 TIMESTAMP_RESOLUTION_NANOSECONDS = 2 * 10**9
@@ -101,9 +101,14 @@ class File(Controller):
     @task
     def watch(self, reporter: Reporter) -> None:
         """Report edits and new renderings."""
-        while not cancelled(wait=max(SWEEP_SECONDS, len(self._entries) / SWEPT_FILES_PER_SECOND)):
+        interval = SWEEP_SECONDS
+        while not cancelled(wait=interval):
             with suppress(Retry):
                 self.sweep(reporter, time.monotonic())
+            with self._lock:
+                count = sum(bool(entry.declared) for entry in self._entries.values())
+                is_urgent = self._templates.inputs.is_settling
+            interval = SWEEP_SECONDS if is_urgent else max(SWEEP_SECONDS, count / SWEPT_FILES_PER_SECOND)
 
     def sweep(self, reporter: Reporter, now: float) -> None:
         """Report what has changed since it was last reported. Raises Retry if an input is not available."""

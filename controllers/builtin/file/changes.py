@@ -161,7 +161,7 @@ class Changer:
         directory = self._store.directory / "trial"
         shutil.rmtree(directory, ignore_errors=True)
         try:
-            self._store.write(directory / "new", new.data or b"")
+            self._store.write(directory / "new", new.data or b"", sync=False)
             self._validate(spec, str((directory / "new").rename(directory / Path(spec.path).name)))
         finally:
             shutil.rmtree(directory, ignore_errors=True)
@@ -174,7 +174,7 @@ class Changer:
         if result.code == 0:
             return
         output_file = self._store.copies_directory(spec.path) / "validate.log"
-        self._store.write(output_file, (result.output + result.errors).encode())
+        self._store.write(output_file, (result.output + result.errors).encode(), sync=False)
         shown = "" if spec.secret_files() else result.errors or result.output  # It may quote a part of a secret.
         reason = CommandResult(result.code, "", shown).reason
         raise Failed(f"{command[0]} rejected the new {spec.path}: {reason}", f"its output is in {output_file}")

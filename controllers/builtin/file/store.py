@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
+import threading
 from contextlib import suppress
-from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -46,6 +46,8 @@ class Store:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._saved_bytes: int | None = None
+        self._key = b""
+        self._key_lock = threading.Lock()
 
     def load(self, name: str | Path, record_type: type[T], default: T) -> T:
         """Read a record. A damaged one counts as missing, so that it does not stop all changes."""
@@ -58,18 +60,18 @@ class Store:
         """Write a record durably."""
         self.write(name, msgspec.json.encode(record))
 
-    def write(self, name: str | Path, data: bytes) -> Path:
-        """Write a private file durably, and return its path."""
+    def write(self, name: str | Path, data: bytes, sync: bool = True) -> Path:
+        """Write a private file, and return its path."""
         path = self.directory / name
         self.directory.mkdir(0o700, exist_ok=True)
         path.parent.mkdir(0o700, parents=True, exist_ok=True)
-        write_atomic(path, data, mode=0o600, sole_writer=True)
+        write_atomic(path, data, mode=0o600, sync=sync, sole_writer=True)
         return path
 
     def identify(self, path: str, kind: str, data: bytes | None) -> str:
         """Return an id of some content, with which nobody who lacks this node's key can test a guess."""
         header = f"{path}\0{kind}\0{data is None}\0".encode()
-        return hmac.new(self._key, header + (data or b""), "sha256").hexdigest()[:20]
+        return hmac.new(self._load_key(), header + (data or b""), "sha256").hexdigest()[:20]
 
     def copies_directory(self, path: str) -> Path:
         """Return where the copies of a path are kept."""
@@ -97,7 +99,8 @@ class Store:
                 history.written = [each for each in history.written if each == old_id]
         if new_id:
             history.written = [*history.written[-1:], new_id]
-        self.dump(self.copies_directory(path) / ".history.json", history)
+        # Without copies, losing the record only makes covey's own content count as found.
+        self.write(self.copies_directory(path) / ".history.json", msgspec.json.encode(history), bool(history.copies))
         return notable
 
     def find_copy(self, path: str, content_id: str) -> Snapshot:
@@ -109,11 +112,12 @@ class Store:
                     return msgspec.structs.replace(copy.metadata, data=data)
         raise Failed(f"{path}: this node has no saved copy of that content")
 
-    @cached_property
-    def _key(self) -> bytes:
-        if not (self.directory / "key").exists():
-            self.write("key", os.urandom(32))
-        return (self.directory / "key").read_bytes()
+    def _load_key(self) -> bytes:
+        with self._key_lock:
+            if not self._key:
+                path = self.directory / "key"
+                self._key = (path if path.exists() else self.write(path, os.urandom(32))).read_bytes()
+            return self._key
 
     def _history(self, path: str) -> _History:
         return self.load(self.copies_directory(path) / ".history.json", _History, _History())

@@ -50,6 +50,11 @@ class Inputs:
         self._first_change_at: float | None = None
         self._last_change_at = 0.0
 
+    @property
+    def is_settling(self) -> bool:
+        """Whether a change has yet to take effect."""
+        return self._first_change_at is not None
+
     def get(self, name: str) -> Any:
         """Return an input, and follow it from now on. Raises Failed for a secret, and Retry for the members."""
         if name not in self._settled:

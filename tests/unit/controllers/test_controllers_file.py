@@ -423,3 +423,10 @@ def test_only_an_admin_can_see_a_diff() -> None:
     with pytest.raises(covey.Denied, match="Diff of a File requires the role admin"):
         require_role(ChangeRequest("run", "File", "id", {}, action="Diff", role=covey.Role.OPERATOR), description)
     assert description.actions[0].result[0].sensitive, "so that taps and the action history omit it"
+
+
+def test_the_validator_finds_what_would_fail_on_any_host(host: Host) -> None:
+    for number, values in enumerate([{"Template": "{{ later }}"}, {"Template": "{{"}, {"Mode": "9"}]):
+        host.declare(f"{host.path}{number}", **values)
+    accepted, syntax, mode = host.controller.check_declarations(host.node.declared("File"))
+    assert accepted == "" and syntax.startswith("Template: line 1") and "octal" in mode
