@@ -1,0 +1,178 @@
+"""Order, `on_change`, checks and returns on an in-process node, judged by the calls that a controller receives."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
+from covey.testing import clock, cluster
+from support.nodes.fake_packages import put_package
+
+__all__ = ["clock", "cluster"]  # fixtures
+
+pytestmark = pytest.mark.usefixtures("instant_threads")
+
+CODE = """\
+from pathlib import Path
+
+import covey
+
+sites, daemons, calls, faults = {}, {}, [], set()
+
+
+class Web(covey.Controller):
+    description = "web.yaml"
+
+    async def discover(self):
+        for cls, resources in (("Site", sites), ("Daemon", daemons)):
+            for name, values in resources.items():
+                yield covey.Found(cls, key={"Name": name}, **values)
+
+    async def define(self, resource, values):
+        return self._write("define", resource, values)
+
+    async def set(self, resource, values):
+        return self._write("set", resource, values)
+
+    def _write(self, method, resource, values):
+        name = resource.key["Name"]
+        calls.append(f"{method} {name} {values.get('Text', '')}".strip())
+        values = {field: value.lower() if field == "Text" else value for field, value in values.items()}
+        values.pop("Password", None)
+        (sites if resource.class_name == "Site" else daemons).setdefault(name, {}).update(values)
+        if method in faults:
+            raise covey.Failed("the reload failed")
+        return values
+
+    @covey.action("Daemon", "Reload")
+    async def reload(self, resource, *, Token):
+        calls.append(f"reload {resource.key['Name']}")
+        Path(self.node.state, "live").write_text(" ".join(site["Text"] for site in sites.values()))
+
+    @covey.action("Daemon", "Start")
+    @covey.action("Daemon", "Stop")
+    async def switch(self, resource):
+        pass
+"""
+
+DESCRIPTION = """\
+covey: 2
+controller: web
+classes:
+  Site:
+    version: 1
+    key: [Name]
+    attributes:
+      Name: {type: string, kind: persistent}
+      Text: {type: string, kind: persistent, writable: true, default: ''}
+      Password: {type: string, kind: persistent, writable: true, sensitive: true}
+  Daemon:
+    version: 1
+    key: [Name]
+    attributes:
+      Name: {type: string, kind: persistent}
+      ShouldRun: {type: bool, kind: persistent, writable: true, default: true}
+    actions:
+      Reload: {arguments: {Token: {type: string, sensitive: true, optional: true}}}
+      Start: {}
+      Stop: {}
+"""
+
+RELOAD = {"class": "Daemon", "key": "web", "action": "Reload"}
+CHECK = ["sh", "-c", 'if grep broken "$COVEY_STATE/live"; then echo "500 on $COVEY_NODE_NAME" >&2; exit 22; fi']
+
+
+@pytest.fixture
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    put_package(tmp_path, "covey-web", {"web/__init__.py": CODE, "web/web.yaml": DESCRIPTION}, {"web": "web:Web"})
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("web")
+    del sys.modules["web"]
+
+
+@pytest.fixture
+def node(world: Any, cluster: Callable[..., HostedCluster]) -> HostedNode:
+    node = cluster(controllers={"web": {}})[1]
+    node.clock.advance("2s")
+    return node
+
+
+def site(text: str = "old", name: str = "shop", **entry: Any) -> dict[str, Any]:
+    return {name: {"class": "Site", "values": {"Name": name, "Text": text}, **entry}}
+
+
+def daemon(*after: str, runs: bool = True) -> dict[str, Any]:
+    return {"web": {"class": "Daemon", "values": {"Name": "web", "ShouldRun": runs}, "after": list(after)}}
+
+
+def checked_site(text: str) -> dict[str, Any]:
+    return site(text, on_change=[RELOAD], rollout={"check": CHECK}) | daemon("shop")
+
+
+def apply(node: HostedNode, entries: dict[str, Any], seconds: float = 3, **options: Any) -> dict[str, Any]:
+    text = yaml.safe_dump({"covey": 1, "resources": entries}, sort_keys=False)
+    result = node.call("dcm", "cluster_apply", text=text, file="c.yaml", **options)
+    node.clock.advance(f"{seconds}s")
+    return result
+
+
+def items(node: HostedNode) -> list[dict[str, Any]]:
+    return node.call("resources", "declared", fresh=True)["items"]
+
+
+def restart(node: HostedNode) -> None:
+    node.call("dcm", "node_offline")
+    node.clock.advance("3s")
+    node.call("dcm", "node_online")
+    node.clock.advance("5s")
+
+
+def test_a_site_that_fails_its_check_is_set_back_and_reloaded(node: HostedNode, world: Any) -> None:
+    apply(node, checked_site("old"))
+    assert (world.calls, items(node)) == (["define shop old", "define web", "reload web"], [])
+    world.calls.clear()
+    apply(node, checked_site("broken"), seconds=5)
+    assert world.calls == ["set shop broken", "reload web", "set shop old", "reload web"]
+    assert (node.state / "live").read_text() == "old"
+    restart(node)
+    assert len(world.calls) == 4
+    assert b"broken" not in (node.state / "live").read_bytes()
+
+
+def test_a_failed_set_and_a_normal_form_outlast_a_restart(node: HostedNode, world: Any) -> None:
+    apply(node, site("old"))
+    world.faults.add("set")
+    apply(node, site("new"))
+    restart(node)
+    (item,) = items(node)
+    assert (world.sites["shop"]["Text"], item["state"]) == ("new", "failed")
+    assert "the reload failed" in item["message"]
+
+    world.faults.clear()
+    apply(node, site("UTF-8"))
+    world.calls.clear()
+    restart(node)
+    assert (world.calls, items(node)) == ([], [])
+    (note,) = node.call("resources", "declared")["corrected"]
+    assert "adjusted by its controller: Text is 'utf-8', not the declared 'UTF-8'" in note["message"]
+
+
+def test_a_secret_that_is_only_sent_again_triggers_nothing(node: HostedNode, world: Any, tmp_path: Path) -> None:
+    (path := tmp_path / "password").touch(0o600)
+    path.write_text("first-secret")
+    entries = site(on_change=[RELOAD]) | daemon()
+    entries["shop"]["values"]["Password"] = {"file": str(path)}
+    apply(node, entries)
+    world.calls.clear()
+    restart(node)
+    assert world.calls == ["set shop"]
+    path.write_text("second-secret")
+    restart(node)
+    assert world.calls == ["set shop", "set shop", "reload web"]
+    assert b"-secret" not in next(node.state.rglob("declared.journal")).read_bytes()
