@@ -50,6 +50,15 @@ class RolloutEntry(BaseModel):
         str, BeforeValidator(_check_timeout), WithJsonSchema({"type": "string", "pattern": DURATION_PATTERN})
     ] = Field(default="1m", description="How long a node may take to apply the change and pass the check, 1s to 1d.")
 
+    @field_validator("check")
+    @classmethod
+    def _require_program(cls, words: list[str] | None) -> list[str] | None:
+        if words and (not words[0] or any("\0" in word for word in words)):
+            raise validation_error("bad_value", "the check needs a program, and its words cannot contain NUL")
+        if words and len(words) == 1 and " " in words[0] and not words[0].startswith("/"):
+            raise validation_error("bad_value", "the check runs without a shell", "give each word as an item")
+        return words
+
 
 class DeclarationEntry(BaseModel):
     """A resource that should exist, with its wanted values."""
@@ -69,8 +78,12 @@ class DeclarationEntry(BaseModel):
     per_node: dict[Name, dict[str, Any]] = Field(
         default={}, description="Values that differ on a node, by its name.", examples=["{n3: {Colour: red}}"]
     )
-    after: list[str] = Field(default=[], description="The declarations that a node applies before this one.")
-    on_change: list[TriggerEntry] = Field(default=[], description="Actions that follow a change on the same node.")
+    after: list[str] = Field(
+        default=[], max_length=100, description="The declarations that a node applies before this one."
+    )
+    on_change: list[TriggerEntry] = Field(
+        default=[], max_length=16, description="Actions that follow a change on the same node."
+    )
     rollout: RolloutEntry | None = Field(
         default=None, description="With it, a node that fails returns to the previous values, and the rollout halts."
     )

@@ -14,9 +14,11 @@ from ...bus.messages import Role
 from ...bus.rpc.client import Client
 from ...bus.rpc.service import Request
 from ...config.cluster_file import Sections
+from ...config.declared_resources import DeclarationEntry
 from ...config.fields.quantities import AS_WRITTEN
 from ...config.loading.error_locator import Problem
 from ...config.loading.findings import Finding
+from ...controllers.schema.key_notation import names_resource
 from ..context import ComponentContext
 from ..interfaces.cluster_file import Change, Effect, Origin
 from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, changes_in
@@ -50,6 +52,7 @@ class SectionDraft:
         self._section = section
         self._file = ClusterFile("")
         self._plan = Plan()
+        self._declarations: list[DeclarationEntry] | None = None
         self._problems: list[Problem] = []
 
     def error(self, path: Sequence[str | int], message: str, hint: str = "") -> None:
@@ -86,6 +89,18 @@ class SectionDraft:
         """Return the valid entries that the same file has in another section, by name. Its owner reports the others."""
         parsed = await asyncio.to_thread(Sections, self._file.text, self._file.name, {section.name: section.entry})
         return parsed.entries[section.name]
+
+    async def declares(self, description: Mapping[str, Any], key: str) -> bool:
+        """Return whether the same file declares a resource of this class, which may not exist yet."""
+        if self._declarations is None:
+            models = {"resources": DeclarationEntry}
+            parsed = await asyncio.to_thread(Sections, self._file.text, self._file.name, models)
+            self._declarations = list(parsed.entries["resources"].values())
+        entries = [entry for entry in self._declarations if entry.cls == description["name"]]
+        all_values = [entry.values | own for entry in entries for own in ({}, *entry.per_node.values())]
+        return any(
+            names_resource(key, "", {name: each.get(name) for name in description["key"]}) for each in all_values
+        )
 
     def require(self, key: str, mod_revision: int) -> None:
         """Commit only if a registry key still has this revision (0: absent). Otherwise the file is planned again."""

@@ -87,10 +87,7 @@ REPRODUCTIONS = {
         wait seconds=10
         edit_declarations edit=declare-groups undefine=false
         """,
-        {
-            "drift-not-reported/failed-change": "a `set` that writes and then fails is forgotten",
-            "drift-never-clean/normal-form": "a value that the host normalizes is corrected for ever",
-        },
+        {},
     ),
     "alerts": Reproduction(
         """

@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 import yaml
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
+from covey.components.resources.declared.validation import needs_admin
+from covey.errors import InvalidFile, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
 
@@ -176,3 +178,48 @@ def test_a_secret_that_is_only_sent_again_triggers_nothing(node: HostedNode, wor
     restart(node)
     assert world.calls == ["set shop", "set shop", "reload web"]
     assert b"-secret" not in next(node.state.rglob("declared.journal")).read_bytes()
+
+
+def test_a_stopped_daemon_gets_the_values_but_no_reload_and_no_check(node: HostedNode, world: Any) -> None:
+    apply(node, site("new", on_change=[RELOAD], rollout={"check": ["false"]}) | daemon("shop", runs=False), seconds=6)
+    assert (world.calls, items(node)) == (["define shop new", "define web"], [])
+
+
+def test_a_node_takes_its_own_values_including_the_key(node: HostedNode, world: Any) -> None:
+    apply(node, {"shop": {"class": "Site", "values": {"Text": "a"}, "per_node": {"n1": {"Name": "own", "Text": "b"}}}})
+    assert world.calls == ["define own b"]
+    with pytest.raises(Refused, match=r"resources\.shop\.per_node lists it"):
+        node.call("dcm", "node_modify", number=1, name="alpha")
+
+
+def test_mistakes_in_the_order_the_actions_and_the_nodes_values_are_refused(node: HostedNode) -> None:
+    apply(node, site() | daemon("shop"))
+    for entries, text in [
+        (site(after=["wbe"]), "shop comes after 'wbe'"),
+        (site(after=["web"]), "wait for each other"),
+        (site(after=["shop"]), "shop -> shop"),
+        (site(per_node={"n9": {"Text": "x"}}), "there is no node named 'n9'"),
+        (site(per_node={"n1": {"Txet": "x"}}), "did you mean 'Text'"),
+        (site(per_node={"n1": {"Password": "hunter2"}}), "Password has a sensitive value"),
+        (site(name="other", per_node={"n1": {"Name": "shop"}}), "already declared as shop"),
+        (site(on_change=[RELOAD | {"class": "Demon"}]), "no online node has a class 'Demon'"),
+        (site(on_change=[RELOAD | {"action": "Relaod"}]), "Relaod"),
+        (site(on_change=[RELOAD | {"key": ""}]), "is not a key of Daemon"),
+        (site(on_change=[RELOAD | {"arguments": {"Force": True}}]), "there is no argument 'Force'"),
+        (site(on_change=[RELOAD | {"arguments": {"Token": "hunter2"}}]), "Token is sensitive"),
+        (site(on_change=[RELOAD, RELOAD]), "listed twice"),
+        (site(rollout={"check": ["curl -f localhost"]}), "without a shell"),
+    ]:
+        with pytest.raises(InvalidFile) as caught:
+            apply(node, entries)
+        (finding,) = caught.value.details["findings"]
+        assert text in finding["message"]
+    with pytest.raises(InvalidFile, match="web comes after 'shop'"):
+        apply(node, daemon("shop"), prune=True)
+
+
+def test_a_check_and_a_nodes_file_reference_need_an_admin() -> None:
+    plain, checked = site()["shop"], site(rollout={"check": ["true"]})["shop"]
+    assert not needs_admin(plain, plain | {"rollout": {"at_once": 1}, "on_change": [RELOAD]})
+    assert all(needs_admin(*change) for change in [(plain, checked), (checked, plain), (checked, None)])
+    assert needs_admin(None, plain | {"per_node": {"n1": {"Password": {"file": "/secret"}}}})

@@ -30,6 +30,7 @@ async def find_name_uses(bus: Client, name: str) -> list[str]:
 def _uses_in_settings(settings: Mapping[str, Any], name: str) -> Iterator[str]:
     for section, entries in settings.items():
         for key, entry in entries.items() if isinstance(entries, dict) else ():
-            nodes = entry.get("nodes") if isinstance(entry, dict) else None
-            if isinstance(nodes, (list, dict)) and name in nodes:
-                yield f"{section}.{key}.nodes lists it"
+            for field in ("nodes", "per_node"):
+                nodes = entry.get(field) if isinstance(entry, dict) else None
+                if isinstance(nodes, (list, dict)) and name in nodes:
+                    yield f"{section}.{key}.{field} lists it"

@@ -106,7 +106,7 @@ class FailoverSection(covey.Section):
         planned = draft.classes.get(ref.cls)
         described = planned.description if planned else msgspec.to_builtins(await self._resources.class_(cls=ref.cls))
         _check_against_class(draft, path, ref, described, managed=managed)
-        if planned is None:
+        if planned is None and not await draft.declares(described, ref.key):
             await self._check_key(draft, path, ref, ref.stop if managed else "")
 
     async def _check_key(self, draft: covey.SectionDraft, path: Path, ref: ResourceRef, action: str) -> None:

@@ -90,13 +90,13 @@ def _list_resources(description: ClassDescription, inputs: _Inputs) -> AssignedR
             by_key.setdefault(msgspec.json.encode(target.key), AssignedResource(target.key, target.values))
     for text in inputs.trigger_keys:
         with suppress(CoveyError, ValueError):
-            key = _parse_key(description, text)
+            key = parse_key(description, text)
             by_key.setdefault(msgspec.json.encode(key), AssignedResource(key, {}))
     items = list(by_key.values())
     return AssignedResources(hashlib.sha256(msgspec.json.encode(items)).hexdigest(), items)
 
 
-def _parse_key(description: ClassDescription, text: str) -> dict[str, Any]:
+def parse_key(description: ClassDescription, text: str) -> dict[str, Any]:
     """Read `VALUE,…` or `NAME=VALUE,…`. Raises BadAttribute or ValueError."""
     if not text or ID_PATTERN.fullmatch(text):
         raise ValueError("this can only name a resource that was discovered")

@@ -8,6 +8,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from ....config.fields.quantity_text import parse_seconds
 from ....controllers.schema.classes import ClassDescription, Field
 from ....controllers.schema.conformance import checked_definition, redact_attributes
 from ....controllers.schema.values import from_text
@@ -63,7 +64,7 @@ class RolloutPolicy(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=Tru
 
     @property
     def timeout_seconds(self) -> float:
-        return float(from_text(self.timeout, Field(name="timeout", type="duration")))
+        return parse_seconds(self.timeout) or 0.0
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):

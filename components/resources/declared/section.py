@@ -34,7 +34,6 @@ from .declaration import (
     PREFIX,
     SECTION,
     Declaration,
-    has_reference,
     interpret,
 )
 from .effects import declared_effects
@@ -42,6 +41,7 @@ from .removals import plan_removals
 from .review import Review, without_approval
 from .rollout_driver import RolloutDriver
 from .rollout_plan import plan_rollout
+from .validation import classes_to_know, find_mistakes, needs_admin, split_by_node
 
 if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
@@ -99,13 +99,14 @@ class DeclarationSection:
         plan.compare.clear()  # Only an apply writes declarations, so the guard covers them all.
         plan.guard(GUARD_KEY, guard_revision)
         plan.merge(content_plan)
-        if any(change.after and has_reference(list(change.after["values"].values())) for change in changes):
+        if any(needs_admin(change.before, change.after) for change in changes):
             plan.role = Role.ADMIN
 
         # Unchanged entries are not checked again, so a dump still applies while a class is unavailable.
         nodes = {entry.value["name"]: entry.value["number"] for entry in await read_prefix(self._bus, NODES_PREFIX)}
         changed = [change.name for change in changes if change.after]
-        problems = await self._check(file, changed, after, nodes) if changed else []
+        may_break_order = changes and any("after" in entry for entry in after.values())
+        problems = await self._check(file, changed, after, nodes) if changed or may_break_order else []
         plan.findings = await asyncio.to_thread(parsed.findings, [*resolved.problems, *review.problems, *problems])
         if any(finding.severity == "error" for finding in plan.findings):
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
@@ -154,7 +155,7 @@ class DeclarationSection:
                 return [_problem((needing,), error.message, error.hint)]
         names = {number: name for name, number in nodes.items()}
         classes: dict[str, Variants] = {}
-        for cls in {declarations[name].cls for name in changed}:
+        for cls in classes_to_know(declarations, changed):
             if planned := file.classes.get(cls):
                 classes[cls] = [(from_wire(planned.description), set(nodes))]
             elif cls in self._variants.table.variants():
@@ -223,7 +224,9 @@ def check_declarations(file: ClusterFile) -> list[Finding]:
     unknown = {(SECTION, name, "class"): each.cls for name, each in declarations.items() if each.cls not in classes}
     problems = [
         unverified(each.path, f"the class '{unknown[each.path]}'", each.hint) if each.path in unknown else each
-        for each in _find_problems(declarations, list(declarations), classes, list(classes), sorted(nodes))
+        for each in _find_problems(
+            declarations, list(declarations), classes, list(classes), sorted(nodes), is_local=True
+        )
     ]
     return parsed.findings([*resolved.problems, *secret_warnings, *problems])
 
@@ -264,20 +267,22 @@ def _find_problems(
     classes: Mapping[str, Variants],
     known_classes: Sequence[str],
     nodes: Sequence[str],
+    is_local: bool = False,
 ) -> Iterator[Problem]:
-    """Check the changed declarations against the nodes, their classes and the other declarations."""
+    """Check the changed declarations against the nodes, their classes and the other declarations.
+
+    With `is_local` there is no cluster, which may have further classes and declarations.
+    """
+    from ...sections.section import unverified
+
+    descriptions = {cls: [description for description, _ in variants] for cls, variants in classes.items()}
+    for path, message, hint, unknown in find_mistakes(declarations, changed, descriptions, nodes):
+        yield unverified((SECTION, *path), unknown) if is_local and unknown else _problem(path, message, hint)
     is_changed = set(changed)
-    owners: dict[tuple[str, str], list[str]] = {}
+    owners: dict[tuple[str, str], list[tuple[str, Declaration]]] = {}
     for name in [*(name for name in declarations if name not in is_changed), *changed]:
         declaration = declarations[name]
-        try:
-            identity = _check_values(declaration, classes.get(declaration.cls, []))
-        except BadAttribute as error:
-            identity, attribute = "", error.details.get("attribute")
-            if name in is_changed:
-                path = (name, "values", attribute) if attribute in declaration.values else (name, "values")
-                yield _problem(path, error.message, error.hint if attribute else "")
-        others = owners.setdefault((declaration.cls, identity), []) if identity else []
+        problems = _check_resources(name, declaration, classes.get(declaration.cls, []), nodes, owners)
         if name in is_changed:
             if not classes.get(declaration.cls):
                 message = f"no online node has a class '{declaration.cls}'"
@@ -286,10 +291,35 @@ def _find_problems(
                 message = f"the class {declaration.cls} cannot create or change a resource; list it under {place}"
                 yield _problem((name, "class"), message)._replace(severity="warning")
             yield from _check_nodes(name, declaration, nodes)
-            if other := next((other for other in others if _overlap(declaration, declarations[other])), None):
-                hint = "declare it once, or for different nodes; --prune removes an entry that the file omits"
-                yield _problem((name, "values"), f"this resource is already declared as {other}", hint)
-        others.append(name)
+            yield from problems
+
+
+def _check_resources(
+    name: str,
+    declaration: Declaration,
+    variants: Variants,
+    nodes: Sequence[str],
+    owners: dict[tuple[str, str], list[tuple[str, Declaration]]],
+) -> list[Problem]:
+    """Check a declaration's values on each node, and add its resources to `owners`. Equal errors are merged."""
+    problems: dict[str, Problem] = {}
+    for node, part in split_by_node(declaration, nodes).items():
+        own = declaration.per_node.get(node, {})
+        place = (name, "per_node", node) if node else (name, "values")
+        try:
+            identity = _check_values(part, variants)
+        except BadAttribute as error:
+            attribute = error.details.get("attribute")
+            if attribute in part.values:
+                place = (*place, attribute) if attribute in own else (name, "values", attribute)
+            problems[error.message] = _problem(place, error.message, error.hint if attribute else "")
+            continue
+        others = owners.setdefault((declaration.cls, identity), []) if identity else []
+        if other := next((other for other, each in others if other != name and _overlap(part, each)), None):
+            hint = "declare it once, or for different nodes; --prune removes an entry that the file omits"
+            problems[other] = _problem(place, f"this resource is already declared as {other}", hint)
+        others.append((name, part))
+    return list(problems.values())
 
 
 def _check_values(declaration: Declaration, variants: Variants) -> str:
