@@ -99,11 +99,11 @@ def obstacles(node: Node) -> list[str]:
 @pytest.mark.smoke
 def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster: Cluster) -> None:
     first, second = cluster
-    assert apply(cluster, lamps(desk="red", hall="red")).code == 0
+    service = "failover: {light: {nodes: [n1, n2], resources: [{class: Lamp, key: desk}]}}"
+    assert apply(cluster, service).code != 0
+    assert apply(cluster, f"{lamps(desk='red', hall='red')}\n{service}").code == 0
     for node in cluster:
         block_until(lambda node=node: not obstacles(node), "the lamps")
-        node.call("resources", "refresh")
-    assert apply(cluster, "failover: {light: {nodes: [n1, n2], resources: [{class: Lamp, key: desk}]}}").code == 0
     first.wait(
         "the service to run on n1",
         lambda service: (service["state"], service["node"]) == ("running", "n1"),
