@@ -25,6 +25,7 @@ CHECK_PASSES = 2
 CHECK_FAILURES = 4
 """The failures after which a change is given up."""
 
+MAX_RUNNING_ACTIONS = 16
 MAX_RUNNING_CHECKS = 4
 
 UNRELATED_WAIT_SECONDS = 5.0
@@ -235,10 +236,11 @@ class Convergence:
         for record in sorted(ready, key=lambda each: -len(each.owed)):
             if id(record) in running:
                 continue
-            if record.owed:
+            checks = sum(each.trigger is None for each in self._jobs)
+            if record.owed and len(self._jobs) - checks < MAX_RUNNING_ACTIONS:
                 sharing = [each for each in owing if record.owed[0] in each.owed]
                 job = Job(record.owed[0], (), 0.0, [(each, each.attempts) for each in sharing])
-            elif sum(not each.trigger for each in self._jobs) < MAX_RUNNING_CHECKS:
+            elif not record.owed and checks < MAX_RUNNING_CHECKS:
                 job = self._check_job(now, [each for each in ready if not each.owed and each.check == record.check])
             else:
                 continue

@@ -307,7 +307,7 @@ class ClassPlanner:
             record.release()
             if entry is not None and record.is_new:  # It may match already, but nothing has shown that it works.
                 self._open(now, entry)
-                record.confirm(now)
+                record.is_pending, record.unconfirmed = True, self._writable_attributes(entry)
         if record.owed and record.attempts.failures and record.phase == "open" and self.is_outdated(resource_id):
             self._replace_actions(now, record, entry)
         if entry is None and record.phase == "idle":
@@ -324,10 +324,12 @@ class ClassPlanner:
     def _choose_return(self, now: float, resource_id: str, observation: Observation, work: Work) -> None:
         """Find the values to set back. Only a new discovery shows what a failed change has done."""
         record = self.records[resource_id]
-        needs_discovery = record.is_pending and record.found and not observation.problem
+        needs_discovery = record.is_pending and (record.found or record.is_new) and not observation.problem
         if needs_discovery and observation.listed_at < record.attempts.since:
             work.discover(record.attempts.since)
             return
+        if needs_discovery and observation.attributes(resource_id) is None:
+            record.is_new = False
         actual = {} if observation.problem else observation.attributes(resource_id) or {}
         record.unconfirmed = [name for name in record.found if name not in actual or actual[name] != record.found[name]]
         if record.unconfirmed:
@@ -406,13 +408,11 @@ class ClassPlanner:
 
     def begin(self, now: float, entry: Entry, assessment: Assessment, observation: Observation) -> Record | None:
         """Record that a change is about to be made. Return the previous record, for `cancel`."""
-        assert entry.target is not None
         previous = copy.copy(self.records.get(entry.id))
         if assessment.is_resend:
             return previous
         record = self._open(now, entry)
-        names = assessment.attributes or filter(self._is_writable, [*entry.target.values, *entry.target.files])
-        record.is_pending, record.unconfirmed = True, list(dict.fromkeys(names))
+        record.is_pending, record.unconfirmed = True, list(assessment.attributes or self._writable_attributes(entry))
         record.is_new |= assessment.action == "define"
         if record.is_guarded and not record.is_new:
             actual = observation.attributes(entry.id) or {}
@@ -451,14 +451,15 @@ class ClassPlanner:
     def learn_normal_forms(self, entry: Entry, names: Collection[str], returned: Mapping[str, Any], at: str) -> None:
         """Note what a change has returned for the attributes `names`, before `record_attempt`.
 
-        A boolean has no other form, and neither has a value that the resource has had exactly.
+        A boolean or a content has no other form, and neither has a value that the resource has had exactly.
         """
         if entry.target is None or (record := self.records.get(entry.id)) is None:
             return
         normal = {name: forms for name, forms in record.normal.items() if name not in names}
         for name in entry.target.values.keys() & returned.keys() & set(names):
             wanted, result = entry.target.values[name], returned[name]
-            may_differ = not isinstance(wanted, bool) and (not entry.applied or name in record.normal)
+            is_exact = isinstance(wanted, bool) or is_content_reference(wanted)
+            may_differ = not is_exact and (not entry.applied or name in record.normal)
             if result != wanted and may_differ:
                 normal[name] = (wanted, result)
         if normal != record.normal:
@@ -500,6 +501,10 @@ class ClassPlanner:
         record.name = name
         record.open(now, entry.declaration, entry.version, bool(entry.declaration.rollout) or name in self.guarded)
         return record
+
+    def _writable_attributes(self, entry: Entry) -> list[str]:
+        assert entry.target is not None
+        return list(filter(self._is_writable, entry.target.values | entry.target.files))
 
     def _entry_of(self, resource_id: str) -> Entry | None:
         return self.entries.get(self.names_by_id.get(resource_id, ""))

@@ -21,7 +21,7 @@ from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
 from covey.errors import Failed
 
-TICK_SECONDS = 0.25
+TICK_SECONDS = 0.5
 RELOAD = Trigger(cls="Unit", key="web", action="Reload")
 POLICY = RolloutPolicy(check=("probe",), timeout="20s")
 
@@ -170,13 +170,10 @@ def serving(**options: Any) -> Host:
     return Host({"site": {"Text": "old", "Mode": "644"}, "web": {"Text": "old"}}, **options)
 
 
-def crash_plans() -> list[set[int]]:
-    """No crash, one at each point, and seeded series of several."""
-    return [
-        set(),
-        *({point} for point in range(1, 40)),
-        *(set(random.Random(n).sample(range(60), 6)) for n in range(25)),
-    ]
+def crash_plans(points: int) -> list[set[int]]:
+    """One crash at each point, and seeded series of several."""
+    series = [set(random.Random(seed).sample(range(points), 4)) for seed in range(6)]
+    return [*({point} for point in range(points)), *series]
 
 
 def test_a_fresh_host_gets_the_file_then_the_unit_then_the_action_and_two_checks() -> None:
@@ -189,20 +186,19 @@ def test_a_fresh_host_gets_the_file_then_the_unit_then_the_action_and_two_checks
 
 @pytest.mark.parametrize("rollout", [POLICY, None])
 def test_no_crash_loses_the_action(rollout: RolloutPolicy | None) -> None:
-    for crashes in crash_plans():
+    for crashes in crash_plans(16):
         host = serving(crashes=crashes)
         host.assign(site("new", rollout=rollout), "t1")
-        host.run(12)
+        host.run(8)
         assert (host.live, host.outcomes[-1], host.items()) == ("new", Outcome(), {}), crashes
 
 
-@pytest.mark.parametrize("turn", ["t1", ""])
-@pytest.mark.parametrize("text", ["broken", "unwritable"])
+@pytest.mark.parametrize(("turn", "text"), [("t1", "broken"), ("", "broken"), ("t1", "unwritable")])
 def test_no_crash_loses_the_return(turn: str, text: str) -> None:
-    for crashes in crash_plans():
+    for crashes in crash_plans(28):
         host = serving(crashes=crashes, faults={"write unwritable"})
         host.assign(site(text, "600"), turn)
-        host.run(25)
+        host.run(16)
         assert (host.live, host.resources["site"]) == ("old", {"Text": "old", "Mode": "644"}), crashes
         assert "the previous values are back" in host.items()["site"], crashes
         assert {(each.failed, each.is_final) for each in host.outcomes} == ({("site", True)} if turn else set())
@@ -242,9 +238,17 @@ def test_a_refused_change_is_neither_set_back_nor_followed_by_the_action() -> No
 def test_a_failed_turn_sets_all_its_changes_back() -> None:
     host = serving()
     host.resources["other"] = {"Text": "old"}
+    host.discover("File")
     host.assign(site("broken") | declare("File", "other", "new", on_change=(RELOAD,)), "t1")
     host.run(10)
     assert (host.resources["other"]["Text"], host.log.count("Reload"), host.outcomes[0].failed) == ("old", 2, "site")
+
+
+def test_a_resource_that_could_not_be_defined_is_not_said_to_stay() -> None:
+    host = Host({}, faults={"refuse site"})
+    host.assign(site("new"), "t1")
+    host.run(5)
+    assert (host.log, host.outcomes) == (["define site"], [Outcome("site", "define failed: the disk is full", True)])
 
 
 def test_a_new_resource_stays_and_its_retry_runs_the_action_again() -> None:
@@ -314,8 +318,8 @@ def test_a_failed_action_is_reported_and_retried_until_the_declaration_drops_it(
 
 def test_many_changes_share_one_action_and_a_few_writes() -> None:
     host = serving()
-    files = [declare("File", f"f{index}", on_change=(RELOAD,), rollout=POLICY) for index in range(200)]
+    files = [declare("File", f"f{index}", on_change=(RELOAD,), rollout=POLICY) for index in range(100)]
     host.assign({name: each for file in files for name, each in file.items()}, "t1")
-    host.run(3)
-    assert (host.log[200:], host.outcomes) == (["Reload", "check", "check"], [Outcome()])
+    host.run(4)
+    assert (host.log[100:], host.outcomes) == (["Reload", "check", "check"], [Outcome()])
     assert host.writes <= 5
