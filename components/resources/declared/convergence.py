@@ -201,7 +201,7 @@ class Convergence:
             yield from ((planner, key, record) for key, record in planner.records.items() if record.phase != "idle")
 
     def _close_records(self) -> None:
-        """The records of a guarded turn stay open, since a later failure sets all its changes back."""
+        """Those of a guarded turn stay open while it lasts. Until its success is stored, the rollout may halt."""
         for planner, resource_id, record in list(self._active_records()):
             is_replaced = record.is_guarded and planner.is_outdated(resource_id)
             if record.is_verified and record.name not in planner.guarded and not is_replaced:
@@ -320,9 +320,9 @@ class Convergence:
     def _share_turn(self) -> None:
         """A turn with one `rollout` is guarded as a whole, because its check judges all its changes."""
         state = self._turn
+        guarded = dict.fromkeys(state.turn.names, state.turn.id) if state and state.is_guarded else {}
         for planner in self.planners.values():
-            is_guarded = state and state.is_guarded and not state.is_over
-            planner.guarded = dict.fromkeys(state.turn.names, state.turn.id) if state and is_guarded else {}
+            planner.guarded = guarded
 
     def _advance_turn(self, now: float, state: _TurnState) -> None:
         """Schedule the checks of a turn, or give up all its changes."""
@@ -395,9 +395,7 @@ class Convergence:
         outcome = Outcome(*(problem or ("", "")), is_final=bool(state.failure), absent=absent)
         if outcome != state.reported:
             state.reported, step.report = outcome, (state.turn, outcome)
-        if outcome.is_final or not outcome.failed:
-            state.is_over = True
-            self._share_turn()
+        state.is_over = outcome.is_final or not outcome.failed
 
 
 class _Unfinished(NamedTuple):

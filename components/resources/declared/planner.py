@@ -166,7 +166,7 @@ class ClassPlanner:
         self.names_by_id: dict[str, str] = {}
         self.records: dict[str, Record] = {}
         self.guarded: Mapping[str, str] = {}
-        """The declarations of an unfinished turn that has a `rollout`, each with the turn's id."""
+        """The declarations of a turn that has a `rollout`, each with the turn's id."""
         self.needs_plan = False
         self._node = node
         self.node_name = node_name

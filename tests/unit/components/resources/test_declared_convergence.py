@@ -35,7 +35,7 @@ CLASSES = {
 }
 
 
-class Crash(Exception):  # noqa: N818
+class Crash(Exception):
     pass
 
 
@@ -181,6 +181,8 @@ def test_a_fresh_host_gets_the_file_then_the_unit_then_the_action_and_two_checks
     host.assign(site("new"), "t1")
     host.run(5)
     assert host.log == ["define site", "define web", "Reload", "check", "check"]
+    host.assign(site("new"))
+    host.run(1)
     assert (host.outcomes, host.items(), host.records) == ([Outcome()], {}, {"File": {}, "Unit": {}})
 
 
@@ -204,11 +206,12 @@ def test_no_crash_loses_the_return(turn: str, text: str) -> None:
         assert {(each.failed, each.is_final) for each in host.outcomes} == ({("site", True)} if turn else set())
 
 
-def test_going_back_after_a_crash_restores_what_only_the_newer_version_had() -> None:
+@pytest.mark.parametrize("text", ["broken", "new"])
+def test_going_back_after_a_crash_restores_what_only_the_newer_version_had(text: str) -> None:
     for point in range(1, 16):
         host = serving(crashes={point})
-        host.assign(site("broken", "600"), "t1")
-        host.run(10, until_crash=True)
+        host.assign(site(text, "600"), "t1")
+        host.run(6, until_crash=True)
         host.assign(site("old", rollout=None))
         host.run(5)
         assert (host.live, host.resources["site"], host.items()) == ("old", {"Text": "old", "Mode": "644"}, {}), point
