@@ -102,7 +102,7 @@ async def fetch_overview(session: Session, status: ClusterStatus) -> Overview:
         attempt("alerts", _alerts(session, status, unchecked, failing)),
         attempt("rollout", _rollout(session, status)),
         _failed_plugins(session, status, unchecked, timeout / 2),
-        attempt("hold", _hold(session, status)),
+        attempt("hold", fetch_hold(session, status)),
     )
     return Overview(
         **asdict(status),
@@ -121,8 +121,8 @@ def _require_quorum(status: ClusterStatus) -> None:
         raise NotOnline("this node has no quorum")
 
 
-async def _hold(session: Session, status: ClusterStatus) -> Hold | None:
-    """Without a quorum, the status has already warned that it may be stale."""
+async def fetch_hold(session: Session, status: ClusterStatus) -> Hold | None:
+    """Return the hold after a restore. Without a quorum, the status already says that it may be stale."""
     items = (await session.registry().ls(prefix=HOLD_KEY)).items if status.quorate else []
     return next((item.value_as(Hold) for item in items if item.key == HOLD_KEY), None)
 

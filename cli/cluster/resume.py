@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 def command(plan: bool, yes: bool) -> int:
     """Let a cluster act again after `covey registry restore --hold`.
 
-    The nodes then apply the declared resources, and start, adopt or stop the failover services. Before that, you can
+    The nodes then roll the declared resources out, and start, adopt or stop the failover services. Before that, you can
     correct the settings with `covey cluster apply`, and keep a service down with `covey failover stop`.
 
     On a terminal, this shows the plan and asks. If the plan changes meanwhile, the cluster stays held.
@@ -65,4 +65,4 @@ def _conclude(data: Resumed) -> str:
         return "no changes: the cluster is not held"
     if data.plan:
         return f"plan: the cluster has been held since {data.hold.since}; nothing was written"
-    return "the cluster has resumed; follow it with `covey cluster drift` and `covey failover ls`"
+    return "the cluster has resumed; follow it with `covey cluster rollout status` and `covey failover ls`"

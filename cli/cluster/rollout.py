@@ -150,6 +150,9 @@ async def wait_until_converged(session: Session) -> ClusterStatus:
     """Wait until the rollout has ended, and each online node matches its declarations. Raises Timeout."""
     import asyncio
 
+    from ...components.interfaces.hold import HELD
+    from .overview import fetch_hold
+
     async def check_node(name: str, number: int) -> list[str]:
         try:
             declared = await session.resources(node=number, timeout=CALL_TIMEOUT_SECONDS).declared()
@@ -161,6 +164,8 @@ async def wait_until_converged(session: Session) -> ClusterStatus:
         cluster = await session.dcm(timeout=CALL_TIMEOUT_SECONDS).cluster_status()
         if not cluster.quorate:
             raise NoQuorum("this node has no quorum")
+        if await fetch_hold(session, cluster):
+            return cluster, [HELD]
         with suppress(NoVerb):
             rollout = await _fetch_status(session)
             if not _has_reached_online_nodes(rollout):

@@ -13,6 +13,7 @@ from ...components.interfaces.registry import Consistency
 from ...errors import NotFound, UsageError
 from ..core.session import Session
 from . import traffic
+from .configuration import describe_version
 from .connections import Connections
 from .paging import browse, whole_number
 from .queries import COMMANDS, run_command
@@ -50,6 +51,8 @@ class LiveApi:
             web.get("/api/tap", self._tap, allow_head=False),
             web.get("/api/trace", self._trace),
             web.get("/api/registry/browse", self._browse),
+            web.get("/api/cluster/changes", self._changes),
+            web.get("/api/resource/declaration", self._declaration),
             web.get("/api/{command:.+}", self._command),
         ]
 
@@ -76,6 +79,23 @@ class LiveApi:
         async def work(session: Session) -> dict[str, Any]:
             page = await browse(session, parameters["prefix"], parameters["after"], consistency)
             return session.envelope("web.browse").wrap(page)
+
+        return await self._run(request, self._queries, 10.0, work)
+
+    async def _changes(self, request: web.Request) -> web.Response:
+        if not (version := whole_number(_query(request), "version", 0)):
+            raise UsageError("the parameter 'version' is required", "/api/cluster/history lists the versions")
+        return await self._run(request, self._queries, 60.0, lambda session: describe_version(session, version))
+
+    async def _declaration(self, request: web.Request) -> web.Response:
+        parameters = _query(request)
+        node = whole_number(parameters, "node", 0)
+        if not node or parameters.keys() != {"class", "id", "node"}:
+            raise UsageError("the parameters must be 'class', 'id' and 'node'", "see /api/resource/ls")
+
+        async def work(session: Session) -> dict[str, Any]:
+            found = await session.resources(node=node).declaration(cls=parameters["class"], resource=parameters["id"])
+            return session.envelope("web.declaration").wrap(found)
 
         return await self._run(request, self._queries, 10.0, work)
 

@@ -19,7 +19,7 @@ from .paging import Paging
 COMMANDS = {
     "address": ("ls",),
     "bus": ("services", "status"),
-    "cluster": ("diff", "history", "ls", "status", "views"),
+    "cluster": ("diff", "drift", "history", "ls", "rollout/status", "status", "views"),
     "components": ("",),
     "condition": ("ls", "show"),
     "doctor": ("",),
@@ -91,8 +91,9 @@ def prepare(root: click.Group, path: str, parameters: Mapping[str, str]) -> Quer
     noun, _, verb = path.partition("/")
     context = click.Context(root, obj=Settings(output="json"))
     command = root.get_command(context, noun) if verb in COMMANDS.get(noun, ()) else None
-    if isinstance(command, click.Group):
-        command = command.get_command(context, verb)
+    for word in verb.split("/"):
+        if isinstance(command, click.Group):
+            command = command.get_command(context, word)
     if command is None:
         raise NotFound(f"the API has no /api/{path}", "/api lists what it has")
     deferred: list[Query] = []

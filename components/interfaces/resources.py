@@ -125,6 +125,14 @@ class KeptResource(msgspec.Struct):
     node_names: Maybe[list[str]] = UNSET
 
 
+class DeclaredValues(Result, frozen=True):
+    """What the declaration `name` asks of a resource on its node, without the sensitive values."""
+
+    name: str
+    values: dict[str, Any]
+    difference: DeclaredDifference | None
+
+
 class DeclaredCorrection(DeclaredResource, frozen=True):
     """A correction of drift."""
 
@@ -274,6 +282,7 @@ class ResourcesMethods(ResourceQueries, ConditionMethods, RolloutMethods, Protoc
     ) -> LocalChanges: ...
     async def declared(self, *, fresh: bool = ..., wait: float = ...) -> DeclaredStatus: ...
     async def findings(self) -> list[Finding]: ...
+    async def declaration(self, *, cls: str, resource: str) -> DeclaredValues | None: ...
     async def refresh(self, *, wait: float = ...) -> list[DiscoveryOutcome]: ...
     async def discover(self, *, wait: float | None = ...) -> list[DiscoveryOutcome]: ...
     async def set(

@@ -1,6 +1,6 @@
 """The methods and results of the service `resources` for rollouts."""
 
-from typing import Annotated, Protocol
+from typing import Annotated, Any, Protocol
 
 from ...bus.rpc.results import Result, Time, one_of
 
@@ -49,3 +49,4 @@ class RolloutMethods(Protocol):
 
     async def rollout_status(self) -> RolloutStatus: ...
     async def rollout_retry(self) -> RolloutStatus: ...
+    async def rollout_after_hold(self, *, names: list[str], nodes: list[str]) -> dict[str, Any]: ...

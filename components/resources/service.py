@@ -46,6 +46,7 @@ from ..interfaces.resources import (
     ClassListing,
     DeclaredChange,
     DeclaredStatus,
+    DeclaredValues,
     DiscoveryOutcome,
     KeptResource,
     LocalChanges,
@@ -231,6 +232,16 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         failed, invalid, unknown, or pending in a rollout. `fresh` first runs a discovery, for up to `wait` seconds.
         """
         return await self._declared.status(fresh, clamp_wait(wait, MAX_POLL_SECONDS))
+
+    @verb()
+    async def declaration(self, *, cls: str, resource: str) -> DeclaredValues | None:
+        """Return `{name, values, difference}` for the id of a resource on this node, or None if it is not declared."""
+        return await self._declared.describe(cls, resource, 5.0)
+
+    @verb(Role.COMPONENT)
+    async def rollout_after_hold(self, *, names: list[str], nodes: list[str]) -> dict[str, Any]:
+        """Return the registry values with which the end of a hold rolls these declarations out, from one of `nodes`."""
+        return await self._declared.rollouts.plan_after_hold(names, nodes)
 
     @verb()
     async def rollout_status(self) -> RolloutStatus:

@@ -153,7 +153,7 @@ def lit(cluster: Cluster) -> list[str]:
 
 def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Cluster) -> None:
     first, second = cluster
-    declared = dict.fromkeys(("desk", "kept", "retired", "wanted"), "red")
+    declared = dict.fromkeys(("desk", "kept", "retired", "wanted", "old"), "red")
     assert apply(cluster, lamps(**declared)).code == 0
     block_until(lambda: all(colours(cluster, name) == ["red", "red"] for name in declared), "the lamps")
     for node in cluster:
@@ -163,7 +163,7 @@ def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Clu
     backup = str(cluster.folder / "night.backup")
     assert first.covey("registry", "backup", backup).code == 0
 
-    # After the backup, a lamp has changed, and a service was started by hand on the other node.
+    # After the backup, two lamps have changed, and a service was started by hand on the other node.
     second.stop()
     first.stop()
     shutil.rmtree(first.state)
@@ -171,8 +171,9 @@ def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Clu
     assert restored.code == 0 and "older release" not in restored.err, restored.err
     for node in cluster:
         for name in declared:
-            (node.state / f"{name}.lamp").write_text("blue" if name == "desk" else "red")
+            (node.state / f"{name}.lamp").write_text("blue" if name in ("desk", "wanted") else "red")
     (second.state / "kept.on").touch()
+    corrected_at = (second.state / "wanted.lamp").stat().st_mtime_ns
     for node in cluster:
         node.start()
     cluster.wait_ready()
@@ -180,27 +181,38 @@ def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Clu
     assert "held since a restore" in first.covey("cluster", "status").out
     assert "doctor.held" in [finding["code"] for finding in second.call("dcm", "doctor", timeout=60)]
     drift = first.covey("cluster", "drift", "-o", "json").data["differences"]
-    assert [row["kind"] for row in drift if "cluster resume" in row["hint"]] == ["resource", "resource", "hold"]
+    assert [row["kind"] for row in drift if "cluster resume" in row["hint"]] == ["resource"] * 4 + ["hold"]
     assert "left active on n2" in first.call("failover", "why", name="kept")["explanation"][0]
     assert first.call("dcm", "cluster_history")[-1]["command"].startswith("registry restore --hold")
 
     outdated = first.call("dcm", "cluster_resume", plan=True, timeout=60)["digest"]
     assert first.call("failover", "stop", name="retired")["enabled"] is False
     assert "cluster resume" in first.call("failover", "start", name="wanted")["reason"]
-    assert "cluster resume" in apply(cluster, lamps(hall="green")).out
+    corrected = lamps(desk="red", kept="red", retired="red", wanted="blue", hall="green")
+    assert "cluster resume" in apply(cluster, corrected, "--prune", "--undefine", "--yes").out
+    assert "cluster resume" in first.call("resources", "rollout_status")["message"]
+    assert "cluster resume" in second.covey("cluster", "wait-for", "converged", "--timeout", "1s").err
     with pytest.raises(ChangedMeanwhile):
         first.call("dcm", "cluster_resume", confirmed=outdated, timeout=60)
 
     plan = first.covey("cluster", "resume", "--plan", "-o", "json").data
     changes = [(row["name"], row["action"], row["nodes"]) for row in plan["node_changes"]]
-    assert changes == [("desk", "set", ["n1", "n2"]), ("hall", "define", ["n1", "n2"])]
+    assert changes == [
+        ("desk", "set", ["n1", "n2"]),
+        ("hall", "define", ["n1", "n2"]),
+        ("old", "undefine", ["n1", "n2"]),
+    ]
     steps = [(step["name"], step["action"], step["node"]) for step in plan["services"]]
     assert steps == [("kept", "adopt", "n2"), ("retired", "none", None), ("wanted", "start", "n1")]
     assert (colours(cluster, "desk"), colours(cluster, "hall")) == (["blue", "blue"], [None, None])
-    assert lit(cluster) == ["n2.kept"]
+    assert (colours(cluster, "old"), lit(cluster)) == (["red", "red"], ["n2.kept"])
 
     assert first.call("dcm", "cluster_resume", confirmed=plan["digest"], timeout=60)["hold"] == plan["hold"]
     block_until(lambda: colours(cluster, "desk") + colours(cluster, "hall") == ["red"] * 2 + ["green"] * 2, "the lamps")
     first.wait("the adoption", lambda row: row["state"] == "running", ask=("failover", "why"), name="kept")
     block_until(lambda: lit(cluster) == ["n1.wanted", "n2.kept"], "the services")
+    assert first.covey("cluster", "wait-for", "converged").code == 0
+    assert colours(cluster, "old") == [None, None]
+    assert first.call("resources", "rollout_status")["declarations"] == ["desk", "hall", "wanted"]
+    assert (second.state / "wanted.lamp").stat().st_mtime_ns == corrected_at, "the restored colour was enforced first"
     assert "the cluster is not held" in first.covey("cluster", "resume").out

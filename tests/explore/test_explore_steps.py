@@ -14,7 +14,7 @@ from explore.run import episode_of, shorten
 from explore.steps import KINDS, Step, parse_steps
 
 READ_ONLY = {
-    *(f"{noun} {verb}".strip() for noun, verbs in WEB_QUERIES.items() for verb in verbs),
+    *(f"{noun} {verb}".strip().replace("/", " ") for noun, verbs in WEB_QUERIES.items() for verb in verbs),
     *("cluster drift", "cluster dump", "cluster wait-for", "failover history", "registry backups", "registry watch"),
     "cluster rollout status",
     *("condition examples", "condition test", "group transcript", "group watch", "resource wait", "resource watch"),

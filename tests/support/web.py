@@ -41,6 +41,7 @@ classes:
       Name: {{type: string, kind: persistent, summary: Its name.}}
       Pin: {{type: string, kind: persistent, writable: true, sensitive: true, default: "", summary: Its code.}}
       Memory: {{type: uint64, unit: By, kind: persistent, summary: Its memory.}}
+      Label: {{type: string, kind: persistent, writable: true, default: "", summary: Its label.}}
       Running: {{type: bool, kind: dynamic, summary: Whether it is on.}}
       Power: {{type: float64, unit: W, kind: dynamic, summary: What it draws.}}
     actions:
@@ -56,11 +57,13 @@ import covey
 
 class Lamps(covey.Controller):
     description = "lamps.yaml"
+    labels = {{}}
 
     def discover(self):
         logging.getLogger("lamps").warning({MARKUP!r})
         for name in [{MARKUP!r}, *(f"lamp-{{index:02}}" for index in range(1, 60))]:
-            yield covey.Found("Lamp", key={{"Name": name}}, Memory=2**20)
+            label = self.labels.get((self.node.name, name), "")
+            yield covey.Found("Lamp", key={{"Name": name}}, Memory=2**20, Label=label)
 
     def read(self, resource):
         name = resource.key["Name"]
@@ -69,6 +72,10 @@ class Lamps(covey.Controller):
         return {{"Running": False, "Power": float(name[5:]) if name.startswith("lamp") else 0.5}}
 
     def set(self, resource, values):
+        if "<" in values.get("Label", ""):
+            raise covey.Failed({MARKUP!r} + " is no label")
+        if "Label" in values:
+            self.labels[self.node.name, resource.key["Name"]] = values["Label"]
         return values
 
     @covey.action("Lamp", "Start")

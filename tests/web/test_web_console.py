@@ -202,6 +202,47 @@ def test_the_overview_explains_alerts_and_services(lab: Cluster, page: Page, con
     expect(panel(page, "Attributes")).to_contain_text("0.5 W")
 
 
+def test_the_configuration_page_shows_versions_the_rollout_and_drift(
+    lab: Cluster, page: Page, console: Console, tmp_path: Path
+) -> None:
+    def apply(resources: dict[str, Any]) -> None:
+        (tmp_path / "cluster.yaml").write_text(json.dumps({"covey": 1, "resources": resources}))
+        applied = lab[2].covey("cluster", "apply", str(tmp_path / "cluster.yaml"), "--prune", "--yes")
+        assert applied.code == 0, applied.err
+
+    def lamp(label: str) -> dict[str, Any]:
+        values = {"Name": "lamp-09", "Label": "first line\nfor the others\n"}
+        return {"class": "Lamp", "values": values, "per_node": {"n1": {"Label": label}}, "rollout": {"at_once": 1}}
+
+    apply({"desk": lamp("first line\nsecond line\n")})
+    page.goto(f"{console.guest_url}#/configuration")
+    expect(panel(page, "Rollout")).to_contain_text(re.compile("complete.*desk.*n1.*done.*n3.*done"))
+    changes = page.get_by_role("region", name="Changes in version")
+    expect(changes).to_contain_text("Open the URL with the token")
+
+    apply({"desk": lamp(f"first line\n{MARKUP}\n")})  # The controller refuses this label.
+    page.goto(f"{console.url}#/configuration")
+    expect(panel(page, "Rollout").get_by_role("row", name="n1")).to_contain_text(f"set failed: {MARKUP}")
+    expect(panel(page, "Drift")).to_contain_text("resources/desk")
+    expect(changes.locator(".diff .bad")).to_have_text("-second line")
+    expect(changes.locator(".diff .good")).to_have_text(f"+{MARKUP}")
+    panel(page, "Versions").get_by_role("link").nth(1).click()
+    expect(changes).to_contain_text(re.compile("create.*resources/desk"))
+
+    page.goto(f"{console.guest_url}#/resource?class=Lamp&key=lamp-09&node=1")
+    expect(panel(page, "Declaration").get_by_role("row", name="Label")).to_contain_text("second line")
+    expect(panel(page, "Declaration")).to_contain_text(f"set failed: {MARKUP} is no label")
+    apply({})
+
+
+def test_a_hold_is_shown_on_the_overview(page: Page, console: Console) -> None:
+    """The key is added on its way to the browser."""
+    listing = {"data": [{"key": "/hold", "value": {"since": "2026-01-01T00:00:00.000Z"}}], "warnings": []}
+    page.route("**/api/registry/ls?prefix=%2Fhold", lambda route: route.fulfill(json=listing))
+    page.goto(console.guest_url)
+    expect(panel(page, "Held after a restore")).to_contain_text("covey cluster resume --plan")
+
+
 def test_networks_page_shows_paths_and_traffic(page: Page, console: Console) -> None:
     page.goto(f"{console.guest_url}#/networks")
     expect(panel(page, "Paths").locator("figure").first.locator("td.good")).to_have_count(6)

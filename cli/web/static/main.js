@@ -2,6 +2,7 @@
 
 import { bus } from "./bus.js";
 import { follow, get, setToken, takeToken } from "./client.js";
+import { configuration } from "./configuration.js";
 import { h, patch } from "./dom.js";
 import { clock } from "./format.js";
 import { networks } from "./networks.js";
@@ -14,8 +15,8 @@ import { app, href, releaseUnused, route, use } from "./state.js";
 import { trace } from "./trace.js";
 import { badge, empty, heading } from "./widgets.js";
 
-const PAGES = new Map(Object.entries({ overview, node, networks, resources, resource, services, bus, trace, registry }));
-const SECTIONS = { overview: "Overview", node: "Nodes", networks: "Networks", resources: "Resources", services: "Services", bus: "Bus", registry: "Registry" };
+const PAGES = new Map(Object.entries({ overview, node, networks, resources, resource, configuration, services, bus, trace, registry }));
+const SECTIONS = { overview: "Overview", node: "Nodes", networks: "Networks", resources: "Resources", configuration: "Configuration", services: "Services", bus: "Bus", registry: "Registry" };
 const PARENTS = { resource: "resources", trace: "bus" };
 const THEMES = ["auto", "light", "dark"];
 

@@ -1,5 +1,6 @@
 // The first page: whether the cluster is healthy, and why not.
 
+import { holdNotice } from "./configuration.js";
 import { h } from "./dom.js";
 import { ago, clock, count, json, some } from "./format.js";
 import { alertsOf, health } from "./health.js";
@@ -18,6 +19,7 @@ export function overview() {
   return [
     heading("Overview"),
     healthBanner(verdict, figures(status)),
+    holdNotice(),
     h(".columns",
       h(".stack",
         panel("Nodes", nodes(status), muted(`cluster view ${status.view.id?.join(".") ?? "–"}`)),

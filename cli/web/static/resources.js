@@ -1,5 +1,6 @@
 // Tables and detail pages of resources, generated from their class descriptions.
 
+import { declaration } from "./configuration.js";
 import { h } from "./dom.js";
 import { ago, clip, duration, json, quantity } from "./format.js";
 import { changed, href, nodeName, query, use } from "./state.js";
@@ -116,6 +117,7 @@ function details(found, description) {
   return h(".stack",
     row.unreadable && h("p.notice.warn", "Unreadable", row.unreadable_since && ` since ${ago(row.unreadable_since)}`, `: ${row.reason}`),
     charted.length > 0 && h("ul.charts", charted.map(chart)),
+    declaration(row),
     panel("Attributes", table([
       ["Name", (field) => field.name, "strong"],
       ["Value", (field) => [value(row, field), lastKnown(field)], "wrap"],

@@ -5,10 +5,12 @@ import { ago, count, shellWord } from "./format.js";
 import { app, changed, href, nodeName } from "./state.js";
 
 const TONES = {
-  good: ["online", "running", "ok", "join"],
+  good: ["online", "running", "ok", "join", "done", "complete"],
   warn: ["pending online", "pending offline", "starting", "stopping", "waiting", "paused", "warning", "one-way",
-    "learner", "shadowed", "gone", "orphaned", "unreadable", "not evaluable"],
-  bad: ["offline", "failed", "failing", "damaged", "incompatible", "blocked", "stopped", "error", "critical", "down"],
+    "learner", "shadowed", "gone", "orphaned", "unreadable", "not evaluable", "applying", "unsupported", "differs", "different",
+    "missing", "pending"],
+  bad: ["offline", "failed", "failing", "damaged", "incompatible", "blocked", "stopped", "error", "critical", "down",
+    "halted", "stuck", "lost", "invalid"],
 };
 
 /** Return the colour of a state. Nothing is green while the data is stale. */

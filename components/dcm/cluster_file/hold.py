@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
@@ -14,9 +15,12 @@ from ....errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
 from ...failover.interface import call_failover
 from ...failover.model.messages import SERVICES
 from ...features import require_feature
+from ...interfaces.cluster_file import NodeChange
 from ...interfaces.dcm import call_dcm
 from ...interfaces.hold import HOLD_FEATURE, HOLD_KEY, Hold, Resumed, ServiceStep
+from ...interfaces.resources import call_resources
 from ...registry.client import read_prefix
+from ...resources.declared.removals import read_removals
 from ..membership.update_driver import submit_transaction
 from ..model.node_transactions import Transaction
 from ..node.cluster_queries import read_value
@@ -73,6 +77,7 @@ class HoldHandlers:
             result, transaction = await self._plan(request, plan=False)
             if result.hold is None:
                 return result
+            transaction["then"] += await self._plan_rollout(result.node_changes)
             is_confirmed = confirmed in (None, result.digest)
             if not is_confirmed or await submit_transaction(self._bus, transaction) is None:
                 raise ChangedMeanwhile(
@@ -91,7 +96,7 @@ class HoldHandlers:
         if value is None:
             return Resumed(plan=plan, hold=None, node_changes=[], services=[], digest=""), transaction
         declared = await self._files.cluster_apply(request, text=UNCHANGED_DECLARATIONS, plan=True)
-        node_changes = declared.node_changes or []
+        node_changes = [*(declared.node_changes or ()), *await self._plan_removals()]
         services = await self._plan_services(probe=not plan)
         result = Resumed(
             plan=plan,
@@ -99,9 +104,30 @@ class HoldHandlers:
             node_changes=node_changes,
             services=services,
             digest=hashlib.sha256(msgspec.json.encode([compare, node_changes, services])).hexdigest(),
-            warnings=await self._warn_of_absent_nodes(),
+            warnings=[*await self._warn_of_absent_nodes(), *await self._warn_of_retry()],
         )
         return result, transaction
+
+    async def _plan_removals(self) -> list[NodeChange]:
+        """A removal that was pending at the time of the backup may hit a resource that has been created since."""
+        removals, _ = await read_removals(self._bus)
+        nodes, rows = self._rpc.local_node.nodes, []
+        for item in removals.items:
+            names = [nodes[number].name for number in item.nodes if number in nodes]
+            note = f"this destroys its data; `covey resource keep {item.cls} {item.key}` prevents that"
+            rows.append(NodeChange("resources", item.name, names, item.cls, item.key, "undefine", note))
+        return rows
+
+    async def _plan_rollout(self, changes: list[NodeChange]) -> list[dict[str, Any]]:
+        """Return the writes that let one node make its changes before the others."""
+        due = [change for change in changes if change.action in ("define", "set")]
+        names, nodes = [change.name for change in due], [node for change in due for node in change.nodes]
+        values = await call_resources(self._bus).rollout_after_hold(names=names, nodes=nodes)
+        return [{"op": "put", "key": key, "value": value} for key, value in values.items()]
+
+    async def _warn_of_retry(self) -> list[str]:
+        rollout = await call_resources(self._bus).rollout_status()
+        return [f"{rollout.message}; resuming retries it"] if rollout.state in ("halted", "stuck") else []
 
     async def _plan_services(self, *, probe: bool) -> list[ServiceStep]:
         try:

@@ -12,16 +12,20 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
+
 from ....bus.rpc.component_context import ComponentContext
 from ....controllers.api.base import Node
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, Timeout
+from ...interfaces.hold import HELD
 from ...interfaces.resources import (
     ActionOutcome,
     DeclaredChange,
     DeclaredCorrection,
     DeclaredDifference,
     DeclaredStatus,
+    DeclaredValues,
 )
 from ...registry.client import NODES_PREFIX, read_prefix
 from ..effects import EffectRunner
@@ -119,7 +123,25 @@ class DeclaredResources:
             items += [item for item in reports.differences(reconciler.planner, observation) if item.name not in exempt]
             adjusted += reports.adjustments(reconciler.planner)
         items += self.rollouts.withheld(self._node_name)
+        if self._mirror.held:  # The usual hint promises a correction.
+            items = [
+                each if each.state in reports.HINTS else msgspec.structs.replace(each, hint=HELD) for each in items
+            ]
         return DeclaredStatus(count, items, [*adjusted[:MAX_LISTED_ADJUSTMENTS], *self._corrected])
+
+    async def describe(self, cls: str, resource_id: str, wait: float) -> DeclaredValues | None:
+        """Return the declaration that this node enforces for a resource, if there is one."""
+        planner = self._convergence.planners.get(cls)
+        name = planner.names_by_id.get(resource_id) if planner else None
+        if planner is None or name is None or (target := planner.entries[name].target) is None:
+            return None
+        differences = (await self.status(False, wait)).items
+        rollout = await self.rollouts.status()
+        for row in rollout.nodes:  # After a failed turn, the node enforces the previous values, which match.
+            if (row.number, row.declaration, row.state) == (self._context.local.node, name, "failed"):
+                message = f"the rollout of new values has failed here: {row.message}"
+                differences = [DeclaredDifference(name, cls, "", "failed", [], message, rollout.hint)]
+        return DeclaredValues(name, target.values, next((each for each in differences if each.name == name), None))
 
     async def preview(self, before: dict[str, Declaration], after: dict[str, Declaration]) -> list[DeclaredChange]:
         """Return what this node would do if `after` were all declarations, and `before` the replaced ones."""

@@ -9,16 +9,18 @@ import asyncio
 import logging
 import math
 import secrets
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
 from contextlib import suppress
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ....errors import Busy, CoveyError, Timeout
 from ...interfaces.health import Finding
+from ...interfaces.hold import HELD
 from ...interfaces.registry import Comparison, Operation, call_registry
 from ...interfaces.resources import DeclaredDifference
 from ...interfaces.rollouts import FAILED_STATES, RolloutStatus
@@ -86,7 +88,27 @@ class RolloutDriver:
     async def status(self) -> RolloutStatus:
         """Describe the last rollout. Raises CoveyError unless that is known to be current."""
         members, _ = await asyncio.gather(fetch_members(self._bus, self._table), self._catch_up())
-        return describe_rollout(self._mirror.rollout, members, self._mirror.revision(GUARD_KEY))
+        status = describe_rollout(self._mirror.rollout, members, self._mirror.revision(GUARD_KEY))
+        if not (self._mirror.held and status.is_open):
+            return status
+        nodes = [replace(row, state="waiting") if row.state == "applying" else row for row in status.nodes]
+        state = "waiting" if status.state == "running" else status.state
+        message = f"the rollout waits: {HELD}" if state == "waiting" else status.message
+        return replace(status, state=state, nodes=nodes, message=message, hint="see `covey cluster resume --plan`")
+
+    async def plan_after_hold(self, names: Collection[str], nodes: Collection[str]) -> dict[str, Any]:
+        """Return the registry values of a rollout of `names` and of all open changes. One of `nodes` goes first.
+
+        The previous versions are as outdated as the backup, so a node leaves these resources alone until its turn.
+        """
+        members, _ = await asyncio.gather(fetch_members(self._bus, self._table), self._catch_up())
+        present = self._mirror.rollout
+        changing = {*names, *present.changes}
+        if not changing:
+            return {}
+        settled = {name: declaration for name, declaration in present.wanted.items() if name not in changing}
+        members.sort(key=lambda member: member.node.name not in nodes)
+        return encode_rollout(next_rollout(Rollout(settled, {}, Progress()), present.wanted, members))
 
     def withheld(self, node_name: str) -> list[DeclaredDifference]:
         """Return the declarations of which this node does not enforce the newest version yet."""

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Protocol
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from .....bus.messages import Role
 from .....bus.rpc.interface import Interface
@@ -16,7 +16,6 @@ from .....bus.rpc.service import verb
 from .....errors import CoveyError, NoVerb
 from ....interfaces.cluster_file import Drift, NodeCorrection, NodeDifference
 from ....interfaces.health import Finding
-from ....interfaces.hold import HELD
 from ....interfaces.resources import call_resources
 from ...model.join_token import NONCE_BYTES
 from ...node.state import LocalNode
@@ -113,7 +112,6 @@ class DriftHandlers:
         differences = sorted([*differences, *compare_reports(reports, names)], key=lambda pair: pair[0])
         if hold:
             own_number = self._local_node.require_replica().node.number
-            differences = [(number, _as_held(each)) for number, each in differences]
             differences.append((own_number, Difference("hold", hold, "see `covey cluster resume --plan`")))
         return differences, reports
 
@@ -136,9 +134,3 @@ class DriftHandlers:
         except CoveyError as error:
             reason, hint = error.message, "see `covey doctor`"
         return Difference("node", f"the node could not be compared: {reason}", hint, state="unknown")
-
-
-def _as_held(difference: Difference) -> Difference:
-    """Replace the hint of a declared resource, which may promise a correction."""
-    is_waiting = difference.kind == "resource" and difference.state == "differs"
-    return replace(difference, hint=HELD) if is_waiting else difference

@@ -1,0 +1,46 @@
+"""`covey cluster resume` asks on a terminal, and commits the plan that it has shown."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+from covey.cli.cluster import resume
+
+PLAN = {
+    "plan": True,
+    "hold": {"since": "2026-01-01T00:00:00.000Z"},
+    "node_changes": [],
+    "services": [{"name": "db", "action": "start", "node": "n2", "note": "after fencing n1"}],
+    "digest": "shown",
+    "warnings": ["n1 is not online"],
+}
+
+
+@pytest.fixture
+def questions(bus, monkeypatch):
+    asked = []
+    bus.responses["dcm", "cluster_resume"] = PLAN
+    monkeypatch.setattr(resume, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+    monkeypatch.setattr(resume, "confirm", lambda prompt, yes: asked.append(prompt))
+    return asked
+
+
+def test_the_confirmed_plan_is_sent_with_the_commit(covey, bus, questions):
+    result = covey("cluster", "resume")
+    assert "after fencing n1" in result.stdout and result.stderr.count("n1 is not online") == 1
+    assert questions == ["Resume the cluster?"]
+    assert [call[-1] for call in bus.calls] == [
+        {"plan": True, "confirmed": None},
+        {"plan": False, "confirmed": "shown"},
+    ]
+
+
+def test_json_output_is_one_document_without_a_question(covey, questions):
+    assert json.loads(covey("cluster", "resume", "-o", "json").stdout)["warnings"] == PLAN["warnings"]
+    assert not questions
+
+
+def test_nothing_is_asked_if_the_cluster_is_not_held(covey, bus, questions):
+    bus.responses["dcm", "cluster_resume"] = PLAN | {"hold": None}
+    assert "the cluster is not held" in covey("cluster", "resume").stdout
+    assert (questions, len(bus.calls)) == ([], 1)
