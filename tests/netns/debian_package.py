@@ -234,10 +234,11 @@ def test_the_cluster_is_recovered_from_a_scheduled_backup_after_all_state_is_los
     cluster_id, settings = query(first, "cluster status")["id"], first.run("covey cluster dump")
     on_all(hosts, "rm -rf /var/lib/covey")
 
-    stop, restore, start = manual("Recover from the loss of every node", "backups.md")
+    stop, restore, start, resume = manual("Recover from the loss of every node", "backups.md")
     on_all(hosts, stop)
     first.run(restore)
     on_all([host for host in hosts if host is not first], start)
+    first.run(resume)
     owner_first(hosts)
     for host in hosts:
         assert (query(host, "cluster status")["id"], host.run("covey cluster dump")) == (cluster_id, settings)

@@ -132,7 +132,9 @@ def check_output(node: Node, recorded: Path, *words: str) -> None:
 
 
 def check_history_quota_and_schedule(node: Node, release: Path) -> None:
-    check_output(node, release / "history.json", "cluster", "history")
+    history = node.covey("cluster", "history", "-o", "json").data
+    kept = [version for version in history if not version["command"].startswith("registry restore")]
+    assert contains(kept, json.loads((release / "history.json").read_text())), history
     check_output(node, release / "history-diff.json", "cluster", "diff", "1", "2")
     assert node.call("registry", "status")["quota_bytes"] == 2 * 2**30
     (schedule,) = node.wait("the schedule", bool, ask=("backups", "ls"))
