@@ -57,6 +57,7 @@ from ..sections.plan import SERVICE as SECTION_SERVICE
 from ..sections.plan import ClusterFile
 from ..sections.service import OwnerService
 from .boot import Boot
+from .change_roles import require_role
 from .conditions.responses import Responder, log_transition
 from .conditions.transitions import AlertTracker
 from .declared.content_store import ContentStore, read_content
@@ -84,7 +85,6 @@ from .messages import (
     SelectLocal,
     WatchLocal,
 )
-from .model.change_roles import require_role
 from .model.health_classes import NODE_HEALTH
 from .model.rows import DynamicValues
 from .rpc.action_rpc import ActionHandlers

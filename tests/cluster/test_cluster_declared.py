@@ -128,8 +128,8 @@ def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster
     failed = apply(cluster, lamps(), "--prune", "--undefine", "--yes")
     assert failed.code == 1 and "belongs to the failover service light" in failed.error["message"]
     assert (colours(cluster, "hall"), colours(cluster, "desk")) == ([None, None], ["green", "red"])
-    assert "Lamp 'desk' is not removed yet" in str(first.covey("cluster", "drift").data)
-    assert first.covey("resource", "keep", "Lamp", "desk").data["node_names"] == ["n1", "n2"]
+    assert "Lamp 'desk' is not removed yet" in first.covey("cluster", "drift").out
+    assert first.covey("resource", "keep", "Lamp", "desk", "-o", "json").data["node_names"] == ["n1", "n2"]
 
     assert first.covey("failover", "undefine", "light", "--yes").code == 0
     assert apply(cluster, lamps(desk="green")).code == 0

@@ -26,6 +26,7 @@ _LAB = "It manages a lab's processes. The explorer runs its own nodes, and has s
 _FILES = "It writes files for a person, and does not change a running cluster."
 
 WITHOUT_STEP = {
+    "resource keep": "the explorer expects every confirmed removal to happen",
     **dict.fromkeys(("lab up", "lab down", "lab start", "lab stop", "lab kill", "lab pause", "lab resume"), _LAB),
     **dict.fromkeys(("lab cut", "lab heal", "lab run"), _LAB),
     **dict.fromkeys(("lab clone", "lab swap-disk"), "It boots copies of a lab's disks, and leaves the cluster alone."),

@@ -271,3 +271,12 @@ def test_a_pending_removal_ends_when_its_resource_is_wanted_or_may_be_another(no
     world.locked.clear()
     node.clock.advance("20s")
     assert (sorted(world.roles["n1"]), states(node)) == (names, {"dan": "not_removed"})
+
+
+def test_a_controller_that_finds_only_declared_resources_can_remove_one(cluster: Start, tmp_path: Path) -> None:
+    node, path = cluster(controllers={"file": {}})[1], tmp_path / "motd"
+    node.clock.advance("2s")
+    apply(node, {"motd": {"class": "File", "values": {"Path": str(path), "Content": "hello"}}})
+    assert path.read_text() == "hello"
+    apply(node, {}, prune=True, undefine=[("File", str(path), "n1")])
+    assert (path.exists(), states(node)) == (False, {})

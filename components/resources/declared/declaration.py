@@ -14,7 +14,7 @@ from ....controllers.schema.conformance import checked_definition, redact_attrib
 from ....controllers.schema.values import from_text
 from ....errors import BadAttribute, CoveyError
 from ...sections.plan import GUARDS
-from ..model.change_roles import requires_admin
+from ..change_roles import requires_admin
 from .units import parse_quantities
 
 SECTION = "resources"

@@ -17,7 +17,7 @@ from ....errors import Refused
 from ...features import require_feature
 from ...sections.plan import ClusterFile, Plan, Stored
 from ...sections.service import read_stored
-from ..model.change_roles import requires_admin
+from ..change_roles import requires_admin
 from ..rpc.class_variants import ClassVariants
 from .declaration import FEATURE, SECTION, Declaration, declared_key
 from .units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units

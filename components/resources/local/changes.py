@@ -35,8 +35,8 @@ from ....errors import (
     from_wire,
 )
 from ...interfaces.resources import ActionOutcome
+from ..change_roles import require_role
 from ..messages import CallFailed, Change, Changed, ChangeRequest, ChangeState
-from ..model.change_roles import require_role
 from ..settings import Settings
 from .registry_cache import Resource
 from .supervision import ControllerSupervisor

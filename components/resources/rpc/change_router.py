@@ -29,9 +29,9 @@ from ....controllers.schema.queries import Row
 from ....errors import CoveyError, Denied, NoVerb, Overloaded, ResourceManaged, Unsupported
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import ActionOutcome, ActionRun
+from ..change_roles import needs_role_check, require_role
 from ..effects import EffectRunner
 from ..messages import ChangeRequest, ChangeState, Withdrawn
-from ..model.change_roles import needs_role_check, require_role
 from ..peers import PeerMethods, call_peer
 from .action_history import ActionHistory, Run
 from .caller_watch import wait_for_disconnect

@@ -12,8 +12,8 @@ from typing import Any
 
 import covey
 import pytest
+from covey.components.resources.change_roles import require_role
 from covey.components.resources.messages import ChangeRequest
-from covey.components.resources.model.change_roles import require_role
 from covey.controllers.builtin.file import File, changes, location, store, templates
 from covey.controllers.runtime.options import create_controller
 from covey.controllers.schema.description import load_description

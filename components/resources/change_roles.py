@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ....bus.messages import Role
-from ....controllers.schema.classes import ClassDescription
-from ....errors import Denied
-from ..messages import ChangeRequest
+from ...bus.messages import Role
+from ...controllers.schema.classes import ClassDescription
+from ...errors import Denied
+from .messages import ChangeRequest
 
 
 def requires_admin(description: ClassDescription) -> bool:
