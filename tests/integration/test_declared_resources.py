@@ -436,6 +436,17 @@ def test_a_failing_first_node_holds_the_others_back_until_a_retry_succeeds(world
     ]
 
 
+def test_a_class_that_the_same_file_introduces_is_tried_on_one_node_first(world: Any, cluster: Start) -> None:
+    first, _ = cluster(2, controllers={"accounts": {}})
+    first.call("dcm", "cluster_apply", text="covey: 1\ncontrollers: {accounts: {enabled: false}}\n")
+    first.clock.advance("2s")
+    world.faults.add("define")
+    text = file_text(account(entry={"rollout": {}})) + "controllers: {accounts: {enabled: true}}\n"
+    first.call("dcm", "cluster_apply", text=text)
+    first.clock.advance("4s")
+    assert (first.call("resources", "rollout_status")["state"], world.calls) == ("halted", ["n1 define ann"])
+
+
 def test_an_unchanged_apply_retries_a_halted_rollout(node: HostedNode, world: Any) -> None:
     entries = account(entry={"rollout": {"timeout": "90s"}})
     world.faults.add("define")

@@ -92,6 +92,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     """The part of a rollout that changes. `turns` is by node id, and `issued` counts them.
 
     Nodes take turns in the order of their `ranks`, and then of their numbers. `completed` outlasts the changes.
+    `arriving` names, by class, the nodes that get the class from the controller settings of the same apply.
     """
 
     id: str = ""
@@ -101,6 +102,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     turns: dict[str, TurnRecord] = {}
     issued: int = 0
     ranks: dict[str, int] = {}
+    arriving: dict[str, tuple[str, ...]] = {}
     completed: tuple[str, ...] = ()
 
     @property
@@ -139,8 +141,13 @@ class Rollout:
         """Return what a node must enforce now."""
         versions = ((name, _own_version(self._version(name, node), node)) for name in self.wanted)
         declarations = {name: version for name, version in versions if version is not None}
-        turn_id = self.progress.active_turn(node.id)
-        return Assignment(declarations, Turn(turn_id, self.pending(node)) if turn_id else None)
+        if not (turn_id := self.progress.active_turn(node.id)):
+            return Assignment(declarations)
+        for name in self.pending(node):
+            # A node that is named waits for the class, instead of reporting it absent before its controller starts.
+            if node.name in self.progress.arriving.get(declarations[name].cls, ()):
+                declarations[name] = replace(declarations[name], nodes=(node.name,))
+        return Assignment(declarations, Turn(turn_id, self.pending(node)))
 
     def pending(self, node: Node) -> frozenset[str]:
         """Return the declarations for which a node needs a turn in this rollout, even if it has had it."""

@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import Callable, Collection, Hashable, Mapping
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from ....bus.rpc.client import Client
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....errors import BadAttribute, CoveyError, Refused, TooLarge
 from ...features import require_feature
 from ...interfaces.rollouts import FAILED_STATES
 from ...registry.client import read_prefix
-from ...sections.plan import Plan, Stored
+from ...sections.plan import ClusterFile, Plan, Stored
 from ..rpc.class_variants import ClassVariants
 from .declaration import FEATURE, Declaration, interpret
 from .rollout import Rollout
@@ -21,7 +23,12 @@ from .rollout_store import CHANGES_KEY, MAX_CHANGES_BYTES, PROGRESS_KEY, decode_
 
 
 async def plan_rollout(
-    bus: Client, variants: ClassVariants, plan: Plan, before: dict[str, Declaration], after: dict[str, Declaration]
+    bus: Client,
+    variants: ClassVariants,
+    file: ClusterFile,
+    plan: Plan,
+    before: dict[str, Declaration],
+    after: dict[str, Declaration],
 ) -> None:
     """Replace the last rollout by one that leads to `after`. Raises TooLarge.
 
@@ -41,6 +48,8 @@ async def plan_rollout(
     rollout = await asyncio.to_thread(next_rollout, present, after, members, identify)
     if not progress.is_open and not rollout.progress.is_open:
         return
+    arriving = {cls: planned.nodes for cls, planned in file.classes.items()}
+    rollout.set_progress(replace(rollout.progress, arriving=arriving))
     values = encode_rollout(rollout)
     if (size := len(values.get(CHANGES_KEY, ""))) > MAX_CHANGES_BYTES:
         message = f"the versions that nodes keep during the rollout take {size} bytes; the limit is {MAX_CHANGES_BYTES}"

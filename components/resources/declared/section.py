@@ -116,7 +116,9 @@ class DeclarationSection:
             plan.node_changes = await self._preview(file, changes, after, nodes)
             plan.effects = declared_effects(_declarations(stored.values), _declarations(after), plan.node_changes)
         if changes:
-            await plan_rollout(self._bus, self._variants, plan, _declarations(stored.values), _declarations(after))
+            await plan_rollout(
+                self._bus, self._variants, file, plan, _declarations(stored.values), _declarations(after)
+            )
         return plan
 
     async def applied(self, changes: list[Change]) -> list[str]:
