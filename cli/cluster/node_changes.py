@@ -103,8 +103,11 @@ def _require_known_resources(result: Applied) -> None:
 
 
 def _released(result: Applied) -> set[Removal]:
+    """Return the resources to undefine. A systemd unit cannot be removed, so it stays as it is."""
+    from ...controllers.schema.key_notation import UNIT_CLASS
+
     rows = [row for row in result.node_changes or () if row.action in ("release", "undefine") and not row.note]
-    return {(row.cls, row.key, node) for row in rows for node in row.nodes}
+    return {(row.cls, row.key, node) for row in rows if row.cls != UNIT_CLASS for node in row.nodes}
 
 
 def _mark_undefined(result: Applied, removals: set[Removal]) -> Applied:

@@ -69,12 +69,12 @@ def test_a_declared_unit_is_kept_running_and_left_alone_afterwards(systemd_shell
     shell.add_units({"web.service": DAEMON + INSTALL})
     shell.start_node()
     web = {"class": "Service", "values": {"Name": "web", "StartAtBoot": True, "ShouldRun": True}}
-    assert "refused" not in apply(resources={"web": web})
-    block_until(is_kept, "the unit to be enabled and started")
+    assert "refused" not in apply("--wait", resources={"web": web})
+    assert is_kept()
     shell.run("systemctl disable web; systemctl kill --signal=KILL web")
     block_until(is_kept, "the correction", timeout=20)
 
     shell.run("sed -i s/1000/2000/ /run/systemd/system/web.service; covey resource run Service web Restart")
     assert "2000" in shell.show("web", "ExecStart")
-    assert "refused" not in apply("--prune --yes", resources={})
+    assert "refused" not in apply("--prune --undefine --yes", resources={})
     assert is_kept()

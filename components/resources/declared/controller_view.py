@@ -19,6 +19,7 @@ from ....controllers.schema.queries import AssignedResource, AssignedResources, 
 from ....controllers.schema.values import from_text
 from ....errors import CoveyError, NoQuorum, Retry
 from ...interfaces.dcm import call_dcm
+from ..model.change_roles import requires_admin
 from .declaration import Declaration, interpret
 
 FIRST_LISTING_SECONDS = 1.0
@@ -30,6 +31,8 @@ class _Inputs(NamedTuple):
 
     declarations: list[Declaration]
     trigger_keys: list[str]
+    operator_keys: set[str]
+    """Those of `trigger_keys` that no admin has named."""
 
 
 class _Listing(NamedTuple):
@@ -76,9 +79,11 @@ class ControllerView:
 
     def _inputs(self, cls: str) -> _Inputs:
         declarations = [declaration for _, declaration in sorted(self._declarations.items())]
-        keys = {trigger.key for each in declarations for trigger in each.on_change if trigger.cls == cls}
+        named = [(each, trigger.key) for each in declarations for trigger in each.on_change if trigger.cls == cls]
+        keys = {key for declaration, key in named if declaration.approval}
         keys |= {key for removed_class, key in self._removals if removed_class == cls}
-        return _Inputs([each for each in declarations if each.cls == cls], sorted(keys))
+        operator_keys = {key for _, key in named} - keys
+        return _Inputs([each for each in declarations if each.cls == cls], sorted(keys | operator_keys), operator_keys)
 
 
 def _list_resources(description: ClassDescription, inputs: _Inputs) -> AssignedResources:
@@ -89,6 +94,8 @@ def _list_resources(description: ClassDescription, inputs: _Inputs) -> AssignedR
             target = interpret(description, declaration.values)
             by_key.setdefault(msgspec.json.encode(target.key), AssignedResource(target.key, target.values))
     for text in inputs.trigger_keys:
+        if text in inputs.operator_keys and requires_admin(description):
+            continue  # Listing the resource would give operators its actions.
         with suppress(CoveyError, ValueError):
             key = parse_key(description, text)
             by_key.setdefault(msgspec.json.encode(key), AssignedResource(key, {}))

@@ -22,6 +22,9 @@ TARGET_WAIT_SECONDS = 10.0
 
 TARGET_POLL_SECONDS = 0.1
 
+UNLESS_STOPPED = "UnlessStopped"
+"""An action that has this argument receives true, so that a change does not start what somebody has stopped."""
+
 MAX_CHECK_OUTPUT_BYTES = 1024 * 1024
 
 MAX_QUOTED_CHARACTERS = 300
@@ -61,7 +64,10 @@ async def _run_check(job: Job, node: Node) -> None:
 
 async def _run_action(job: Job, trigger: Trigger, surroundings: Surroundings) -> None:
     resource_id = await _find_target(trigger, surroundings)
-    change = ChangeRequest("run", trigger.cls, resource_id, trigger.arguments, trigger.action, as_text=True)
+    description = surroundings.observe(trigger.cls).description
+    action = description.action(trigger.action) if description else None
+    defaults = {UNLESS_STOPPED: True} if action and action.argument(UNLESS_STOPPED) else {}
+    change = ChangeRequest("run", trigger.cls, resource_id, defaults | trigger.arguments, trigger.action, as_text=True)
     managed = [
         each for each in surroundings.observe(trigger.cls).managed if each.key == to_key_text(trigger.cls, trigger.key)
     ]

@@ -21,11 +21,11 @@ from ....config.text_diff import differing_excerpts
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....controllers.schema.conformance import checked_changes
 from ....controllers.schema.content import OUTDATED_PREFIX, is_content_reference
-from ....controllers.schema.key_notation import key_text, names_resource
+from ....controllers.schema.key_notation import UNIT_CLASS, key_text, names_resource
 from ....controllers.schema.values import format_value
 from ....errors import BadAttribute, CoveyError
 from ..messages import ChangeRequest
-from ..rpc.failover_rules import ManagedResource
+from ..rpc.failover_rules import ManagedResource, affected_units, controls_unit, is_among_units
 from .declaration import Declaration, Secrets, Target, interpret, resolve
 from .record import Record
 from .units import Units, with_units
@@ -581,6 +581,8 @@ class ClassPlanner:
         assert entry.target is not None
         if entry.applied and entry.declaration.drift == "report" and not is_refresh:
             return "its declaration has `drift: report`"
+        if entry.declaration.cls == UNIT_CLASS:
+            return _unit_obstacle(entry.target, observation.attributes(entry.id) or {}, observation.managed)
         record = self.record_of(entry)
         is_new = observation.attributes(entry.id) is None or (record.is_new and record.is_pending)
         for resource in observation.managed:
@@ -598,6 +600,15 @@ class ClassPlanner:
         actions = map(self._description.action, (resource.start_action, resource.stop_action))
         effects = {name for action in actions if action for name in action.effects}
         return effects.isdisjoint(target.values) and not (resource.state.get("paused") or resource.state.get("blocked"))
+
+
+def _unit_obstacle(target: Target, actual: Mapping[str, Any], managed: Sequence[ManagedResource]) -> str:
+    """An apply refuses the same contradiction, but it knows no aliases, and a node may have an earlier version."""
+    units = affected_units({**actual, **target.key})
+    services = [resource.service for resource in managed if is_among_units(resource.key, units)]
+    if services and controls_unit(UNIT_CLASS, target.values):
+        return f"the failover service {services[0]} starts and stops this unit"
+    return ""
 
 
 def _digest(value: Any) -> str:

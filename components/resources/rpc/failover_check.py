@@ -9,7 +9,14 @@ from ...interfaces.registry import call_registry
 from ...registry.client import NODES_PREFIX, read_prefix
 from ..messages import ChangeRequest
 from .cluster_queries import ClusterQueries
-from .failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX, is_among_units, managed_resources, needs_check
+from .failover_rules import (
+    DEFINITIONS_PREFIX,
+    STATES_PREFIX,
+    affected_units,
+    is_among_units,
+    managed_resources,
+    needs_check,
+)
 
 
 async def check_against_failover(bus: Client, cluster: ClusterQueries, change: ChangeRequest, node: int) -> None:
@@ -28,11 +35,9 @@ async def check_against_failover(bus: Client, cluster: ClusterQueries, change: C
     if not candidates:
         return
 
-    # An action on a systemd unit also affects it under its aliases, and the units that it groups.
     if change.cls == UNIT_CLASS:
         row = await cluster.show(change.cls, change.id, node, fresh=True)
-        attributes = row.attributes
-        units = [attributes["Name"], *(attributes.get("Aliases") or ()), *(attributes.get("Umbrella") or ())]
+        units = affected_units(row.attributes)
     else:
         row, units = await cluster.find_existing(change.cls, change.id, node), []
     node_name = (await call_registry(bus).get(key=f"{NODES_PREFIX}{node}")).value["name"]

@@ -107,6 +107,11 @@ def managed_resources(cls: str, items: Iterable[RegistryEntry]) -> list[ManagedR
     return resources
 
 
+def affected_units(attributes: Mapping[str, Any]) -> list[str]:
+    """Return what a change of a systemd unit affects: itself under each of its names, and the units that it groups."""
+    return [attributes["Name"], *(attributes.get("Aliases") or ()), *(attributes.get("Umbrella") or ())]
+
+
 def is_among_units(key: str, units: Iterable[str]) -> bool:
     """Return whether a key names one of these systemd units, or an instance of a template. Its suffix is optional."""
     unit = key if key.endswith(UNIT_SUFFIXES) else f"{key}.service"

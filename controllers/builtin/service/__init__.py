@@ -264,16 +264,18 @@ class Service(Controller):
             time.sleep(STOP_POLL_SECONDS[0])
 
     @action("Service", "Restart")
-    def restart(self, resource: Resource) -> None:
-        """Stop and start the unit."""
+    def restart(self, resource: Resource, *, UnlessStopped: bool = False) -> None:
+        """Stop and start the unit. A failed unit does not count as stopped, since a change may have repaired it."""
         with self._acting("Restart", resource) as (systemctl, name):
-            systemctl.run("restart", "--", name)
+            if not UnlessStopped or systemctl.show_one(name)["ActiveState"] != "inactive":
+                systemctl.run("restart", "--", name)
 
     @action("Service", "Reload")
-    def reload(self, resource: Resource) -> None:
+    def reload(self, resource: Resource, *, UnlessStopped: bool = False) -> None:
         """Reload the unit's configuration."""
         with self._acting("Reload", resource) as (systemctl, name):
-            systemctl.run("reload", "--", name)
+            if not UnlessStopped or not systemctl.show_one(name).is_stopped:
+                systemctl.run("reload", "--", name)
 
     def _is_resource(self, name: str, unit: Unit) -> bool:
         """Decide for one name of a unit. A configured alias takes the place of the primary name."""

@@ -33,7 +33,15 @@ classes:
     actions:
       Start:   {summary: Start the unit and wait until it is active., deadline: 2m, effects: [ActiveState, ShouldRun]}
       Stop:    {summary: Stop the unit and verify that it and its parts have stopped., deadline: 2m, effects: [ActiveState, ShouldRun]}
-      Restart: {summary: Restart the unit., deadline: 4m, effects: [ActiveState]}
-      Reload:  {summary: Reload the configuration of the unit., deadline: 2m, effects: [ActiveState]}
+      Restart:
+        summary: Restart the unit.
+        arguments: {UnlessStopped: {type: bool, default: false, summary: Do nothing if the unit is inactive.}}
+        deadline: 4m
+        effects: [ActiveState]
+      Reload:
+        summary: Reload the configuration of the unit.
+        arguments: {UnlessStopped: {type: bool, default: false, summary: Do nothing if the unit is inactive or failed.}}
+        deadline: 2m
+        effects: [ActiveState]
     discover: {every: 5m}
     poll: {every: 30s}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from fnmatch import fnmatch
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from covey.controllers.api.base import Controller, Failed, Resource
@@ -237,3 +238,17 @@ def test_a_declaration_names_one_unit_and_changes_none_of_the_settings_that_fail
             checked_definition(description, {"Name": name})
     assert {attribute.kind for attribute in description.attributes if attribute.writable} == {"dynamic"}
     assert (description.change_role, description.change_deadline) == ("admin", module.CHANGE_SECONDS)
+
+
+@pytest.mark.parametrize(
+    ("state", "verbs"), [("inactive", []), ("failed", ["restart"]), ("active", ["reload", "restart"])]
+)
+def test_unless_stopped_starts_only_a_failed_unit(
+    monkeypatch: pytest.MonkeyPatch, state: str, verbs: list[str]
+) -> None:
+    run = Mock(side_effect=FakeSystemctl(a=(state, "enabled")))
+    monkeypatch.setattr(Systemctl, "run", run)
+    controller = create_controller(Service)
+    for action in (controller.reload, controller.restart):
+        action(Resource("Service", {"Name": "a.service"}, "x"), UnlessStopped=True)
+    assert [call.args[0] for call in run.call_args_list if call.args[0] != "show"] == verbs

@@ -8,9 +8,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from covey.components.dcm.cluster_file import declared_units
+from covey.components.resources.declared.declaration import Declaration
+from covey.components.resources.declared.planner import ClassPlanner, Observation
 from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.rpc.failover_rules import ManagedResource, needs_check
 from covey.components.sections.plan import ClusterFile, Plan
+from covey.controllers.builtin.service import Service
+from covey.controllers.runtime.binding import bind
 from covey.errors import ResourceManaged
 
 FILE = ClusterFile("covey: 1\nresources: {web: {}}\nfailover: {shop: {}}\n", "c.yaml")
@@ -70,3 +74,19 @@ def test_a_manual_set_that_starts_or_stops_a_managed_unit_is_refused_on_the_owne
     assert not needs_check(ChangeRequest("set", "Service", "id", {"StartAtBoot": "false"}))
     with pytest.raises(ResourceManaged, match="belongs to the failover service shop"):
         ManagedResource("shop", "nginx", "Start", "Stop", {"active": True, "owner": "n1"}).check(change, "n1")
+
+
+@pytest.mark.parametrize(("values", "action"), [({"ShouldRun": True}, ""), ({"StartAtBoot": False}, "set")])
+def test_a_node_only_disables_a_managed_unit_that_is_declared_by_an_alias(values: dict[str, Any], action: str) -> None:
+    (description,) = bind("service", Service).classes
+    planner = ClassPlanner(1, "n1", float)
+    planner.declare(
+        0.0, {"db": Declaration(cls="Service", values={"Name": "mysql", **values}, approval="required")}, {}
+    )
+    planner.describe(description)
+    actual = {"ShouldRun": False, "StartAtBoot": True, "Aliases": ["mariadb.service"]}
+    managed = [ManagedResource("shop", "mariadb", "Start", "Stop", {"active": True, "owner": "n2"})]
+    assert (
+        planner.assess(planner.entries["db"], Observation(description, "", 1, lambda _: actual, {}, managed)).action
+        == action
+    )
