@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -27,6 +28,11 @@ from .cluster_controllers import cached_controllers, own_entries
 from .plugin_status import COMPONENTS, CONTROLLERS
 
 log = logging.getLogger(__name__)
+
+_NAMES_DATA_FILES = re.compile(
+    r"controllers\.(ocf\.options\.agents\.|exec\.options\.classes\.\w+\.exec\.(discover|get|define|set|undefine)$)"
+)
+"""The options of programs that read their files anew for each run. Many of those are state, like /etc/passwd."""
 
 
 def validation_inputs(plugins: PluginManager, sources: Collection[str] | None = None) -> dict[str, Any]:
@@ -82,8 +88,7 @@ def flatten_settings(config: Any, section: str = "") -> dict[str, Any]:
                 walk(f"{path}.{name}" if path else str(name), inner)
         elif not _is_controller_default(path, value, defaults):
             flat[path] = value
-            # An OCF agent reads its files anew for each action, and many of them are logs or state.
-            may_name_files = ".options." in path and not path.startswith("controllers.ocf.options.agents.")
+            may_name_files = ".options." in path and not _NAMES_DATA_FILES.match(path)
             for text in _strings_in(value) if may_name_files else ():
                 if digest := _file_digest(config.directory / text):
                     flat[f"{path} ({text})"] = digest

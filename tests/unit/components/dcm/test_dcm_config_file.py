@@ -81,3 +81,12 @@ def test_the_log_file_of_an_agent_is_not_a_setting(tmp_path: Path) -> None:
     before = flatten_settings(config)
     (tmp_path / "log").write_text("started\nstopped\n")
     assert changed_settings(before, flatten_settings(config)) == []
+
+
+def test_the_file_that_an_exec_class_manages_is_not_a_setting(tmp_path: Path) -> None:
+    user = "{version: 1, key: [Name], attributes: {Name: {type: string, kind: persistent}}, exec: {get: [cat, users]}}"
+    (tmp_path / "n1.yaml").write_text(FILE + f"controllers: {{exec: {{options: {{classes: {{User: {user}}}}}}}}}\n")
+    config = load_node_file(tmp_path / "n1.yaml", PluginManager())[0]
+    before = flatten_settings(config)
+    (tmp_path / "users").write_text("shop\n")
+    assert changed_settings(before, flatten_settings(config)) == []
