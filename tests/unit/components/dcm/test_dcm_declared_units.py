@@ -8,7 +8,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from covey.components.dcm.cluster_file import declared_units
-from covey.components.resources.declared.declaration import Declaration
+from covey.components.resources.declared.controller_view import ControllerView
+from covey.components.resources.declared.declaration import Declaration, Trigger
 from covey.components.resources.declared.planner import ClassPlanner, Observation
 from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.rpc.failover_rules import ManagedResource, needs_check
@@ -90,3 +91,11 @@ def test_a_node_only_disables_a_managed_unit_that_is_declared_by_an_alias(values
         planner.assess(planner.entries["db"], Observation(description, "", 1, lambda _: actual, {}, managed)).action
         == action
     )
+
+
+@pytest.mark.parametrize(("approval", "units"), [("", []), ("given", ["ssh.service"])])
+async def test_only_an_admin_can_list_a_unit_through_on_change(approval: str, units: list[str]) -> None:
+    (description,) = bind("service", Service).classes
+    view, trigger = ControllerView(Mock()), Trigger(cls="Service", key="ssh", action="Stop")
+    view.update({"note": Declaration(cls="Note", values={}, on_change=(trigger,), approval=approval)})
+    assert [item.key["Name"] for item in (await view.listing(description, "")).items] == units
