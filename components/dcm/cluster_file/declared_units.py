@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from ....bus.rpc.client import Client
@@ -26,9 +26,19 @@ async def check_declared_units(bus: Client, file: ClusterFile, plan: Plan) -> li
     if not any(_declared_units(declared)) and not any(_failover_units(defined)):
         return []
     services = await _read_planned(bus, plan, DEFINITIONS_PREFIX, GUARDS + "failover")
+    problems = find_unit_problems(await _read_planned(bus, plan, PREFIX, GUARD_KEY), services, declared, defined)
+    if not problems:
+        return []
+    return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
+
+
+def find_unit_problems(
+    declarations: Mapping[str, Any], services: Mapping[str, Any], declared: Collection[str], defined: Collection[str]
+) -> list[Problem]:
+    """Check the stored forms of both sections. `declared` and `defined` name the entries that the file changes."""
     owners = dict(_failover_units(services))
     problems = []
-    for name, unit, values in _declared_units(await _read_planned(bus, plan, PREFIX, GUARD_KEY)):
+    for name, unit, values in _declared_units(declarations):
         if name in declared and values.get("ShouldRun") in (False, "false") and unit in (DEFAULT_UNIT, _own_unit()):
             message, hint = f"{unit} runs covey itself, so it cannot be declared stopped", "use `covey node offline`"
             problems.append(Problem((SECTION, name), "cluster.refused", message, hint, at_key=True))
@@ -38,9 +48,7 @@ async def check_declared_units(bus: Client, file: ClusterFile, plan: Plan) -> li
             message = f"the failover service {service} starts and stops {unit}, and so does {SECTION}/{name}"
             hint = "declare only `StartAtBoot: false` for that unit, or remove the declaration with --prune"
             problems.append(Problem(path, "cluster.in_use", message, hint, at_key=True))
-    if not problems:
-        return []
-    return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
+    return problems
 
 
 def _written(plan: Plan, prefix: str) -> dict[str, Any]:

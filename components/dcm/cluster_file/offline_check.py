@@ -14,6 +14,7 @@ import msgspec
 
 from ....config.cluster_file import Sections, read_outline
 from ....config.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
+from ....config.declared_resources import DeclarationEntry
 from ....config.loading.error_locator import Problem
 from ....config.loading.error_messages import suggestion_hint
 from ....config.loading.findings import Finding
@@ -25,6 +26,7 @@ from ....controllers.schema.selection import field_types
 from ....errors import PluginError
 from ....plugins.manager import PluginManager
 from ....plugins.tracebacks import format_error
+from ...failover.component.definition import ServiceEntry, stored
 from ...interfaces.cluster_file import ContentSource
 from ...resources.declared.section import check_declarations
 from ...resources.health.classes import load_descriptions
@@ -37,6 +39,7 @@ from ..network.topology import CORE_SERVICES, Networks
 from ..node.state import new_id
 from .application_section import ApplicationSection
 from .apply import without_duplicates
+from .declared_units import find_unit_problems
 from .network_file import NetworkDraft, read_networks
 
 LEFT_TO_THE_CLUSTER = {
@@ -45,7 +48,7 @@ LEFT_TO_THE_CLUSTER = {
     "subnets": "overlaps with the cluster's other subnets, and the addresses of its nodes",
     "conditions": "whether every node can evaluate them",
     "responses": "their programs and secret files, and the placeholders of their bodies",
-    "resources": "the names of nodes, secret files, and what the nodes would change",
+    "resources": "the names of nodes, secret files, the units of numbers, and what the nodes would change",
 }
 
 
@@ -76,6 +79,8 @@ class OfflineCheck:
                 continue
             self.findings += check_without_cluster(section, self._file)
             self.unchecked[name] = [section.left_to_the_cluster]
+        if "resources" in present and not any(finding.severity == "error" for finding in self.findings):
+            self._check_units()
         self.findings = without_duplicates(self.findings)
 
     def _load_sections(self) -> dict[str, type[Section] | None]:
@@ -132,6 +137,12 @@ class OfflineCheck:
         attributes = {cls: [field_types(each)] for cls, each in {**self.classes, **load_descriptions()}.items()}
         problems = condition_problems(written, attributes, parsed.written.get("responses", {}))
         self.findings += parsed.findings(_tolerate_unknown_names(problems))
+
+    def _check_units(self) -> None:
+        parsed = Sections(self._file.text, self._file.name, {"resources": DeclarationEntry, "failover": ServiceEntry})
+        declarations = {name: entry.model_dump(by_alias=True) for name, entry in parsed.entries["resources"].items()}
+        services = {name: stored(entry.definition()) for name, entry in parsed.entries["failover"].items()}
+        self.findings += parsed.findings(find_unit_problems(declarations, services, declarations, services))
 
 
 def _tolerate_unknown_names(problems: Iterable[Problem]) -> list[Problem]:

@@ -14,6 +14,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.interface import Interface, OneWay
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, from_wire, resource_id
+from ....controllers.schema.values import octal_warnings
 from ....errors import BadAttribute, CoveyError, Refused
 from ...features import require_feature
 from ...interfaces.cluster_file import Change, NodeChange
@@ -24,7 +25,7 @@ from ...sections.service import read_stored, revision_of
 from ..messages import SERVICE
 from ..rpc.class_variants import ClassVariants
 from .content_store import ContentStore
-from .content_values import resolve_contents, warn_about_secrets
+from .content_values import list_places, resolve_contents, warn_about_secrets
 from .controller_checks import find_rejections
 from .declaration import (
     FEATURE,
@@ -230,6 +231,9 @@ def check_declarations(file: ClusterFile) -> list[Finding]:
             declarations, list(declarations), classes, list(classes), sorted(nodes), is_local=True
         )
     ]
+    for place in (each for each in list_places(wanted) if each.cls in descriptions):
+        field = descriptions[place.cls].attribute(descriptions[place.cls].current_name(place.attribute))
+        problems += [place.problem(warning, severity="warning") for warning in octal_warnings(place.value, field)]
     return parsed.findings([*resolved.problems, *secret_warnings, *problems])
 
 

@@ -71,6 +71,11 @@ def test_the_errors_of_all_sections_are_found_in_one_run(check: Any) -> None:
     assert (code, data["valid"], sorted(lines)) == (10, False, [13, 15, 18, 20, 21, 22, 23])
 
 
+def test_a_declaration_that_contradicts_a_failover_service_is_an_error(check: Any) -> None:
+    code, data = check(FILE.replace("Job, values: {Name: a}", "Service, values: {Name: nginx, ShouldRun: true}"))
+    assert (code, [each["code"] for each in data["findings"]]) == (10, ["cluster.in_use"])
+
+
 def test_a_name_that_the_cluster_may_have_fails_only_with_strict(check: Any) -> None:
     text = "covey: 1\nresources: {a: {class: Lamp, values: {}}}\nconditions: {b: {class: Lamp, event: Lit}}\n"
     code, data = check(text)
