@@ -19,7 +19,7 @@ from ....controllers.schema.queries import AssignedResource, AssignedResources, 
 from ....controllers.schema.values import from_text
 from ....errors import CoveyError, NoQuorum, Retry
 from ...interfaces.dcm import call_dcm
-from ..model.change_roles import requires_admin
+from ..change_roles import requires_admin
 from .declaration import Declaration, interpret
 
 FIRST_LISTING_SECONDS = 1.0
