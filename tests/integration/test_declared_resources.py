@@ -447,6 +447,15 @@ def test_a_class_that_the_same_file_introduces_is_tried_on_one_node_first(world:
     assert (first.call("resources", "rollout_status")["state"], world.calls) == ("halted", ["n1 define ann"])
 
 
+def test_a_restart_of_the_resource_managers_does_not_halt_a_rollout(world: Any, cluster: Start) -> None:
+    first, _ = cluster(2, controllers={"accounts": {}})
+    world.faults.add("slow")
+    text = file_text(account(entry={"rollout": {}})) + "controllers: {host: {poll: 1m}}\n"
+    first.call("dcm", "cluster_apply", text=text)
+    first.clock.advance("15s")
+    assert first.call("resources", "rollout_status")["state"] == "complete"
+
+
 def test_an_unchanged_apply_retries_a_halted_rollout(node: HostedNode, world: Any) -> None:
     entries = account(entry={"rollout": {"timeout": "90s"}})
     world.faults.add("define")

@@ -32,7 +32,7 @@ from ..rpc.change_router import audit
 from ..timestamps import current_timestamp
 from .declaration import GUARD_KEY, Declaration
 from .mirror import DeclarationMirror
-from .rollout import Progress, Report, Rollout, RolloutState
+from .rollout import Node, Progress, Report, Rollout, RolloutState
 from .rollout_store import (
     CHANGES_KEY,
     MEMBER_PREFIXES,
@@ -52,6 +52,9 @@ TICK_SECONDS = 0.5
 TAKEOVER_SECONDS = 1.0
 """How long a node leaves a step to each online node with a lower number."""
 
+ABSENCE_SECONDS = 5.0
+"""How long a node may be missing during its turn. New polling intervals restart its Resource Manager, for example."""
+
 CATCH_UP_SECONDS = 3.0
 RETRY_SECONDS = (0.2, 2.0)
 MAX_RETRY_ATTEMPTS = 8
@@ -70,6 +73,7 @@ class RolloutDriver:
         self._entries: dict[str, Any] = {}
         """The nodes, their features and their reports, which are followed while a rollout is open."""
         self._first_seen: dict[str, float] = {}
+        self._missing_since: dict[str, float] = {}
         self._overdue: tuple[int, float] | None = None
         """The revision of a progress that needs a step, and since when."""
 
@@ -200,7 +204,7 @@ class RolloutDriver:
             return  # This node does not know yet who is online.
         reports = {key: value for key, value in self._entries.items() if key.startswith(REPORTS_PREFIX)}
         ages = {turn: now - seen for turn, seen in self._first_seen.items()}
-        nodes = [member.node for member in members]
+        nodes = self._excuse_short_absences([member.node for member in members], rollout.progress, now)
         progress = rollout.advance(nodes, msgspec.convert(list(reports.values()), list[Report]), ages)
         if progress == rollout.progress:
             self._overdue = None
@@ -214,6 +218,12 @@ class RolloutDriver:
         self._overdue = revision, math.inf  # Whoever has won, that revision is outdated.
         if is_stored and progress.state not in (previous_state, "running"):
             await self._record(rollout, progress, members)
+
+    def _excuse_short_absences(self, nodes: list[Node], progress: Progress, now: float) -> list[Node]:
+        missing = [turn for node in nodes if not node.is_online and (turn := progress.active_turn(node.id))]
+        self._missing_since = {turn: self._missing_since.get(turn, now) for turn in missing}
+        excused = {turn for turn, since in self._missing_since.items() if now < since + ABSENCE_SECONDS}
+        return [node._replace(is_online=True) if progress.active_turn(node.id) in excused else node for node in nodes]
 
     async def _store(self, revision: int, values: Mapping[str, Any], obsolete: list[str]) -> bool:
         then = (*(Operation("put", *item) for item in values.items()), *(Operation("delete", key) for key in obsolete))
