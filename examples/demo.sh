@@ -19,23 +19,14 @@ await() { # repeats a command quietly until it succeeds
     done
 }
 runs_on() { [[ $(covey failover why web) == "web is running on $1"* ]]; }
-notes_say() { # whether the note has this text on each of these nodes
-    local node
-    for node in "${@:2}"; do grep -qx "$1" "$dir/$node.notes/shopping.txt" || return; done
-}
+greets() { grep -qx "$1 from $2" "$dir/$2.motd"; }
 finish() {
     covey lab down "${lab[@]}" >/dev/null 2>&1 || true
     rm -rf "$dir"
 }
 trap finish EXIT
 
-# Make the example controller for notes available to the nodes, without installing it.
 examples=$(cd "$(dirname "$0")" && pwd)
-mkdir -p "$dir/site/covey_notes-1.dist-info"
-printf 'Metadata-Version: 2.1\nName: covey-notes\nVersion: 1\n' >"$dir/site/covey_notes-1.dist-info/METADATA"
-printf '[covey.controllers]\nnotes = covey_notes:Notes\n' >"$dir/site/covey_notes-1.dist-info/entry_points.txt"
-cp -r "$examples/controller-notes/src/covey_notes" "$dir/site"
-export PYTHONPATH="$dir/site${PYTHONPATH:+:$PYTHONPATH}" COVEY_NOTES="$dir/{node}.notes"
 
 say "Start three nodes, each with its own processes, files and addresses"
 run covey lab up --nodes 3 --detach ${ENGINE:+--engine "$ENGINE"} "${lab[@]}"
@@ -60,7 +51,7 @@ echo "what the watch on node 3 saw:"
 cat "$dir/watched"
 run covey registry get /app/greeting
 
-say "Apply one file: a controller, a service that must run on exactly one node, and a note on every node"
+say "Apply one file: a controller, a service that must run on exactly one node, and a file on every node"
 cat >"$dir/cluster.yaml" <<END
 covey: 1
 controllers:
@@ -68,12 +59,18 @@ controllers:
 failover:
   web: {nodes: [n3, n2, n1], resources: [{class: Flag, key: web}]}
 resources:
-  shopping: {class: Note, values: {Name: shopping, Text: milk}}
+  motd:
+    class: File
+    values: {Path: '$dir/n1.motd', Template: "Hello from {{ node.name }}\n"}
+    per_node: # only because these nodes share a host
+      n2: {Path: '$dir/n2.motd'}
+      n3: {Path: '$dir/n3.motd'}
+    rollout: {check: [sh, -c, '! grep Oops "\$COVEY_STATE.motd"']}
 END
 run cat "$dir/cluster.yaml"
-run covey cluster apply "$dir/cluster.yaml"
-await notes_say milk n1 n2 n3
-run covey resource ls Note
+await covey cluster wait-for ready
+run covey cluster apply "$dir/cluster.yaml" --wait
+run grep . "$dir"/n?.motd
 await runs_on n3
 run covey failover ls
 
@@ -94,30 +91,32 @@ await runs_on n2
 run covey failover why web
 run find "$dir" -name web.running
 
-say "Change the note in the file while node 3 is down"
-sed -i s/milk/bread/ "$dir/cluster.yaml"
-run covey cluster apply "$dir/cluster.yaml"
+say "Change the text while node 3 is down"
+sed -i s/Hello/Welcome/ "$dir/cluster.yaml"
+run covey cluster apply "$dir/cluster.yaml" --wait
 
 say "Restart node 3: it rejoins, rediscovers its resources and gets the new text"
 run covey lab start 3 "${lab[@]}"
 run covey cluster wait-for ready
-run covey node ls
 run covey --state "$dir/n3" node boot-log
-await notes_say bread n1 n2 n3
-run covey resource ls Note
+await greets Welcome n3
+run grep . "$dir"/n?.motd
 
-say "Edit the note on node 2 without covey: the difference is reported and undone"
-printf beer >"$dir/n2.notes/shopping.txt"
-run covey cluster drift || test $? = 3
-await notes_say bread n2
-run grep -r . "$dir"/n?.notes
+say "Edit the file on node 2 without covey: the edit is undone and reported"
+echo Goodbye >"$dir/n2.motd"
+await greets Welcome n2
+await covey cluster drift
+run covey cluster drift
+
+say "Apply a text that fails the check: the first node returns to the old text, and the rollout halts"
+sed -i s/Welcome/Oops/ "$dir/cluster.yaml"
+run covey cluster apply "$dir/cluster.yaml" --wait && exit 1
+run grep . "$dir"/n?.motd
 
 say "Roll back to the first version of the settings"
 run covey cluster history
-run covey cluster rollback 1 --yes
-await notes_say milk n1 n2 n3
-await covey cluster drift
-run covey cluster drift
+run covey cluster rollback 1 --yes --wait
+run grep . "$dir"/n?.motd
 
 say "Stop the cluster"
 run covey lab down "${lab[@]}"
