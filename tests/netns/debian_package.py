@@ -2,34 +2,38 @@
 
 from __future__ import annotations
 
-import json
-import os
 import re
 import shutil
 import subprocess
 import sys
-import textwrap
 import tomllib
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import covey
 import pytest
+from support.nodes.debian_cluster import (
+    DEBIAN_ROOT,
+    ROOT,
+    Hosts,
+    built_package,
+    main_pid,
+    manual,
+    on_all,
+    query,
+    unavailable,
+    wait_for,
+    wait_for_cluster,
+)
 from support.nodes.debian_hosts import DebianHost, create_root, debian_hosts
 from support.nodes.output_schema import check as check_output_schema
-from support.waiting import block_until
 
-ROOT = Path(__file__).resolve().parents[2]
-DEBIAN_ROOT = ROOT / ".venv/debian-root"
 VERSION, NEXT_VERSION = covey.__version__, f"{covey.__version__}.1"
-PATIENCE_SECONDS = 240
 UPGRADE = "dpkg --install next/covey_next.deb"
 """Unlike apt, dpkg installs the same version again, so one package serves for every upgrade."""
 
-MISSING = [name for name in ("debootstrap", "systemd-nspawn", "ssh-keygen", "ip") if not shutil.which(name)]
-pytestmark = pytest.mark.skipif(os.geteuid() != 0 or bool(MISSING), reason=f"needs root and these programs: {MISSING}")
+pytestmark = pytest.mark.skipif(bool(unavailable()), reason=unavailable())
 
 RECEIVER = """\
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -44,33 +48,6 @@ class Handler(BaseHTTPRequestHandler):
 HTTPServer(("10.0.0.1", 8080), Handler).serve_forever()
 """
 
-Hosts = list[DebianHost]
-
-
-def manual(heading: str, page: str = "install.md") -> list[str]:
-    """Return the blocks of commands between a heading and the next."""
-    section = re.split(r"^#+ ", (ROOT / "docs" / page).read_text().split(f"# {heading}\n")[1], flags=re.MULTILINE)[0]
-    return [textwrap.dedent(block) for block in re.findall(r"(?<=\n\n)(?: {4}.*\n)+", f"\n{section}")]
-
-
-def on_all(hosts: Hosts, script: str) -> list[str]:
-    with ThreadPoolExecutor() as pool:
-        return list(pool.map(lambda host: host.run(script), hosts))
-
-
-def query(host: DebianHost, command: str) -> Any:
-    """Return the data of a covey command, or None if it fails."""
-    output = host.attempt(f"covey {command} -o json 2>/dev/null")[1]
-    return json.loads(output).get("data") if output else None
-
-
-def wait_for(condition: Callable[[], Any], what: str) -> Any:
-    return block_until(condition, what, PATIENCE_SECONDS)
-
-
-def main_pid(host: DebianHost, unit: str) -> int:
-    return int(host.run(f"systemctl show --property=MainPID --value {unit}"))
-
 
 def nginx_pids(hosts: Hosts) -> dict[str, int]:
     """Ask each host's systemd, not covey."""
@@ -84,15 +61,6 @@ def wait_for_service(host: DebianHost, state: str = "running") -> Any:
         )
 
     return wait_for(find, f"the service to be {state}")
-
-
-def wait_for_cluster(host: DebianHost) -> None:
-    def is_complete() -> bool:
-        status = query(host, "cluster status") or {"registry": {"servers": []}}
-        working = [each for each in status["registry"]["servers"] if each["state"] in ("primary", "follower")]
-        return len(working) == 3 and all(node["state"] == "online" for node in status["nodes"])
-
-    wait_for(is_complete, "three online registry servers")
 
 
 def owner_first(hosts: Hosts) -> Hosts:
@@ -140,7 +108,7 @@ def use_wheels(hosts: Hosts) -> None:
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[Hosts]:
     create_root(DEBIAN_ROOT)
-    (package,) = ROOT.glob(f"dist/covey_{VERSION}-{os.environ.get('COVEY_DEB_REVISION', '1')}_*.deb")
+    package = built_package()
     directory = tmp_path_factory.mktemp("files")
     build_next_version(package, directory / "next")
     (directory / "receiver.py").write_text(RECEIVER)
@@ -184,7 +152,7 @@ def test_the_package_installs_without_a_network_and_starts_nothing(hosts: Hosts)
     assert "node restart" in host.run("zcat /usr/share/man/man1/covey.1.gz")
     completion = "COMP_WORDS=(covey fail); COMP_CWORD=1; _covey_completion covey; echo ${COMPREPLY[*]}"
     assert host.run(f". /usr/share/bash-completion/completions/covey; {completion}") == "failover"
-    host.run("/var/lib/covey-plugins/bin/python -c 'import aetcd, aiohttp, covey, textual'")
+    host.run("/var/lib/covey-plugins/bin/python -c 'import aetcd, aiohttp, covey, jinja2, textual'")
     host.run("mkdir example; cp /etc/covey/node.yaml.example example/node.yaml")
     host.run("covey cluster secret new example/cluster.secret; covey config check example/node.yaml")
 

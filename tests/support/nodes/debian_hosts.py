@@ -20,22 +20,25 @@ from pathlib import Path
 
 import psutil
 
+from support.nodes.netns_cluster import ip
 from support.nodes.systemd_hosts import BOOT_TIMEOUT_SECONDS, bridged_namespaces, control_groups
 from support.waiting import block_until
 
 PACKAGES = (
-    *("ca-certificates", "dbus", "iproute2", "procps", "systemd", "systemd-sysv"),
+    *("ca-certificates", "curl", "dbus", "iproute2", "procps", "systemd", "systemd-sysv"),
     *("nginx-light", "openssh-client", "openssh-server", "python3", "python3-pip", "python3-venv"),
 )
 NAMES = ("db1", "db2", "db3")
+CLIENT_ADDRESS = "10.0.0.254"
 ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin", "LANG": "C.UTF-8", "HOME": "/root"}
 
 
 def create_root(root: Path) -> None:
     """Install this machine's release of Debian in a directory, unless that has been done. This needs the network."""
-    if not root.exists():
+    if not all((root / f"usr/share/doc/{package}").exists() for package in PACKAGES):
         partial = root.with_suffix(".partial")
-        shutil.rmtree(partial, ignore_errors=True)
+        for directory in (root, partial):
+            shutil.rmtree(directory, ignore_errors=True)
         release = platform.freedesktop_os_release()["VERSION_CODENAME"]
         command = ["debootstrap", "--variant=minbase", f"--include={','.join(PACKAGES)}", release, partial]
         subprocess.run(["unshare", "--mount", "--pid", "--fork", *command], check=True, stdout=subprocess.DEVNULL)
@@ -43,10 +46,25 @@ def create_root(root: Path) -> None:
 
 
 class DebianHost:
-    """A booted container. Its changes go to an overlay, which this machine sees at `files`."""
+    """A container. Its changes go to an overlay, which this machine sees at `files`."""
 
-    def __init__(self, name: str, address: str, files: Path, pid: int) -> None:
-        self.name, self.address, self.files, self.pid = name, address, files, pid
+    def __init__(self, name: str, address: str, files: Path, namespaces: dict[str, str]) -> None:
+        self.name, self.address, self.files = name, address, files
+        self.pid = 0
+        self.enter_client = ["nsenter", f"--net=/run/netns/{namespaces['client']}"]
+        """The words that run a program of this machine at `CLIENT_ADDRESS`, from where it reaches only the hosts."""
+        self._namespace = namespaces[name]
+        self._power = ExitStack()
+
+    def power_on(self) -> None:
+        """Start systemd, without waiting for the units."""
+        ip("-n", self._namespace, "link", "set", "eth0", "up")
+        self.pid = self._power.enter_context(_boot(self.files, self._namespace))
+
+    def power_off(self) -> None:
+        """Kill all processes, in such a way that the other hosts are told nothing."""
+        ip("-n", self._namespace, "link", "set", "eth0", "down")
+        self._power.close()
 
     @property
     def enter(self) -> list[str]:
@@ -85,14 +103,16 @@ def debian_hosts(root: Path, files: Sequence[Path], names: Sequence[str] = NAMES
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cv")))
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / "id_ed25519"], check=True)
-        namespaces = stack.enter_context(bridged_namespaces(addresses))
+        namespaces = stack.enter_context(bridged_namespaces(addresses | {"client": CLIENT_ADDRESS}))
         hosts = []
         for name, address in addresses.items():
             overlay = stack.enter_context(_overlay(root, directory / name))
             _personalize(overlay, name, addresses, directory / "id_ed25519")
             for file in files:
                 (shutil.copytree if file.is_dir() else shutil.copy)(file, overlay / "root" / file.name)
-            hosts.append(DebianHost(name, address, overlay, stack.enter_context(_boot(overlay, namespaces[name]))))
+            hosts.append(host := DebianHost(name, address, overlay, namespaces))
+            stack.callback(host.power_off)
+            host.power_on()
         for host in hosts:
             block_until(lambda host=host: _has_booted(host), timeout=BOOT_TIMEOUT_SECONDS)
         yield hosts
