@@ -11,7 +11,7 @@ RELEASES := 52fbf17 6645589 60d644b
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 
-.PHONY: etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test nginx-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -34,6 +34,7 @@ help:
 	@echo "make docs          build the manual in $(SITE)/html; warnings are errors"
 	@echo "make deb           build a Debian package in dist/ (REVISION=; needs dpkg-dev)"
 	@echo "make deb-test      install, upgrade and remove it on three Debian containers (root, debootstrap, systemd-container; minutes)"
+	@echo "make nginx-test    only its part that keeps an nginx site, and rolls out bad ones under load (minutes)"
 	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES) (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
@@ -134,8 +135,12 @@ ansible-test: $(INSTALLED) $(ANSIBLE)/.installed
 deb: $(INSTALLED)
 	$(BIN)/python examples/debian/build.py dist --revision $(REVISION)
 
-deb-test: deb
+deb-test: nginx-test
 	COVEY_DEB_REVISION=$(REVISION) $(BIN)/pytest -vx --tb=short tests/netns/debian_package.py
+
+# The output has the commands' reports, and for how long requests failed.
+nginx-test: deb
+	COVEY_DEB_REVISION=$(REVISION) $(BIN)/pytest -vxs --tb=short tests/netns/nginx_example.py tests/netns/nginx_rollouts.py
 
 # mypy needs the checkout in a folder named after the package.
 check: $(INSTALLED)
