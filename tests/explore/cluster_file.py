@@ -1,7 +1,7 @@
 """The cluster file with which an episode begins, and the edits that people make to it, mistakes included.
 
-An edit changes `file` in place, and can take entries from the `initial` file. It raises LookupError if it does not
-apply.
+An edit changes `file` in place, and can take entries from the `initial` file, which here includes the optional
+declarations. It raises LookupError if it does not apply.
 """
 
 from __future__ import annotations
@@ -12,16 +12,17 @@ from typing import Any
 
 from support.bus.other_users import USER
 
-from .host import JOBS
+from .host import BROKEN, JOBS
 from .sites import NODES, Site
+from .wanted import BROKEN_CONTENT, wanted_by
 
 Document = dict[str, Any]
 Edit = Callable[[Document, Document], object]
 
 EDITS: dict[str, tuple[str, Edit]] = {}
-"""The section and the function of each edit."""
+"""The section and the function of each edit. `site` and `files` stand for those optional declarations."""
 
-BUILT_IN_CONDITIONS = ("node-down", "service-down", "service-blocked", "registry-at-risk")
+BUILT_IN_CONDITIONS = ("node-down", "service-down", "service-blocked", "registry-at-risk", "rollout-failed")
 
 _JOB_CLASS = {
     "version": 1,
@@ -88,7 +89,10 @@ def has_misspelt_program(exec_controller: Document | None) -> bool:
 
 
 def fix_mistakes(file: Document) -> None:
-    """Correct what keeps a service from running."""
+    """Correct what keeps a service from running, or a rollout from completing."""
+    for each in wanted_by(file):
+        if each.is_broken:
+            each.declaration["values"].update({"Content": "repaired\n"} if each.is_file else {"Groups": []})
     for words in _programs(file.get("controllers", {}).get("exec")).values():
         words[0] = "sh"
     for service in file.get("failover", {}).values():
@@ -222,6 +226,57 @@ def make_declaration(options: Document, file: Document, initial: Document) -> No
 @_edit("resources")
 def add_declaration(file: Document, initial: Document) -> None:
     file["resources"]["extra"] = _setting("extra")
+
+
+# --- a site with a check, and files ---
+
+
+def _declared(name: str, file: Document, initial: Document) -> Document:
+    """Return an optional declaration, after adding it if necessary."""
+    return file["resources"].setdefault(name, initial["resources"][name])
+
+
+@_edit("site", good=[], broken=[BROKEN])
+def change_site(groups: list[str], file: Document, initial: Document) -> None:
+    for name in ("workers", "site"):
+        _declared(name, file, initial)["values"]["Value"] += 1
+    file["resources"]["site"]["values"]["Groups"] = groups
+
+
+@_edit("site", one=1, two=2, all="all")
+def set_pace(at_once: int | str, file: Document, initial: Document) -> None:
+    file["resources"]["site"]["rollout"]["at_once"] = at_once
+
+
+@_edit("site")
+def override_site(file: Document, initial: Document) -> None:
+    site = file["resources"]["site"]
+    site["per_node"] = {} if site.get("per_node") else {"n3": {"Value": 77}}
+
+
+@_edit("site")
+def remove_site(file: Document, initial: Document) -> None:
+    del file["resources"]["site"], file["resources"]["workers"]
+
+
+@_edit("files")
+def change_page(file: Document, initial: Document) -> None:
+    values = _declared("page", file, initial)["values"]
+    values["Content"] = f"the page after {values['Content'][-8:]}\n"
+
+
+@_edit("files")
+def break_page(file: Document, initial: Document) -> None:
+    _declared("page", file, initial)["values"]["Content"] = BROKEN_CONTENT
+
+
+@_edit("files")
+def change_port(file: Document, initial: Document) -> None:
+    _declared("upstreams", file, initial)["values"]["Variables"]["port"] += 1
+
+
+for _name in ("page", "upstreams"):
+    EDITS[f"remove-{_name}"] = "files", partial(_remove, "resources", _name)
 
 
 # --- applications ---

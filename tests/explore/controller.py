@@ -8,7 +8,7 @@ from typing import Any
 
 import covey
 
-from .host import UNITS, Host
+from .host import BROKEN, UNITS, Host
 
 SLOW_CHANGE_SECONDS = 12.0
 
@@ -35,6 +35,12 @@ CLASSES = {
         "discover": {"every": "30s"},
         "change_deadline": "20s",
     },
+    "Server": {
+        "version": 1,
+        "key": ["Name"],
+        "attributes": {"Name": _NAME},
+        "actions": {"Reload": {"summary": "Read the settings and the files."}},
+    },
     "Sensor": {
         "version": 1,
         "key": ["Name"],
@@ -46,7 +52,7 @@ CLASSES = {
 
 
 class SimulatedHost(covey.Controller):
-    """Units for failover, settings to declare, and a sensor for conditions."""
+    """Units for failover, settings to declare, a server that loads them, and a sensor for conditions."""
 
     def __init__(self) -> None:
         self._host = Host(Path(self.node.state))
@@ -57,6 +63,7 @@ class SimulatedHost(covey.Controller):
     async def discover(self) -> list[covey.Found]:
         found = [covey.Found("Unit", key={"Name": unit}) for unit in UNITS]
         found.append(covey.Found("Sensor", key={"Name": self._host.name}))
+        found.append(covey.Found("Server", key={"Name": "web"}))
         for name in self._host.setting_names():
             if (values := self._host.read_setting(name)) is not None:
                 found.append(covey.Found("Setting", key={"Name": name}, **values))
@@ -77,6 +84,8 @@ class SimulatedHost(covey.Controller):
             self._start(unit)
         elif action == "Stop":
             await self._stop(unit)
+        elif action == "Reload":
+            self._reload()
         else:
             await asyncio.sleep(5)
 
@@ -90,8 +99,11 @@ class SimulatedHost(covey.Controller):
             await asyncio.sleep(SLOW_CHANGE_SECONDS)
         if self._host.has("changes-fail"):
             raise covey.Failed("the setting is locked")
-        stored = (self._host.read_setting(name) or {}) | values
+        found = self._host.read_setting(name)
+        stored = (found or {}) | values
         stored["Groups"] = sorted(stored.get("Groups", ()))
+        event = "define" if found is None else "set"
+        self._host.record(f"{event}-{BROKEN}" if BROKEN in values.get("Groups", ()) else event, name, "changes")
         self._host.write_setting(name, stored)
         self._host.set_flag(f"not-loaded.{name}", self._host.has("reload-fails"))
         if self._host.has("reload-fails"):
@@ -101,7 +113,14 @@ class SimulatedHost(covey.Controller):
     async def undefine(self, resource: covey.Resource) -> None:
         if self._host.has("removal-fails"):
             raise covey.Failed("the setting is in use")
+        self._host.record("undefine", resource.key["Name"], "changes")
         self._host.remove_setting(resource.key["Name"])
+
+    def _reload(self) -> None:
+        if self._host.has("action-fails"):
+            raise covey.Failed("the server does not respond")
+        self._host.record("reload", "web", "changes")
+        self._host.load()
 
     def _start(self, unit: str) -> None:
         if unit == "broken" or self._host.has(f"cannot-start.{unit}") or not self._host.has("power"):

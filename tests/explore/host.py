@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +13,15 @@ UNITS = ("address", "db", "app", "cache", "spare", "broken")
 
 JOBS = ("relay",)
 """The resources of the `exec` class Job. They run like units."""
+
+BROKEN = "broken"
+"""A setting or a file with this word makes the server fail."""
+
+CHECK_SCRIPT = f"""\
+cd "$COVEY_STATE.host" || exit
+! test -e check-fails && test -e "loaded/$1" && ! grep -q {BROKEN} "loaded/$1"
+"""
+"""It judges what the server has loaded, so it depends on `on_change`."""
 
 JOB_SCRIPT = """\
 cd "$COVEY_STATE.host" || exit
@@ -37,14 +48,14 @@ while test -e "$1.host/power"; do sleep 0.01; done
 
 
 class Host:
-    """The directory beside a node's state directory. All hosts append their events to one journal."""
+    """The directory beside a node's state directory. All hosts append their events to the same two journals."""
 
     def __init__(self, state: Path) -> None:
         self.name = state.name
         self.directory = state.with_suffix(".host")
 
     def create(self) -> None:
-        for name in ("units", "settings"):
+        for name in ("units", "settings", "files", "loaded"):
             (self.directory / name).mkdir(parents=True)
 
     def has(self, flag: str) -> bool:
@@ -56,9 +67,9 @@ class Host:
         else:
             (self.directory / flag).unlink(missing_ok=True)
 
-    def record(self, event: str, subject: str) -> None:
-        with (self.directory.parent / "journal").open("a") as journal:
-            journal.write(f"{self.name} {event} {subject}\n")
+    def record(self, event: str, subject: str, journal: str = "journal") -> None:
+        with (self.directory.parent / journal).open("a") as file:
+            file.write(f"{self.name} {event} {subject}\n")
 
     def runs(self, unit: str) -> bool:
         return self.has(f"units/{unit}")
@@ -94,9 +105,41 @@ class Host:
 
     def write_setting(self, name: str, values: dict[str, Any]) -> None:
         temporary = self.directory / "settings" / f"{name}.tmp"
-        temporary.write_text(json.dumps(values))
+        temporary.write_text(json.dumps(values, sort_keys=True))
         temporary.replace(temporary.with_suffix(".json"))
 
     def remove_setting(self, name: str) -> None:
         self.set_flag(f"settings/{name}.json", False)
         self.set_flag(f"not-loaded.{name}", False)
+
+    def _path(self, key: str) -> Path:
+        return Path(key) if key.startswith("/") else self.directory / "settings" / f"{key}.json"
+
+    def read(self, key: str) -> str | None:
+        """Return the text of a setting by its name, or of a file by its path."""
+        return _read(self._path(key))
+
+    def read_all(self) -> dict[str, str]:
+        keys = [*self.setting_names(), *map(str, (self.directory / "files").glob("[!.]*"))]
+        return {key: text for key in keys if (text := self.read(key)) is not None}
+
+    def load(self) -> None:
+        """Let the server read all settings and files."""
+        for key in self.read_all():
+            with suppress(FileNotFoundError):
+                shutil.copyfile(self._path(key), self.directory / "loading")
+                (self.directory / "loading").replace(self.directory / "loaded" / self._path(key).name)
+
+    def has_loaded(self, key: str) -> bool:
+        return self.read(key) == _read(self.directory / "loaded" / self._path(key).name)
+
+    def has_broken(self, name: str) -> bool:
+        """Whether a setting is broken, as it is stored or as the server has loaded it."""
+        return BROKEN in f"{self.read(name)} {_read(self.directory / 'loaded' / self._path(name).name)}"
+
+
+def _read(path: Path) -> str | None:
+    try:
+        return path.read_text()
+    except FileNotFoundError:
+        return None

@@ -89,11 +89,38 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "rollouts": Reproduction(
+        """
+        edit_site edit=override-site wait=true
+        edit_files edit=change-port undefine=false wait=true
+        edit_files edit=change-page undefine=false wait=false
+        apply_dump back=0 files=true
+        edit_site edit=change-site-broken wait=true
+        wait seconds=75
+        retry_rollout wait=true
+        roll_back back=1 other_edit=null
+        edit_files edit=break-page undefine=false wait=true
+        apply_dump back=1 files=false
+        wait_until_converged
+        apply_if_version edit=change-port other_edit=raise-value-owner
+        check_and_apply edit=change-page
+        back_up
+        edit_file_by_hand node=n2 name=upstreams how=append
+        look_for_secrets node=n2
+        change_password
+        interrupt_rollout edit=change-site-broken victim=first seconds=20
+        edit_by_hand node=n3 name=site delete=true
+        wait seconds=130
+        interrupt_rollout edit=change-site-good victim=@primary seconds=20
+        restore_backup node=n1 hold=40
+        """,
+        {},
+    ),
     "alerts": Reproduction(
         """
         break_controller node=all fault=changes-fail seconds=null
         fill_backup_disk
-        edit_declarations edit=raise-value-owner undefine=false
+        edit_by_hand node=n1 name=owner delete=false
         wait seconds=50
         edit_other_sections edit=toggle-response-warm
         edit_other_sections edit=change-condition-threshold
@@ -101,7 +128,7 @@ REPRODUCTIONS = {
         wait seconds=50
         """,
         {
-            "failure-without-alert/declaration": "a declaration that fails on every node raises no alert",
+            "failure-without-alert/declaration": "a correction that keeps failing raises no alert",
             "failure-without-alert/backup": "overdue backups raise no alert",
             "alert-not-sent/condition-edited": "a response that is added to a firing condition is not run",
             "alert-never-ends/condition-edited": "editing or removing a condition drops its alerts without an end",
@@ -114,7 +141,7 @@ REPRODUCTIONS = {
         set_temperature node=n3 hot=true
         wait seconds=10
         set_temperature node=n3 hot=false
-        restore_backup node=n1
+        restore_backup node=n1 hold=0
         reject_next_alert
         set_temperature node=n1 hot=true
         """,

@@ -30,7 +30,7 @@ from support.failover.flags import kill_guard, remove_cgroups
 from support.nodes.fake_packages import put_package
 
 from .disks import Disks
-from .host import FENCE_SCRIPT, JOB_SCRIPT
+from .host import CHECK_SCRIPT, FENCE_SCRIPT, JOB_SCRIPT
 
 T = TypeVar("T")
 
@@ -63,7 +63,13 @@ class Site(ABC):
         self.secret = self.folder / "cluster.secret"
         self.secret.touch(0o600)
         self.secret.write_text(secrets.token_hex(32) + "\n")
+        self.password = self.folder / "password"
+        self.passwords: list[str] = []
+        """All that the file `password` has held."""
+        self.change_password()
         (self.folder / "journal").touch()
+        (self.folder / "changes").touch()
+        (self.folder / "check.sh").write_text(CHECK_SCRIPT)
         (self.folder / "job.sh").write_text(JOB_SCRIPT)
         (self.folder / "fence.sh").write_text(FENCE_SCRIPT)
         put_package(self.folder / "site", "covey-explore", {}, {"simulated": "explore.controller:SimulatedHost"})
@@ -92,6 +98,13 @@ class Site(ABC):
             "lab": True,
             "controllers": {controller: {"enabled": False} for controller in SHIPPED},
         }
+
+    def change_password(self) -> None:
+        self.passwords.append(secrets.token_hex(12))
+        temporary = self.password.with_suffix(".new")
+        temporary.touch(0o600)
+        temporary.write_text(self.passwords[-1] + "\n")
+        temporary.replace(self.password)
 
     def addresses(self, name: str) -> list[str]:
         return [adapter.partition("/")[0] for adapter in self.nodes[name].adapters]

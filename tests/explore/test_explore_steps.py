@@ -15,7 +15,7 @@ from explore.steps import KINDS, Step, parse_steps
 
 READ_ONLY = {
     *(f"{noun} {verb}".strip().replace("/", " ") for noun, verbs in WEB_QUERIES.items() for verb in verbs),
-    *("cluster drift", "cluster dump", "cluster wait-for", "failover history", "registry backups", "registry watch"),
+    *("cluster drift", "failover history", "registry backups", "registry watch"),
     "cluster rollout status",
     *("condition examples", "condition test", "group transcript", "group watch", "resource wait", "resource watch"),
     *("config schema", "config show", "plugin check", "plugin docs", "plugin schema", "lab status"),
@@ -26,16 +26,13 @@ _LAB = "It manages a lab's processes. The explorer runs its own nodes, and has s
 _FILES = "It writes files for a person, and does not change a running cluster."
 
 WITHOUT_STEP = {
-    "resource keep": "the explorer expects every confirmed removal to happen",
     **dict.fromkeys(("lab up", "lab down", "lab start", "lab stop", "lab kill", "lab pause", "lab resume"), _LAB),
     **dict.fromkeys(("lab cut", "lab heal", "lab run"), _LAB),
     **dict.fromkeys(("lab clone", "lab swap-disk"), "It boots copies of a lab's disks, and leaves the cluster alone."),
     **dict.fromkeys(("node init", "node install", "cluster secret new", "config check"), _FILES),
-    **dict.fromkeys(("plugin new", "plugin types", "cluster check"), _FILES),
+    **dict.fromkeys(("plugin new", "plugin types"), _FILES),
     **dict.fromkeys(("plugin dev", "plugin test"), "It runs a throwaway node of its own."),
     **dict.fromkeys(("registry adopt", "registry accept-rollback"), "It needs the etcd engine; see `make etcd-test`."),
-    "cluster resume": "It follows only a restore with --hold; see tests/cluster/test_cluster_declared.py.",
-    "cluster rollout retry": "An apply without changes retries in the same way.",
     "node start": "Every boot of a host runs it, or in this process the function behind it.",
     "node restart": "It needs systemd; see `make ha-test`.",
     "failover fence": "It needs a fence device, and the explorer's services have commands; see `make ha-test`.",

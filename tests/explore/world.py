@@ -150,6 +150,10 @@ class World:
             self.log.info("violation %s: %s", kind, detail)
             self.violations[kind] = Violation(kind, detail, self.steps_begun)
 
+    def check_for_secrets(self, place: str, text: str) -> None:
+        if any(password in text for password in self.site.passwords):
+            self.report("secret-shown", f"a password that a template renders is in {place}")
+
     def circumstances(self, tag: str) -> str:
         """Return the suffix for a violation's kind, if the tag applies."""
         return f"/{tag}" if tag in self.tags else ""
@@ -214,6 +218,7 @@ class World:
         self.log.info("%s$ covey %s -> %d %s", node.name, line, outcome.code, outcome.error or outcome.warnings or "")
         if outcome.error.get("code") == InternalError.code or "Traceback" in outcome.stderr:
             self.report("internal-error", f"`covey {line}`: {outcome.error.get('message') or outcome.stderr}")
+        self.check_for_secrets(f"the output of `covey {line}`", outcome.stdout + outcome.stderr)
         return outcome
 
     async def insist(self, line: str, on: str | None = None, seconds: float = 120.0) -> Outcome:

@@ -8,10 +8,14 @@ from .declared import Declared
 from .edits import Edits
 from .events import Events
 from .faults import Faults
+from .files import Files
+from .holds import Holds
 from .keys import Keys
 from .locks import Locks
 from .nodes import Nodes
+from .plans import Plans
 from .procedures import Procedures
+from .rollouts import Rollouts
 from .services import Services
 
 AREAS = (
@@ -19,10 +23,14 @@ AREAS = (
     Nodes,
     Commands,
     Procedures,
+    Holds,
     Alerts,
     Edits,
     Services,
     Declared,
+    Rollouts,
+    Plans,
+    Files,
     Keys,
     Events,
     Calls,

@@ -17,6 +17,7 @@ from .faults import DURATIONS, Faults
 Alert = tuple[str, str]
 """The condition and the resource's name."""
 
+ALERT_CLASSES = ("Sensor", "ClusterNode", "FailoverService", "ClusterRegistry", "NodeHealth", "Finding")
 SENSOR_CONDITIONS = ("hot", "overheated", "warm")
 BACKUP_ALERT_WITHIN_SECONDS = 90.0
 
@@ -51,7 +52,7 @@ class Alerts(Area):
         """Return the HTTP status for a notification."""
         if self._outages.within(0):
             return 503
-        if body["class"] not in ("Sensor", "ClusterNode", "FailoverService", "ClusterRegistry", "NodeHealth"):
+        if body["class"] not in ALERT_CLASSES:
             return 200  # It comes from `covey response test`.
         alert = body["condition"], body["key"]["Name"]
         if self._rejects_next and body["state"] == "fired":
@@ -110,14 +111,14 @@ class Alerts(Area):
 
     async def reports_nothing(self) -> bool:
         """Return whether no alert fires, apart from those of the sensors."""
-        firing = await self._firing(routed_only=False)
+        firing = await self.firing(routed_only=False)
         return firing is not None and all(condition in SENSOR_CONDITIONS for condition, _ in firing)
 
     async def wind_down(self) -> None:
         for host in self.world.hosts.values():
             host.set_flag("hot", False)
 
-    async def _firing(self, routed_only: bool) -> set[Alert] | None:
+    async def firing(self, routed_only: bool) -> set[Alert] | None:
         conditions = await self.world.query("resources", "condition_ls")
         if conditions is None:
             return None
@@ -125,7 +126,7 @@ class Alerts(Area):
         return {(condition["name"], alert["key"]["Name"]) for condition in routed for alert in condition["fired"]}
 
     async def unsettled(self) -> AsyncIterator[Unsettled]:
-        firing, routed = await self._firing(routed_only=False), await self._firing(routed_only=True)
+        firing, routed = await self.firing(routed_only=False), await self.firing(routed_only=True)
         if firing is None or routed is None:
             yield Unsettled("unsettled/alerts", "the alerts cannot be listed")
             return

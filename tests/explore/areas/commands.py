@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from ..sites import NODES
 from ..steps import step
 from ..world import TARGETS, Area, World
+from .declared import Declared
 from .services import Services, units_of
 
 VALUES = {
@@ -152,7 +153,8 @@ class Commands(Area):
             services.announced.begin(cause, units_of(services.definitions.get(named)))
         elif command.stops == "node":
             services.announced.begin(cause, services.units_on(named))
-        outcome = await world.covey(" ".join(words), on)
+        with world.area(Declared).touched.during(NODES if words[0] == "resource" else ()):
+            outcome = await world.covey(" ".join(words), on)
         if outcome.is_refused:
             world.disturbed.cancel(cause)
             services.announced.cancel(cause)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import itertools
 import json
@@ -14,15 +15,22 @@ from ..cluster_file import EDITS, Document, fix_mistakes, has_misspelt_program, 
 from ..host import JOBS
 from ..steps import step
 from ..terminal import Outcome
+from ..wanted import optional_declarations
 from ..world import Area, World
 from .alerts import Alerts
 from .declared import Declared
+from .faults import Faults
+from .plans import Plans
+from .rollouts import Rollouts
 from .services import Services, units_of
 
 Change = tuple[str, str]
 """A section and the name of an entry."""
 
-INTERRUPTION_WORDS = ("stop", "restarts", "restarted", "move")
+Meanwhile = Callable[[], Awaitable[object]]
+
+INTERRUPTIONS = ("stop", "restart", "move")
+CHANGED_MEANWHILE = 3
 
 
 def _edits_of(*sections: str) -> list[str]:
@@ -30,6 +38,9 @@ def _edits_of(*sections: str) -> list[str]:
 
 
 _ALL_EDITS = list(EDITS)
+_SITE_CHANGES = ("change-site-good", "change-site-broken")
+_SITE_EDITS = (*_edits_of("site"), *_SITE_CHANGES * 2)
+_FILE_EDITS = (*_edits_of("files"), "change-page", "change-port", "change-port")
 _APPLY = ["cluster apply"]
 
 
@@ -44,6 +55,7 @@ class Edits(Area):
         self._initial = initial_file(self.world.site, self.world.area(Alerts).url)
         outcome = await self.world.insist(f"cluster apply {self._write(self._initial)}")
         assert outcome.code == 0, outcome
+        self._initial["resources"] |= optional_declarations(self.world.site)
         assert await self.world.read_settings()
         self._old_copy = self.world.settings
 
@@ -54,6 +66,40 @@ class Edits(Area):
     @step("declared", weight=8, commands=_APPLY, edit=_edits_of("resources"), undefine=(False, True))
     async def edit_declarations(self, edit: str, undefine: bool) -> None:
         await self._apply(edit, "--prune --undefine" if undefine else "--prune")
+
+    @step("rollouts", weight=8, commands=_APPLY, edit=_SITE_EDITS, wait=(False, True))
+    async def edit_site(self, edit: str, wait: bool) -> None:
+        await self._declare_site()
+        await self._apply(edit, "--prune --undefine", options="--wait" * wait)
+
+    @step("rollouts", weight=3, commands=_APPLY, edit=_SITE_CHANGES, victim=("first", "@primary"), seconds=(3, 20, 60))
+    async def interrupt_rollout(self, edit: str, victim: str, seconds: float) -> None:
+        """A host loses power as soon as the first one has the new site."""
+        await self._declare_site()
+        world, declared = self.world, self.world.area(Declared)
+        first_change, other = len(declared.changes()), await world.resolve(victim)
+
+        async def interrupt() -> None:
+            nodes: list[str] = []
+            while not nodes:
+                await asyncio.sleep(0.05)
+                nodes = [each.node for each in declared.changes()[first_change:] if each.key == "site"]
+            await asyncio.shield(
+                world.spawn(world.area(Faults).lose_power(nodes[0] if victim == "first" else other, seconds))
+            )
+
+        interruption = world.spawn(interrupt())
+        await self._apply(edit, "")
+        await asyncio.wait([interruption], timeout=30)
+        interruption.cancel()
+
+    async def _declare_site(self) -> None:
+        if "site" not in self.world.settings.get("resources", {}):
+            await self._apply("change-site-good", "", options="--wait")
+
+    @step("files", weight=8, commands=_APPLY, edit=_FILE_EDITS, undefine=(False, True), wait=(False, True))
+    async def edit_files(self, edit: str, undefine: bool, wait: bool) -> None:
+        await self._apply(edit, "--prune --undefine" if undefine else "--prune", options="--wait" * wait)
 
     @step("alerts", weight=5, commands=_APPLY, edit=_edits_of("conditions", "responses", "backups", "networks"))
     async def edit_other_sections(self, edit: str) -> None:
@@ -81,6 +127,51 @@ class Edits(Area):
             meanwhile = partial(self._apply, other_edit, "") if other_edit else None
             await self._change(f"cluster rollback {version}", meanwhile)
 
+    @step("operators", weight=2, commands=_APPLY, edit=_ALL_EDITS, other_edit=(None, *_ALL_EDITS[::4]))
+    async def apply_if_version(self, edit: str, other_edit: str | None) -> None:
+        """A script applies what it has planned, unless a colleague has applied something since."""
+        world, started_at = self.world, self.world.now()
+        if (document := await self._edited(edit)) is None:
+            return
+        line, planned_with = f"cluster apply {self._write(document)} --prune", world.settings
+        if (plan := await world.covey(f"{line} --plan")).code != 0:
+            return
+        if other_edit:
+            await self._apply(other_edit, "")
+        is_outdated = world.settings != planned_with
+        outcome = await self._change(line, options=f"--yes --if-version {plan.data['current_version']}")
+        if outcome and is_outdated and outcome.code == 0 and outcome.data["changed"]:
+            world.report("outdated-version-applied", f"`covey {line}` ignored a newer version")
+        if outcome and not is_outdated and outcome.code == CHANGED_MEANWHILE and world.is_calm_since(started_at - 60):
+            world.report("current-version-refused", outcome.error["message"])
+
+    @step("operators", weight=2, commands=["cluster check"], edit=_ALL_EDITS)
+    async def check_and_apply(self, edit: str) -> None:
+        """A check without the cluster may miss a mistake, but must not reject what the cluster accepts."""
+        if document := await self._edited(edit):
+            path = self._write(document)
+            check = await self.world.covey(f"cluster check {path}")
+            if await self._change(f"cluster apply {path} --prune") and check.code != 0:
+                self.world.report("valid-file-rejected", f"`cluster check` after {edit}: {check.data or check.error}")
+
+    @step("operators", weight=2, commands=["cluster dump"], back=(0, 0, 1, 3), files=(False, True))
+    async def apply_dump(self, back: int, files: bool) -> None:
+        """A dump of the settings changes nothing, and one of an earlier version changes what a rollback would."""
+        world, started_at = self.world, self.world.now()
+        if not (history := await world.query("dcm", "cluster_history")):
+            return
+        version = max(history[-1]["version"] - back, history[0]["version"])
+        options = f" --version {version}" * bool(back) + f" --files dump-{next(self._numbers)}" * files
+        if (dump := await world.covey(f"cluster dump{options}")).code != 0:
+            return
+        rollback = await world.covey(f"cluster rollback {version} --plan")
+        document = {section: {} for section in self._initial} | dump.data
+        outcome = await self._change(f"cluster apply {self._write(document)} --prune")
+        if rollback.code == 0 and world.is_calm_since(started_at - 60):
+            expected = _names(rollback.data["changes"]) if back else set()
+            if outcome is None or (outcome.code == 0 and _names(outcome.data["changes"]) != expected):
+                world.report("dump-differs", f"`cluster dump{options}` does not change {expected}: {outcome}")
+
     @step("operators", commands=["failover define", "condition define", "response define"], edit=_ALL_EDITS)
     async def define_one_section(self, edit: str) -> None:
         section = EDITS[edit][0]
@@ -88,17 +179,15 @@ class Edits(Area):
         if command and (document := await self._edited(edit)):
             path = self._write({"covey": 1, section: document.get(section, {})})
             plan = await self.world.covey(f"cluster apply {path} --plan")
-            changes = plan.data["changes"] if plan.code == 0 else []
-            services = self.world.area(Services)
-            for change in changes:  # The help of `failover define` says that it restarts a changed service.
-                services.announced.begin(path, units_of(change["before"]))
-            self._note_changes(changes, [])
+            if plan.code == 0:
+                self._note_changes(plan.data)
             await self.world.covey(f"{command} define {path}")
             await self.world.read_settings()
-            services.announced.end(path)
+            if plan.code == 0:
+                self._note_changes(plan.data)
 
     async def check(self) -> None:
-        self._note_mistakes()
+        self.note_mistakes()
 
     async def repair(self) -> None:
         if await self.world.read_settings():
@@ -121,34 +210,43 @@ class Edits(Area):
             return document
         return None
 
-    async def _apply(self, edit: str, options: str, meanwhile: Callable[[], Awaitable[None]] | None = None) -> None:
+    async def _apply(self, edit: str, scope: str, meanwhile: Meanwhile | None = None, options: str = "") -> None:
         if document := await self._edited(edit):
-            await self._change(f"cluster apply {self._write(document)} {options}", meanwhile)
+            await self._change(f"cluster apply {self._write(document)} {scope}", meanwhile, options)
 
-    async def _change(self, line: str, meanwhile: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Plan a command, run it on a terminal, and compare the two with what happened to the settings."""
-        world, started_at, asked = self.world, self.world.now(), False
+    async def _change(self, line: str, meanwhile: Meanwhile | None = None, options: str = "") -> Outcome | None:
+        """Plan a command, run it on a terminal, and compare the two with what happened to the settings and the hosts.
+
+        `options` are those that a plan does not take. Return the outcome, or None if the plan was refused.
+        """
+        world, started_at, overlapped = self.world, self.world.now(), False
+        plans, rollouts = world.area(Plans), world.area(Rollouts)
 
         async def at_prompt() -> None:
-            nonlocal asked
-            asked = True
+            nonlocal overlapped
             if meanwhile is not None:
+                overlapped = True
                 await meanwhile()
 
+        baseline = await plans.baseline()
         plan = await world.covey(f"{line} --plan")
         if plan.code != 0:
-            return
-        self._note_changes(plan.data["changes"], plan.warnings)
-        outcome = await world.covey(line, at_prompt=at_prompt)
-        before = world.settings
-        is_readable = await world.read_settings()
-        self._note_changes(plan.data["changes"], outcome.warnings)
+            return None
+        self._note_changes(plan.data)
+        with rollouts.attempt():
+            outcome = await world.covey(f"{line} {options}", at_prompt=at_prompt)
+            before = world.settings
+            is_readable = await world.read_settings()
         world.area(Declared).note_change(line, before, plan, outcome)
-        if outcome.code == 0:
-            self._note_changes(outcome.data["changes"], outcome.warnings)
+        self._note_changes(outcome.data if outcome.code == 0 else plan.data)
+        self.note_mistakes()
         if is_readable and world.is_calm_since(started_at - 60):
-            self._compare(line, plan, outcome, _differences(before, world.settings), asked and meanwhile is not None)
-        self._note_mistakes()
+            self._compare(line, plan, outcome, _differences(before, world.settings), overlapped)
+            if "--wait" in options:
+                rollouts.check_wait(outcome, started_at)
+            if outcome.code in (0, 1) and not overlapped:
+                await plans.compare(baseline, plan.data)
+        return outcome
 
     def _compare(self, line: str, plan: Outcome, outcome: Outcome, changed: set[Change], overlapped: bool) -> None:
         if outcome.is_refused and changed:
@@ -161,10 +259,10 @@ class Edits(Area):
         if changed != _names(outcome.data["changes"]):
             self.world.report("misreported-change", f"`covey {line}` changed {sorted(changed)}: {outcome.data}")
 
-    def _note_changes(self, changes: Iterable[dict[str, Any]], warnings: list[str]) -> None:
+    def _note_changes(self, result: dict[str, Any]) -> None:
         """Tell the other areas what is being changed, and which interruptions the output has announced."""
         services = self.world.area(Services)
-        for change in changes:
+        for change in result["changes"]:
             section, name, before, after = (change[key] for key in ("section", "name", "before", "after"))
             if section == "conditions":
                 self.world.area(Alerts).edited.mark([name])
@@ -174,15 +272,18 @@ class Edits(Area):
                     services.edited["misspelt-program"].mark(JOBS)
             elif section == "failover":
                 old, new = units_of(before), units_of(after)
-                said = any(name in text and word in text for text in warnings for word in INTERRUPTION_WORDS)
-                services.announced.mark([*old, *new] if said else set(old) ^ set(new))
+                for effect in result.get("effects", ()):
+                    if effect["service"] == name and effect["action"] in INTERRUPTIONS:
+                        is_partial = effect["note"].startswith(("only ", "stops "))
+                        services.announced.mark(unit for unit in old if not is_partial or unit in effect["note"])
+                services.announced.mark(set(new) - set(old))  # A start that fails is undone.
                 services.edited["definition"].mark([*old, *new])
                 if "broken" in [*old, *new]:
                     services.edited["unstartable-resource"].mark([*old, *new])
                 if old != new and old[: len(new)] == new:
                     services.edited["resource-removed"].mark(new)
 
-    def _note_mistakes(self) -> None:
+    def note_mistakes(self) -> None:
         """Keep track of the mistakes that are in the settings, for as long as they are."""
         services = self.world.area(Services)
         misspelt = has_misspelt_program(self.world.settings.get("controllers", {}).get("exec"))

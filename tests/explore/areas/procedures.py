@@ -10,7 +10,9 @@ from ..sites import CLUSTER_NAME, NODES, SERVERS
 from ..steps import step
 from ..world import Area, World
 from .commands import Commands
+from .edits import Edits
 from .faults import Faults
+from .holds import Holds
 from .nodes import Nodes
 from .services import Services
 
@@ -35,6 +37,11 @@ class Procedures(Area):
                 return False
         return True
 
+    def _erase_state(self, node: str) -> None:
+        """A node forgets the actions that it owes, but a new host's server starts with the present settings."""
+        shutil.rmtree(self.world.site.nodes[node].state)
+        self.world.hosts[node].load()
+
     # --- nodes and clusters ---
 
     @step("membership", commands=["node undefine", "node readmit"], seconds=(1, 30))
@@ -55,7 +62,7 @@ class Procedures(Area):
             self.world.tags.add("node-undefined")
             with self.world.disturbed.during([node]), self.world.moved.during([node]):
                 await faults.turn_off(node)
-                shutil.rmtree(self.world.site.nodes[node].state)
+                self._erase_state(node)
                 await asyncio.sleep(20)
                 await faults.boot(node)
                 await self._follow(f"cluster wait-for members={len(NODES)}", f"cluster wait-for servers={len(SERVERS)}")
@@ -105,10 +112,13 @@ class Procedures(Area):
         if (await self.world.covey(f"registry backup {name}")).code == 0:
             self._backups.append(name)
 
-    @step("recovery", commands=["registry restore"], node=SERVERS)
-    async def restore_backup(self, node: str) -> None:
-        """Every node is lost, and the last manual or scheduled backup is restored."""
-        world, faults = self.world, self.world.area(Faults)
+    @step("recovery", weight=2, commands=["registry restore"], node=SERVERS, hold=(0, 0, 40, None))
+    async def restore_backup(self, node: str, hold: float | None) -> None:
+        """Every node is lost, and the last manual or scheduled backup is restored.
+
+        The cluster is resumed after `hold` seconds, or if that is null by a later step. With 0, it is not held.
+        """
+        world, faults, holds = self.world, self.world.area(Faults), self.world.area(Holds)
         source = self._backups[-1] if self._backups else "backups"
         if (
             not await self._prepare()
@@ -119,13 +129,20 @@ class Procedures(Area):
         before = world.settings
         with self.world.disturbed.during(NODES):
             await asyncio.gather(*map(faults.turn_off, NODES))
-            for each in world.site.nodes.values():
-                shutil.rmtree(each.state)
-            outcome = await world.covey(f"registry restore {source} --node {node}.yaml --yes", node)
+            for each in NODES:
+                self._erase_state(each)
+            options = "--yes" if hold == 0 else "--yes --hold"
+            outcome = await world.covey(f"registry restore {source} --node {node}.yaml {options}", node)
             assert outcome.code == 0, outcome
+            if outcome.data.get("hold"):
+                holds.begin()
             await self._resume_after_recovery(node)
         await world.read_settings()
-        has_warned = any("declar" in warning for warning in outcome.warnings)
+        world.area(Edits).note_mistakes()
+        if hold:
+            await asyncio.sleep(hold)
+            await holds.resume(is_comparable=True)
+        has_warned = hold != 0 or any("declar" in warning for warning in outcome.warnings)
         restored = world.settings.get("resources")
         if restored and restored != before.get("resources") and not has_warned:
             world.report("unconfirmed-change/restore", "a restore changed declared resources without a warning")

@@ -56,6 +56,7 @@ class Services(Area):
         self._faulty = Timeline(world.now)
         self._failures: list[tuple[float, str]] = []
         self._journal = world.stack.enter_context((world.site.folder / "journal").open())
+        self._entries: list[Entry] = []
         self._unjudged: list[Entry] = []
         self._owners: dict[str, set[str]] = defaultdict(set)
         self._failed_stops = Timeline(world.now)
@@ -80,6 +81,19 @@ class Services(Area):
         return {
             each for unit in (*UNITS, *JOBS) if self.world.hosts[node].runs(unit) for each in self.units_beside(unit)
         }
+
+    def entries(self) -> list[Entry]:
+        """Return the hosts' journal so far."""
+        self._read_journal()
+        return self._entries
+
+    def has_mistakes_since(self, time: float) -> bool:
+        return any(self.edited[kind].since(time) for kind in ("misspelt-program", "unstartable-resource"))
+
+    def is_healthy_since(self, time: float) -> bool:
+        """Whether no fault and no mistake has given a service a reason to stop, or not to start."""
+        since = time - GRACE_SECONDS
+        return self.world.is_calm_since(since) and not self._faulty.since(since) and not self.has_mistakes_since(since)
 
     # --- faults of units ---
 
@@ -128,6 +142,7 @@ class Services(Area):
     def _read_journal(self) -> None:
         for line in self._journal.readlines():
             entry = Entry(self.world.now(), *line.split())
+            self._entries.append(entry)
             self.world.log.info("%s %s %s", entry.host, entry.event, entry.subject)
             if entry.event == "start":
                 self._on_start(entry)

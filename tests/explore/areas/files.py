@@ -1,0 +1,81 @@
+"""Declared files: edits by hand, and the promises that invalid content is never in place and a secret never shown."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+from contextlib import suppress
+from pathlib import Path
+
+from ..host import BROKEN
+from ..sites import NODES
+from ..steps import step
+from ..world import Area
+from .declared import Declared
+
+FILES = ("page", "upstreams")
+
+
+class Files(Area):
+    async def set_up(self) -> None:
+        self.world.spawn(self._follow_pages())
+
+    def _path(self, node: str, name: str) -> Path:
+        return self.world.hosts[node].directory / "files" / name
+
+    @step("files", weight=4, node=NODES, name=FILES, how=("append", "delete", "link"))
+    async def edit_file_by_hand(self, node: str, name: str, how: str) -> None:
+        path = self._path(node, name)
+        self.world.area(Declared).touched.mark([node])
+        if how == "append" and path.is_file():
+            with path.open("a") as file:
+                file.write("edited by hand\n")
+        elif how != "append":
+            path.unlink(missing_ok=True)
+        if how == "link":
+            with suppress(FileExistsError):
+                path.symlink_to("nowhere")
+
+    @step("files")
+    async def change_password(self) -> None:
+        self.world.area(Declared).touched.mark(NODES)
+        self.world.site.change_password()
+
+    @step("files", weight=2, node=NODES)
+    async def look_for_secrets(self, node: str) -> None:
+        """Run the commands that show the most. `World.covey` searches the output of every command."""
+        world, path = self.world, self._path(node, "upstreams")
+        bundle = world.site.folder / "bundle.tar.gz"
+        bundle.unlink(missing_ok=True)
+        for line in (
+            f"resource run File {path} Diff",
+            "resource ls File",
+            "cluster drift",
+            "doctor",
+            f"support-bundle {bundle.name} --include-output",
+        ):
+            await world.covey(line, node)
+        if bundle.exists():
+            world.check_for_secrets("bundle", gzip.decompress(bundle.read_bytes()).decode(errors="replace"))
+
+    async def _follow_pages(self) -> None:
+        """`Validate` checks a copy, so the broken page must not be in place even for a moment."""
+        while True:
+            await asyncio.sleep(0.5)
+            for name, host in self.world.hosts.items():
+                if BROKEN in (host.read(str(self._path(name, "page"))) or ""):
+                    self.world.report("invalid-file-in-place", f"{name} has the page that its validation rejects")
+
+    async def check(self) -> None:
+        self.world.tags |= {"upstreams"} & self.world.settings.get("resources", {}).keys()
+
+    async def wind_down(self) -> None:
+        """Search the logs, the backups and the nodes' state, apart from the private copies of files."""
+        site = self.world.site
+        if "upstreams" not in self.world.tags:
+            return
+        stored = [path for node in site.nodes.values() for path in node.state.rglob("*") if "saved" not in path.parts]
+        for path in [*site.logs(), *site.folder.glob("**/*.backup"), *stored]:
+            with suppress(OSError):
+                if path.is_file():
+                    self.world.check_for_secrets(path.name, path.read_bytes().decode("latin-1"))

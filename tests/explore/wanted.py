@@ -1,0 +1,105 @@
+"""What the declarations ask of each host, worked out independently of covey."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from .host import BROKEN, Host
+from .sites import NODES, Site
+
+BROKEN_CONTENT = f"this is {BROKEN}\n"
+
+TEMPLATE = """\
+{{ node.name }} listens on {{ port }} with {{ password }}
+{% for each in nodes if each.online -%}
+server {{ each.name }}
+{% endfor -%}
+"""
+
+
+class Wanted(NamedTuple):
+    """A declaration, with one node's own values."""
+
+    node: str
+    name: str
+    declaration: Mapping[str, Any]
+    values: Mapping[str, Any]
+
+    @property
+    def is_file(self) -> bool:
+        return self.declaration["class"] == "File"
+
+    @property
+    def key(self) -> str:
+        return str(self.values["Path" if self.is_file else "Name"])
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether its check or its validation fails."""
+        return BROKEN in self.values.get("Groups", ()) or self.values.get("Content") == _reference(BROKEN_CONTENT)
+
+    def difference(self, host: Host) -> str:
+        """Describe how the host differs, or return "". A template is taken to see all nodes online."""
+        text = host.read(self.key)
+        if text is None:
+            matches = False
+        elif "Template" in self.values:
+            matches = text == self._render() and Path(self.key).stat().st_mode & 0o007 == 0
+        elif self.is_file:
+            matches = _reference(text) == self.values["Content"]
+        else:
+            actual = (host.read_setting(self.key) or {}) | {"Name": self.key}
+            normal = {name: sorted(value) if name == "Groups" else value for name, value in self.values.items()}
+            matches = normal.items() <= actual.items()
+        shown = text and re.sub(r"with \w+", "with PASSWORD", text)  # The episode's log is searched for passwords.
+        return "" if matches else f"{self.name} on {self.node} is {shown!r}, not {self.values}"
+
+    def _render(self) -> str:
+        variables = self.values["Variables"]
+        password = Path(variables["password"]["file"]).read_text().strip()
+        servers = "".join(f"server {node}\n" for node in NODES)
+        return f"{self.node} listens on {variables['port']} with {password}\n{servers}"
+
+
+def wanted_by(settings: Mapping[str, Any]) -> Iterator[Wanted]:
+    for name, declaration in settings.get("resources", {}).items():
+        for node in declaration.get("nodes") or NODES:
+            yield Wanted(node, name, declaration, declaration["values"] | declaration.get("per_node", {}).get(node, {}))
+
+
+def optional_declarations(site: Site) -> dict[str, Any]:
+    """Return the declarations that edits can add. The hosts share a file system, so each has its own paths."""
+    reload = [{"class": "Server", "key": "web", "action": "Reload"}]
+
+    def file(name: str, **values: Any) -> dict[str, Any]:
+        paths = {node: str(Host(site.nodes[node].state).directory / "files" / name) for node in NODES}
+        return {
+            "class": "File",
+            "nodes": list(NODES),
+            "values": {"Path": paths[NODES[0]], **values},
+            "per_node": {node: {"Path": paths[node]} for node in NODES[1:]},
+            "on_change": reload,
+        }
+
+    validate = ["sh", "-c", f'! grep -q {BROKEN} "$0"', "{path}"]
+    variables = {"port": 8000, "password": {"file": str(site.password)}}
+    return {
+        "workers": {"class": "Setting", "values": {"Name": "workers", "Value": 1}, "on_change": reload},
+        "site": {
+            "class": "Setting",
+            "values": {"Name": "site", "Value": 1, "Groups": []},
+            "after": ["workers"],
+            "on_change": reload,
+            "rollout": {"check": ["sh", str(site.folder / "check.sh"), "site.json"]},
+        },
+        "page": file("page", Content="welcome\n", Validate=validate) | {"rollout": {"at_once": 2}},
+        "upstreams": file("upstreams", Template=TEMPLATE, Variables=variables),
+    }
+
+
+def _reference(text: str) -> str:
+    return f"sha256:{hashlib.sha256(text.encode()).hexdigest()}"
