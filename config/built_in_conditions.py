@@ -45,7 +45,7 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
     "rollout-failed": {
         "class": "Finding",
         "event": 'Code == "doctor.rollout" && Severity == "error"',
-        "summary": "A rollout of declared resources has halted or is stuck.",
+        "summary": "A rollout of declared resources has halted or is stuck, or a node has given one up.",
     },
     "registry-at-risk": {
         "class": "ClusterRegistry",

@@ -13,6 +13,7 @@ from ..core.options import settings
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..core.waiting import confirm, yes_option
+from .confirmation import effects_table
 from .node_changes import render_node_changes
 from .settings_file import TIMEOUT_SECONDS
 
@@ -55,6 +56,8 @@ def command(plan: bool, yes: bool) -> int:
 def _render(data: Resumed) -> Iterator[Block]:
     if data.hold is not None:
         yield from render_node_changes(data) if data.node_changes else ["no declared resource changes"]
+        if data.effects:
+            yield effects_table(data.effects)
         rows = [(step.name, step.action, step.node, step.note) for step in data.services]
         yield Table(("service", "action", "node", "note"), rows, "no failover services")
     yield _conclude(data)

@@ -158,7 +158,7 @@ async def wait_until_converged(session: Session) -> ClusterStatus:
             declared = await session.resources(node=number, timeout=CALL_TIMEOUT_SECONDS).declared()
         except CoveyError as error:
             return [f"{name}: {error.message}"]
-        return [f"{name}: resources/{item.name}: {item.message}" for item in declared.items]
+        return [f"{name}: resources/{item.name}: {item.message}" for item in declared.items if not item.is_left]
 
     async def fetch() -> tuple[ClusterStatus, list[str]]:
         cluster = await session.dcm(timeout=CALL_TIMEOUT_SECONDS).cluster_status()
@@ -171,6 +171,9 @@ async def wait_until_converged(session: Session) -> ClusterStatus:
             if not _has_reached_online_nodes(rollout):
                 return cluster, [rollout.message]
         online = [node for node in cluster.nodes if node.state == "online" and not node.health]
+        for node in (node for node in cluster.nodes if node not in online):
+            if node.number in cluster.view.members or node.state == "pending online":
+                return cluster, [f"{node.name} is {node.health or node.state}, and has not finished joining or leaving"]
         found = await asyncio.gather(*(check_node(node.name, node.number) for node in online))
         return cluster, [line for lines in found for line in lines]
 

@@ -42,6 +42,8 @@ def apply_file(
         result = await session.dcm().cluster_apply(
             text=text, file=name, plan=plan, prune=prune, **conditions, **arguments
         )
+        if undefine and result.kept.get("resources"):
+            session.warnings.append("the declarations that the file omits are kept; add --prune to undefine them")
         return take_warnings(session, result)
 
     change = SettingsChange(send, ["deletion"] if prune else [], ask_about_deletions, yes, if_version)

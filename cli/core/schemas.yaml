@@ -160,7 +160,7 @@ answers:
       (sensitive): bool, (summary): text, (optional): bool, (enum): [any], (min): any, (max): any,
       (unordered): bool,
       (counter): bool, (fields): [{<key>: any}], (values): {<key>: any}}, kind: text, (required): bool, (writable): bool,
-      (deprecated_since): text, (deprecated_use): text, (renamed_from): [text]}],
+      (deprecated_since): text, (deprecated_use): text, (renamed_from): [text], (replaced_by): [text]}],
     (actions): [{name: text, (summary): text, (arguments): [*field], (result): [*field], (deadline): number,
       (effects): [text]}]}
   resource.ls: [&resource {<<: &which {class: text, id: text, key: &values {<attribute>: any}, node: int,

@@ -52,7 +52,7 @@ def _render(data: list[Finding]) -> list[Block]:
     lines: list[Block] = []
     for finding in data:
         name = finding.node_name or f"node {finding.node}"
-        prefix = f"{name}: " if finding.node and name not in finding.message.split() else ""
+        prefix = f"{name}: " if finding.node and name not in finding.message.replace(":", " ").split() else ""
         lines.append(f"{finding.severity}[{finding.code}]: {prefix}{finding.message}")
         lines += [f"    = {finding.hint}"] if finding.hint else []
     errors = sum(finding.severity == "error" for finding in data)

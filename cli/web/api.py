@@ -11,6 +11,7 @@ from aiohttp import web
 
 from ...components.interfaces.registry import Consistency
 from ...errors import NotFound, UsageError
+from ..core.node_names import node_number, require_node
 from ..core.session import Session
 from . import traffic
 from .configuration import describe_version
@@ -89,11 +90,12 @@ class LiveApi:
 
     async def _declaration(self, request: web.Request) -> web.Response:
         parameters = _query(request)
-        node = whole_number(parameters, "node", 0)
-        if not node or parameters.keys() != {"class", "id", "node"}:
+        if parameters.keys() != {"class", "id", "node"}:
             raise UsageError("the parameters must be 'class', 'id' and 'node'", "see /api/resource/ls")
 
         async def work(session: Session) -> dict[str, Any]:
+            node = await node_number(session, parameters["node"])
+            await require_node(session, node)
             found = await session.resources(node=node).declaration(cls=parameters["class"], resource=parameters["id"])
             return session.envelope("web.declaration").wrap(found)
 

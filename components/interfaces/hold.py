@@ -5,7 +5,7 @@ from typing import Annotated, Protocol
 from msgspec import UNSET
 
 from ...bus.rpc.results import Maybe, Result, Time, one_of
-from .cluster_file import NodeChange
+from .cluster_file import Effect, NodeChange
 
 HOLD_KEY = "/hold"
 """While this key has a `Hold`, no node changes a declared resource, or starts a failover service."""
@@ -39,6 +39,7 @@ class Resumed(Result, frozen=True, kw_only=True):
     node_changes: list[NodeChange]
     services: list[ServiceStep]
     digest: str
+    effects: Maybe[list[Effect]] = UNSET
     warnings: Maybe[list[str]] = UNSET
 
 

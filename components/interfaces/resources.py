@@ -104,12 +104,16 @@ class DeclaredResource(Result, frozen=True):
 
 
 class DeclaredDifference(DeclaredResource, frozen=True):
-    """A declared resource whose `state` is missing, different, failed, invalid, unknown or pending."""
+    """A declared resource whose `state` is missing, different, failed, invalid, unknown or pending.
+
+    `is_left` marks a difference that the node is meant to leave, as on a standby or with `drift: report`.
+    """
 
     state: str
     attributes: list[str]
     message: str
     hint: str
+    is_left: Maybe[bool] = UNSET
 
 
 REMOVING, NOT_REMOVED = "removing", "not_removed"
@@ -149,11 +153,15 @@ class DeclaredStatus(Result, frozen=True):
 
 
 class DeclaredChange(DeclaredResource, frozen=True):
-    """What a node would do about a declaration. `diffs` is as in `NodeChange`."""
+    """What a node would do about a declaration. `diffs` is as in `NodeChange`.
+
+    `is_failed` marks the release of a resource that a failed change has defined.
+    """
 
     action: str
     note: str
     diffs: Maybe[dict[str, list[str]]] = UNSET
+    is_failed: Maybe[bool] = UNSET
 
 
 class RunError(Result, frozen=True):

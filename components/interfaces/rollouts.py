@@ -5,6 +5,7 @@ from typing import Annotated, Any, Protocol
 from ...bus.rpc.results import Result, Time, one_of
 
 ROLLOUT_STATES = ("none", "running", "stuck", "halted", "waiting", "complete")
+NODE_STATES = ("waiting", "applying", "failing", "done", "failed", "lost", "offline", "late", "unsupported")
 FAILED_STATES = ("halted", "stuck")
 
 
@@ -13,11 +14,12 @@ class RolloutNode(Result, frozen=True):
 
     A node that is `failing` retries. One that has `failed`, or was `lost` during its turn, has halted the rollout. An
     `unsupported` node runs an older release, and takes every change at once. `declaration` names the one at fault.
+    A `late` node was offline when the others took their turns.
     """
 
     number: int
     name: str
-    state: Annotated[str, one_of("waiting", "applying", "failing", "done", "failed", "lost", "offline", "unsupported")]
+    state: Annotated[str, one_of(*NODE_STATES)]
     declaration: str = ""
     message: str = ""
 

@@ -97,6 +97,8 @@ class Attribute(Field, frozen=True, kw_only=True, omit_defaults=True):
     deprecated_since: str = ""
     deprecated_use: str = ""
     renamed_from: tuple[str, ...] = ()
+    replaced_by: tuple[str, ...] = ()
+    """It affects nothing but a warning, so older nodes may drop it."""
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -179,6 +179,8 @@ def _check_key(
 def _check_renames(path: KeyPath, attributes: Mapping[str, Mapping[str, Any]]) -> Iterator[Problem]:
     taken = dict.fromkeys(attributes, "is still declared")
     for name, body in attributes.items():
+        replacements = dict(enumerate(_earlier_names(body.get("replaced_by"))))
+        yield from _check_names((*path, "attributes", name, "replaced_by"), replacements, attributes)
         for position, old in enumerate(_earlier_names(body.get("renamed_from"))):
             if old in taken:
                 item_path = (*path, "attributes", name, "renamed_from", position)
@@ -253,6 +255,7 @@ def _build_attribute(name: str, body: AttributeSection, file_format: int) -> cla
         deprecated_since=body.deprecated.since if body.deprecated else "",
         deprecated_use=body.deprecated.use if body.deprecated else "",
         renamed_from=_earlier_names(body.renamed_from),
+        replaced_by=tuple(body.replaced_by),
     )
 
 

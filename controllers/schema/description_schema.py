@@ -186,6 +186,9 @@ class AttributeSection(FieldSection):
     renamed_from: Name | list[Name] = Setting(
         default=[], description="Format 2. The attribute's earlier name, or a list of them with the newest first."
     )
+    replaced_by: list[Name] = Setting(
+        default=[], description="Format 4. Declaring one of these attributes without this one ends its effect."
+    )
 
 
 class ActionSection(Section):

@@ -40,7 +40,7 @@ class Roles(covey.Controller):
         writable = {"kind": "persistent", "writable": True}
         attributes = {
             "Name": {"type": "string", "kind": "persistent"},
-            "Timeout": {"type": "uint32", "default": 0, **timeout, **writable},
+            "Timeout": {"type": "uint32", "default": 0, "replaced_by": ["Limits"], **timeout, **writable},
             "Limits": {"type": "map", "values": {"type": "uint32", **timeout}, "default": {}, **writable},
             "ReadOnly": {"type": "bool", "default": False, **writable},
         }
@@ -234,6 +234,11 @@ def test_a_value_that_is_no_longer_declared_is_said_to_stay(node: HostedNode) ->
     for plan in (True, False):
         (warning,) = node.call("dcm", "cluster_rollback", version=1, plan=plan)["warnings"]
         assert "ReadOnly, so its present value stays on n1" in warning and "resource set Role ann ReadOnly=" in warning
+
+
+def test_a_value_that_another_attribute_replaces_is_not_said_to_stay(node: HostedNode) -> None:
+    apply(node, role(Timeout="1s"))
+    assert not apply(node, role(Limits={"a": "1s"}))["warnings"]
 
 
 def undefine(node: HostedNode, *names: str, place: str = "n1") -> None:

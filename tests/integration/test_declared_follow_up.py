@@ -147,6 +147,15 @@ def test_a_site_that_fails_its_check_is_set_back_and_reloaded(node: HostedNode, 
     assert b"broken" not in (node.state / "live").read_bytes()
 
 
+def test_the_release_of_a_failed_new_resource_says_how_to_remove_it(node: HostedNode) -> None:
+    apply(node, daemon())
+    apply(node, site("broken", on_change=[RELOAD], rollout={"check": ["false"], "timeout": "1s"}), seconds=4)
+    assert "roll back with --undefine" in node.call("resources", "rollout_status")["hint"]
+    for plan in (True, False):
+        (warning,) = node.call("dcm", "cluster_rollback", version=1, plan=plan)["warnings"]
+        assert "stays in effect" in warning and "resource undefine Site shop --node n1" in warning
+
+
 def test_a_failed_set_and_a_normal_form_outlast_a_restart(node: HostedNode, world: Any) -> None:
     apply(node, site("old"))
     world.faults.add("set")

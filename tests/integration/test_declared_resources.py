@@ -467,6 +467,56 @@ def test_an_unchanged_apply_retries_a_halted_rollout(node: HostedNode, world: An
     assert (node.call("resources", "rollout_status")["state"], list(world.accounts["n1"])) == ("complete", ["ann"])
 
 
+def test_a_node_that_gives_up_while_catching_up_halts_the_rollout_until_its_turn(world: Any, cluster: Start) -> None:
+    first, second, third = cluster(3, controllers={"accounts": {}})
+
+    def status() -> tuple[str, str]:
+        rollout = first.call("resources", "rollout_status")
+        return rollout["state"], rollout["nodes"][-1]["state"]
+
+    def entries(quota: int) -> dict[str, Any]:
+        return account(Quota=quota, entry={"rollout": {"at_once": 1}})
+
+    first.clock.advance("2s")
+    apply(first, entries(1))
+    first.clock.advance("2s")
+    third.call("dcm", "node_offline")
+    first.clock.advance("3s")
+    apply(first, entries(2))
+    first.clock.advance("2s")
+    assert status() == ("complete", "offline")
+    world.faults.add("set")
+    third.call("dcm", "node_online")
+    first.clock.advance("6s")
+    assert status() == ("halted", "failed")
+    assert [each["severity"] for each in second.call("resources", "findings")] == ["error"]
+
+    world.faults.clear()
+    world.calls.clear()
+    apply(first, entries(3))
+    first.clock.advance("3s")
+    assert (world.calls, status()) == (["n1 set ann", "n2 set ann", "n3 set ann"], ("complete", "done"))
+
+
+def test_a_retry_of_a_failed_correction_is_a_turn(node: HostedNode, world: Any) -> None:
+    apply(node, account(Quota=1, entry={"rollout": {}}))
+    world.accounts["n1"]["ann"]["Quota"] = 2
+    world.faults.add("set")
+    node.clock.advance("25s")
+    assert "given up outside a turn" in node.call("resources", "rollout_status")["message"]
+    world.faults.clear()
+    assert node.call("resources", "rollout_retry")["state"] == "running"
+    node.clock.advance("1s")
+    assert (node.call("resources", "rollout_status")["state"], world.accounts["n1"]["ann"]["Quota"]) == ("complete", 1)
+
+
+def test_only_a_difference_that_is_meant_to_stay_is_marked(node: HostedNode, world: Any) -> None:
+    apply(node, account(Quota=1, entry={"drift": "report"}) | account("bob"))
+    world.accounts["n1"]["ann"]["Quota"], world.accounts["n1"]["bob"]["Home"] = 2, "/srv"
+    items = node.call("resources", "declared", fresh=True)["items"]
+    assert {item["name"]: item.get("is_left") for item in items} == {"ann": True, "bob": None}
+
+
 def test_all_declarations_can_be_replaced_in_one_transaction(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     assert 2 * section.MAX_DECLARATIONS + 4 <= MAX_OPERATIONS
     monkeypatch.setattr(section, "MAX_DECLARATIONS", 2)

@@ -222,6 +222,20 @@ def test_a_node_that_fails_at_a_proved_change_does_not_hold_the_next_apply_up() 
     assert (world.active(), world.values("a")) == (["n2"], [2, 2, 2])
 
 
+@pytest.mark.parametrize("value", [2, 3])
+def test_a_node_has_a_version_that_it_gave_up_only_in_its_turn(value: int) -> None:
+    world = World(a=note(2, ONE_BY_ONE))
+    world.nodes["n1"] = world.nodes["n1"]._replace(given_up={"a": "500"})
+    world.apply(a=note(value, ONE_BY_ONE))
+    world.nodes["n1"] = world.nodes["n1"]._replace(given_up={})
+    for name in ("n2", "n3") if value == 3 else ():
+        assert world.values("a")[0] is None
+        world.report(name)
+    assert (world.active(), world.values("a")) == (["n1"], [value] * 3)
+    world.report("n1", failed="a", is_final=True)
+    assert (world.state, world.values("a")) == ("halted", [None, value, value])
+
+
 def random_steps(world: World, rng: random.Random) -> Iterator[None]:
     versions = [dict(world.rollout.wanted)]
     for serial in range(10, 70):

@@ -239,6 +239,10 @@ class ClusterFileHandlers:
         combined.warnings[:0] = [
             f"{finding.file}:{finding.line}:{finding.column}: {finding.message}" for finding in findings
         ]
+        ending = {effect.service for effect in combined.effects if effect.interrupts and effect.certain}
+        combined.effects = [
+            effect for effect in combined.effects if effect.action != "pending_restart" or effect.service not in ending
+        ]
         if combined.changes and (await read_value(self._bus, HOLD_KEY))[0] is not None:
             combined.warnings.append(f"changes of declared resources and failover services wait: {HELD}")
             combined.effects = []

@@ -103,6 +103,7 @@ class HoldHandlers:
             hold=msgspec.convert(value, Hold),
             node_changes=node_changes,
             services=services,
+            effects=declared.effects,
             digest=hashlib.sha256(msgspec.json.encode([compare, node_changes, services])).hexdigest(),
             warnings=[*await self._warn_of_absent_nodes(), *await self._warn_of_retry()],
         )

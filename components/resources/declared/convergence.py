@@ -111,9 +111,18 @@ class Convergence:
         self._sort()
 
     def start_over(self, now: float) -> None:
-        """Compare everything with a new discovery, and retry what has failed outside the current turn."""
+        """Compare everything with a new discovery, and retry what has failed and is not given up."""
         for planner in self.planners.values():
-            planner.start_over(now, planner.entries, self._turn.turn.id if self._turn else None)
+            planner.start_over(now, planner.entries)
+
+    def given_up(self) -> dict[str, str]:
+        """Return why each declaration is given up, except for those whose failure the present turn reports."""
+        turn = self._turn.turn.id if self._turn else None
+        return {
+            record.name: record.describe_failure()
+            for planner, resource_id, record in self._active_records()
+            if record.has_failed and record.turn != turn and not planner.is_outdated(resource_id)
+        }
 
     def plan(self, now: float, cls: str, observation: Observation) -> Work:
         """Decide what to do next about a class."""
@@ -387,7 +396,8 @@ class Convergence:
             parts += [f"{each.name}: {each.describe_failure()}" for each in notable[:3]]
             problem = (name, "; ".join(parts))
         elif not problem and (overdue := self._overdue(state)):
-            if state.is_guarded or now < state.started_at + state.timeout:
+            changed_at = [self.entries[name].changed_at for name in state.turn.names & self.entries.keys()]
+            if state.is_guarded or now < max([state.started_at, *changed_at]) + state.timeout:
                 return
             problem = overdue
         elif not problem:

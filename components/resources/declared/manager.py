@@ -38,7 +38,7 @@ from .convergence import Convergence, Job, Step
 from .declaration import Declaration
 from .follow_up import run_job
 from .journal import Journal
-from .mirror import DeclarationMirror
+from .mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, Applied, DeclarationMirror
 from .planner import ClassPlanner, Entry
 from .reconciler import ClassReconciler, Surroundings
 from .remover import Remover
@@ -77,7 +77,7 @@ class DeclaredResources:
             machine,
             runner,
             self._mirror,
-            self._applied_digests,
+            self._applied,
             self._corrected.append,
             self._journal,
             self._progressed,
@@ -202,7 +202,8 @@ class DeclaredResources:
             assignment = assignment._replace(turn=None)
         self._remover.update()
         self.view.update(assignment.declarations, list(self._remover.pending))
-        self._convergence.assign(now, self._node_name, assignment, since, self._mirror.applied if is_first else {})
+        digests = self._mirror.applied.digests if is_first else {}
+        self._convergence.assign(now, self._node_name, assignment, since, digests)
         for cls in self._convergence.planners.keys() - self._reconcilers.keys():
             self._reconcilers[cls] = ClassReconciler(cls, self._convergence, self._surroundings)
             self._tasks.create_task(self._reconcilers[cls].run())
@@ -293,6 +294,9 @@ class DeclaredResources:
     def _new_planner(self) -> ClassPlanner:
         return ClassPlanner(self._context.local.node, self._node_name, self._machine.settings.backoff)
 
-    def _applied_digests(self) -> dict[str, str]:
+    def _applied(self) -> Applied:
         planners = [reconciler.planner for reconciler in self._reconcilers.values()]
-        return {name: digest for planner in planners for name, digest in planner.applied_digests().items()}
+        digests = {name: digest for planner in planners for name, digest in planner.applied_digests().items()}
+        reasons = self._convergence.given_up()
+        explained = {name: reasons[name][:MAX_MESSAGE_LENGTH] for name in sorted(reasons)[:MAX_EXPLAINED]}
+        return Applied(digests, dict.fromkeys(reasons, "see `covey cluster drift`") | explained)

@@ -29,8 +29,18 @@ FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, DEFINITIONS
 MAX_MESSAGE_LENGTH = 1000
 """The characters of a failure that a rollout keeps."""
 
+MAX_EXPLAINED = 20
+"""The given-up declarations of a node whose reasons are stored."""
+
 POLL_SECONDS = 30.0
 """Long poll duration in seconds."""
+
+
+class Applied(msgspec.Struct, frozen=True):
+    """What a node stores about its work: the digests for `drift: report`, and why it has given declarations up."""
+
+    digests: dict[str, str] = {}
+    given_up: dict[str, str] = {}
 
 
 class DeclarationMirror:
@@ -38,7 +48,7 @@ class DeclarationMirror:
 
     def __init__(self, bus: Client, node: int, definition_id: str) -> None:
         self.declarations: dict[str, Declaration] = {}
-        self.applied: dict[str, str] = {}
+        self.applied = Applied()
         self.rollout = Rollout({}, {}, Progress())
         self.rollout_changed = asyncio.Event()
         """Wakes the `RolloutDriver`."""
@@ -103,13 +113,13 @@ class DeclarationMirror:
         async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
             self.settled = False
             if batch.is_listing:
-                self.declarations, self._items, self.applied = {}, {}, {}
+                self.declarations, self._items, self.applied = {}, {}, Applied()
                 self._rollout_changes = None
             for change in batch.changes:
                 if change.key.startswith(PREFIX):
                     self._update_declaration(change.key.removeprefix(PREFIX), change.value)
                 elif change.key == self._applied_key:
-                    self.applied = change.value["digests"] if change.value else {}
+                    self.applied = msgspec.convert(change.value or {}, Applied)
                 elif change.key == CHANGES_KEY:
                     self._rollout_changes = change.value
                 elif change.type == "put":
@@ -131,11 +141,11 @@ class DeclarationMirror:
                 return
             await updated.wait()
 
-    async def save_applied(self, digests: Callable[[], dict[str, str]]) -> None:
+    async def save_applied(self, current: Callable[[], Applied]) -> None:
         """Store what this node has applied, if that has changed. Raises CoveyError."""
         async with self._save_lock:
-            if (applied := digests()) != self.applied:
-                value = {"node": self._node, "digests": applied}
+            if (applied := current()) != self.applied:
+                value = {"node": self._node, **msgspec.structs.asdict(applied)}
                 await call_registry(self._bus).put(key=self._applied_key, value=value)
                 self.applied = applied
 

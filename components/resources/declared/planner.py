@@ -185,8 +185,8 @@ class ClassPlanner:
             self.entries[name] = entry
         self._index()
 
-    def start_over(self, now: float, names: Collection[str], turn: str | None) -> None:
-        """Ask for a new discovery, and retry some declarations at once, unless they have failed in this `turn`."""
+    def start_over(self, now: float, names: Collection[str], turn: str | None = None) -> None:
+        """Ask for a new discovery, and retry some declarations at once. One that was given up needs a new `turn`."""
         self.needs_plan = True
         for entry in (entry for name, entry in self.entries.items() if name in names):
             entry.declared_at, entry.retry_at, entry.attempts = max(entry.declared_at, now), -math.inf, 0
@@ -194,7 +194,7 @@ class ClassPlanner:
         for record in (record for record in self.records.values() if record.name in names):
             if record.error:
                 record.attempts.retry_at = -math.inf
-            if record.has_failed and record.turn != turn:
+            if record.has_failed and turn not in (None, record.turn):
                 record.version = ""
 
     def forget_errors(self, names: Collection[str]) -> None:

@@ -26,7 +26,7 @@ from ..timestamps import current_timestamp
 from .convergence import Convergence
 from .declaration import Secrets
 from .journal import Journal
-from .mirror import DeclarationMirror
+from .mirror import Applied, DeclarationMirror
 from .planner import Assessment, ClassPlanner, Entry, Observation
 from .record import Record
 from .reports import status_item
@@ -52,7 +52,7 @@ class Surroundings:
     machine: ResourcesMachine
     runner: EffectRunner
     mirror: DeclarationMirror
-    applied_digests: Callable[[], dict[str, str]]
+    applied: Callable[[], Applied]
     corrected: Callable[[DeclaredCorrection], None]
     journal: Journal
     progressed: asyncio.Event
@@ -147,7 +147,7 @@ class ClassReconciler:
         if work.due or work.returns:
             self.wake.set()
         else:
-            await surroundings.mirror.save_applied(surroundings.applied_digests)
+            await surroundings.mirror.save_applied(surroundings.applied)
         return work.next_at
 
     def _batch_size(self) -> int:

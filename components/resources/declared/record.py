@@ -15,6 +15,8 @@ import msgspec
 
 from .declaration import Declaration, RolloutPolicy, Trigger
 
+NEW_AND_STAYING = "the resource was newly defined, and stays"
+
 
 @dataclass(eq=False)
 class Attempts:
@@ -119,12 +121,13 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         if self.phase != "held":
             parts.append("the previous values are not back yet")
         elif self.is_new:
-            parts.append("the resource was newly defined, and stays")
+            parts.append(NEW_AND_STAYING)
         elif self.found:
             parts.append("the previous values are back")
         if self.staying:
             parts.append(f"the previous value of {', '.join(self.staying)} is not known, so the new one stays")
-        return "; ".join(filter(None, [*parts, self.error]))
+        parts.append("the same error occurred during the return" if self.error == self.failure else self.error)
+        return "; ".join(filter(None, parts))
 
 
 Records = dict[str, dict[str, Record]]

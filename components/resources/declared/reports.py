@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from ....config.known_secrets import scrub
 from ....config.text_diff import is_long_text, unified_diff
@@ -12,7 +13,7 @@ from ....controllers.schema.queries import Row
 from ....controllers.schema.values import format_value
 from ...interfaces.resources import ActionOutcome, DeclaredChange, DeclaredCorrection, DeclaredDifference
 from ..messages import ChangeRequest
-from .planner import ClassPlanner, Entry, Observation
+from .planner import NOT_WRITABLE, ClassPlanner, Entry, Observation
 
 HINTS = {
     "invalid": "change the declaration, or install the same plugin version on all nodes",
@@ -57,7 +58,9 @@ def differences(planner: ClassPlanner, observation: Observation) -> Iterator[Dec
             hint = "; ".join(filter(None, [entry.error.hint, f"attempt {entry.attempts + 1} will follow"]))
         elif record.error:
             state, message = "failed", f"{message}; {record.error}"
-        yield status_item(name, entry, state, message, hint, found.attributes)
+        item = status_item(name, entry, state, message, hint, found.attributes)
+        is_left = state != "failed" and found.obstacle not in ("", NOT_WRITABLE)
+        yield replace(item, is_left=True) if is_left else item
 
 
 def adjustments(planner: ClassPlanner) -> Iterator[DeclaredCorrection]:
@@ -93,7 +96,9 @@ def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation)
         if observation.problem and (entry.target is not None or name not in after.entries):
             yield row(name, entry, "unknown", f"it cannot be checked: {observation.problem}")
         elif entry.target is not None and observation.attributes(entry.id) is not None:
-            yield row(name, entry, "release", "")
+            record = after.records.get(entry.id)
+            is_failed = record is not None and record.is_new and record.has_failed
+            yield replace(row(name, entry, "release", ""), is_failed=is_failed or UNSET)
 
 
 def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:

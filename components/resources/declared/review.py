@@ -159,14 +159,18 @@ class Review:
         if old.cls != new.cls or not self.classes[old.cls]:
             return
         description = self.classes[old.cls][0]
-        dropped: dict[tuple[str, str], list[str]] = {}
+        dropped: dict[str, dict[str, str]] = {}
         for node in (node for node in nodes if old.concerns(node) and new.concerns(node)):
             earlier, later = old.for_node(node).values, new.for_node(node).values
-            gone = set(map(description.current_name, earlier)) - set(map(description.current_name, later))
+            declared = set(map(description.current_name, later))
+            replaced = {each.name for each in description.attributes if declared.intersection(each.replaced_by)}
+            gone = set(map(description.current_name, earlier)) - declared - replaced
             if gone and (key := declared_key(description, later)) and key == declared_key(description, earlier):
                 for attribute in gone:
-                    dropped.setdefault((attribute, key_text(key)), []).append(node)
-        for (attribute, resource), places in sorted(dropped.items()):
+                    dropped.setdefault(attribute, {})[node] = key_text(key)
+        for attribute, places in sorted(dropped.items()):
+            keys = set(places.values())
+            resource = keys.pop() if len(keys) == 1 else "KEY"
             if (field := description.attribute(attribute)) is not None and field.writable:
                 default = f" (its default is {format_value(field.default)})" if _has_plain_default(field) else ""
                 yield (

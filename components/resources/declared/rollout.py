@@ -36,11 +36,15 @@ HALTING = ("failed", "lost")
 
 
 class Node(NamedTuple):
-    """A defined node. `id` is that of its definition, because numbers are reused and names change."""
+    """A defined node. `id` is that of its definition, because numbers are reused and names change.
+
+    `given_up` has the reason for each declaration that the node has given up outside a turn.
+    """
 
     id: str
     name: str
     is_online: bool = True
+    given_up: Mapping[str, str] = {}
 
 
 _FUTURE_NODE = Node("", "")
@@ -281,7 +285,8 @@ class Rollout:
 
         `identify` returns what identifies the resource of a declaration, or None if that is unknown.
         """
-        names = [name for name in wanted if name in self.changes or wanted[name] != self.wanted.get(name)]
+        unfinished = set(self.changes).union(*(node.given_up for node in nodes))
+        names = [name for name in wanted if name in unfinished or wanted[name] != self.wanted.get(name)]
         inherited = {node.id: self._inherited(wanted, names, node, identify) for node in (*nodes, _FUTURE_NODE)}
         changes, unproved = {}, []
         for name in sorted(names):
@@ -307,7 +312,9 @@ class Rollout:
         done, begun = [], []
         for node in (node for node in nodes if wanted.concerns(node.name)):
             version = self._proved_version(name, node) or inherited[node.id].get(name)
-            if is_unchanged and version is self.wanted[name]:
+            if name in node.given_up:
+                version = None  # The node needs a turn, and must not try that version before it, or after a failure.
+            elif is_unchanged and version is self.wanted[name]:
                 if node.id in old.done or self._turn_state(node) == "done":
                     done.append(node.id)
                     continue
@@ -353,7 +360,7 @@ class Rollout:
         state = self._turn_state(node) if self.progress.is_open else None
         if state in HALTING or (state in ACTIVE and not self.pending(node).isdisjoint(self._unproved)):
             return -1
-        return 1 if state == "failing" else 0
+        return 1 if state == "failing" or node.given_up else 0
 
 
 def _own_version(declaration: Declaration | None, node: Node) -> Declaration | None:

@@ -144,7 +144,7 @@ class RolloutDriver:
         for _ in range(MAX_RETRY_ATTEMPTS):
             members, _ = await asyncio.gather(fetch_members(self._bus, self._table), self._catch_up())
             present, revision = self._mirror.rollout, self._mirror.revision(PROGRESS_KEY)
-            if present.progress.state not in states:
+            if describe_rollout(present, members, 0).state not in states:
                 return False
             values = encode_rollout(next_rollout(present, present.wanted, members))
             if await self._store(revision, values, [] if CHANGES_KEY in values else [CHANGES_KEY]):

@@ -19,7 +19,15 @@ from ..rpc.class_variants import ClassVariants
 from .declaration import FEATURE, Declaration, interpret
 from .rollout import Rollout
 from .rollout_driver import fetch_members, next_rollout
-from .rollout_store import CHANGES_KEY, MAX_CHANGES_BYTES, PROGRESS_KEY, decode_changes, decode_progress, encode_rollout
+from .rollout_store import (
+    CHANGES_KEY,
+    MAX_CHANGES_BYTES,
+    PROGRESS_KEY,
+    decode_changes,
+    decode_progress,
+    describe_rollout,
+    encode_rollout,
+)
 
 
 async def plan_rollout(
@@ -58,9 +66,10 @@ async def plan_rollout(
     plan.put |= values
     if CHANGES_KEY not in values:
         plan.delete.append(CHANGES_KEY)
-    if progress.state in FAILED_STATES and (retried := sorted(rollout.changes.keys() - changed.keys())):
+    state = describe_rollout(present, members, 0).state
+    if state in FAILED_STATES and (retried := sorted(rollout.changes.keys() - changed.keys())):
         others = f" and {len(retried) - 1} more" if retried[1:] else ""
-        plan.warnings.append(f"this also retries resources/{retried[0]}{others} of the {progress.state} rollout")
+        plan.warnings.append(f"this also retries resources/{retried[0]}{others} of the {state} rollout")
     if obstacle:
         plan.warnings.append(f"a node of an older release applies these declarations at once: {obstacle}")
 

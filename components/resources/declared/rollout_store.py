@@ -12,9 +12,10 @@ import msgspec
 from ...features import FEATURES_PREFIX
 from ...interfaces.rollouts import RolloutNode, RolloutStatus
 from ...registry.client import NODES_PREFIX
-from ..messages import ROLLOUT_KEY
+from ..messages import APPLIED_PREFIX, ROLLOUT_KEY
 from .declaration import FEATURE
-from .rollout import ACTIVE, HALTING, Change, Node, Progress, Rollout, TurnRecord
+from .record import NEW_AND_STAYING
+from .rollout import ACTIVE, HALTING, Change, Node, Progress, Rollout, RolloutState, TurnRecord
 
 PROGRESS_KEY = ROLLOUT_KEY
 """The `Progress` of the last rollout. Whoever writes a rollout compares this key and rewrites it."""
@@ -25,7 +26,7 @@ CHANGES_KEY = "/declared-rollout/changes"
 REPORTS_PREFIX = "/declared-rollout/reports/"
 """Each node's last `Report` under its number, until the rollout is complete."""
 
-MEMBER_PREFIXES = (NODES_PREFIX, FEATURES_PREFIX)
+MEMBER_PREFIXES = (NODES_PREFIX, FEATURES_PREFIX, APPLIED_PREFIX)
 
 MAX_CHANGES_BYTES = 960 * 1024
 """The stored size of the changes, which must fit in one value."""
@@ -54,11 +55,15 @@ def read_members(entries: Mapping[str, Any], online: Collection[int]) -> list[Me
     advertised = {
         value["definition_id"]: value["features"] for key, value in entries.items() if key.startswith(FEATURES_PREFIX)
     }
+    given_up = {
+        value["node"]: value.get("given_up") for key, value in entries.items() if key.startswith(APPLIED_PREFIX)
+    }
     members = []
     for definition in (value for key, value in entries.items() if key.startswith(NODES_PREFIX)):
         number, features = definition["number"], advertised.get(definition["definition_id"])
         is_outdated = number in online if features is None else FEATURE not in features
-        node = Node(definition["definition_id"], definition["name"], number in online and not is_outdated)
+        is_online = number in online and not is_outdated
+        node = Node(definition["definition_id"], definition["name"], is_online, given_up.get(number) or {})
         members.append(Member(number, node, is_outdated))
     return sorted(members)
 
@@ -82,31 +87,40 @@ def encode_rollout(rollout: Rollout) -> dict[str, Any]:
 
 
 def describe_rollout(rollout: Rollout, members: Iterable[Member], revision: int) -> RolloutStatus:
-    """Return the status of a rollout."""
+    """Return the status of a rollout. It also counts as halted while an online node has given up a declaration."""
     progress, rows = rollout.progress, []
     done = {node_id for change in rollout.changes.values() for node_id in change.done}
     records = dict(progress.turns)
     for number, node, is_outdated in members:
+        record, given_up = records.pop(node.id, None), min(node.given_up.keys() & rollout.wanted.keys(), default="")
         if is_outdated:
             rows.append(RolloutNode(number, node.name, "unsupported", message="it runs an older release"))
-        elif record := records.get(node.id):
+        elif given_up and node.is_online and (record is None or record.state in ("done", "offline")):
+            message = f"it was given up outside a turn: {node.given_up[given_up]}"
+            rows.append(RolloutNode(number, node.name, "failed", given_up, message))
+        elif record and record.state == "offline" and node.is_online:
+            rows.append(RolloutNode(number, node.name, "late", message="it was offline, and catches up by itself"))
+        elif record:
             rows.append(_row(number, node.name, record))
         elif rollout.pending(node):
             rows.append(RolloutNode(number, node.name, "waiting" if node.is_online else "offline"))
         elif node.id in done:
             rows.append(RolloutNode(number, node.name, "done"))
-        records.pop(node.id, None)
     rows += [_row(0, "an undefined node", record) for record in records.values() if record.state in HALTING]
     names = sorted(rollout.changes) if progress.is_open else list(progress.completed)
-    message, hint = _summarize(progress, rows), HINTS.get(progress.state, "")
-    return RolloutStatus(progress.state, progress.id, progress.started, revision, names, rows, message, hint)
+    failed = [row for row in rows if row.state == "failed"]
+    state = "halted" if failed and progress.state not in ("running", "stuck") else progress.state
+    message, hint = _summarize(state, rows), HINTS.get(state, "")
+    if any(NEW_AND_STAYING in row.message for row in failed):
+        hint = hint.replace("roll back", "roll back with --undefine, which removes the new resource")
+    return RolloutStatus(state, progress.id, progress.started, revision, names, rows, message, hint)
 
 
 def _row(number: int, name: str, record: TurnRecord) -> RolloutNode:
     return RolloutNode(number, name, record.state, record.declaration, record.message)
 
 
-def _summarize(progress: Progress, rows: list[RolloutNode]) -> str:
+def _summarize(state: RolloutState, rows: list[RolloutNode]) -> str:
     def named(*states: str) -> str:
         names = [row.name for row in rows if row.state in states]
         return ", ".join(names[:MAX_NAMED]) + (f" and {len(names) - MAX_NAMED} more" if names[MAX_NAMED:] else "")
@@ -117,7 +131,7 @@ def _summarize(progress: Progress, rows: list[RolloutNode]) -> str:
             return ""
         return f" on {named(*states)}: " + (f"resources/{row.declaration}: " if row.declaration else "") + row.message
 
-    match progress.state:
+    match state:
         case "none":
             return "there has been no rollout"
         case "running":

@@ -114,7 +114,7 @@ class DeclarationSection:
         review.complete(plan, nodes)
         await plan_removals(self._bus, file, plan, _declarations(stored.values), _declarations(after), review.classes)
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
-            plan.node_changes = await self._preview(file, changes, after, nodes)
+            plan.node_changes = await self._preview(file, changes, after, nodes, plan.warnings)
             plan.effects = declared_effects(_declarations(stored.values), _declarations(after), plan.node_changes)
         if changes:
             await plan_rollout(
@@ -176,9 +176,14 @@ class DeclarationSection:
         return found
 
     async def _preview(
-        self, file: ClusterFile, changes: Sequence[Change], after: Mapping[str, Any], nodes: Mapping[str, int]
+        self,
+        file: ClusterFile,
+        changes: Sequence[Change],
+        after: Mapping[str, Any],
+        nodes: Mapping[str, int],
+        warnings: list[str],
     ) -> list[NodeChange]:
-        """Ask each node what it would do, and merge the equal responses."""
+        """Ask each node what it would do, merge the equal responses, and add to `warnings`."""
         before = {change.name: change.before for change in changes if change.before}
         changed = before | {change.name: change.after for change in changes if change.after}
 
@@ -205,6 +210,12 @@ class DeclarationSection:
                         SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs
                     )
                 grouped[identity].nodes.append(node)
+                if row.is_failed and (row.cls, row.key, node) not in file.undefine:
+                    resource = f"{row.cls} {row.key}"
+                    warnings.append(
+                        f"the failed resources/{row.name} has defined {resource} on {node}, which stays in effect "
+                        f"unless you use --undefine, or run `covey resource undefine {resource} --node {node}`"
+                    )
         return [grouped[identity] for identity in sorted(grouped)]
 
 

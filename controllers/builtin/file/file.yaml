@@ -10,14 +10,14 @@ classes:
     attributes:
       Path:      {type: string, kind: persistent, summary: Absolute path.}
       Type:      {type: string, kind: persistent, writable: true, optional: true, enum: [file, directory, link], summary: 'A new one is a link if it has a Target, and otherwise a file.'}
-      Content:   {type: content, kind: persistent, writable: true, optional: true, summary: The content of a file.}
-      Template:  {type: content, kind: persistent, writable: true, optional: true, summary: A Jinja2 template for the content.}
-      Variables: {type: map, values: any, kind: persistent, writable: true, optional: true, summary: 'Values for the template; {file: PATH} is a secret on the node.'}
-      Target:    {type: string, kind: persistent, writable: true, optional: true, summary: Where a link points.}
+      Content:   {type: content, kind: persistent, writable: true, optional: true, replaced_by: [Template, Target], summary: The content of a file.}
+      Template:  {type: content, kind: persistent, writable: true, optional: true, replaced_by: [Content, Target], summary: A Jinja2 template for the content.}
+      Variables: {type: map, values: any, kind: persistent, writable: true, optional: true, replaced_by: [Content, Template, Target], summary: 'Values for the template; {file: PATH} is a secret on the node.'}
+      Target:    {type: string, kind: persistent, writable: true, optional: true, replaced_by: [Content, Template], summary: Where a link points.}
       Owner:     {type: string, kind: persistent, writable: true, optional: true, summary: User name or number.}
       Group:     {type: string, kind: persistent, writable: true, optional: true, summary: Group name or number.}
       Mode:      {type: string, kind: persistent, writable: true, optional: true, summary: "Permissions in octal, such as '0644'."}
-      Validate:  {type: [string], kind: persistent, writable: true, optional: true, summary: 'A command that must accept new content: a copy at {path}, or else the file in place.'}
+      Validate:  {type: [string], kind: persistent, writable: true, optional: true, replaced_by: [Content, Template, Target], summary: 'A command that must accept new content: a copy at {path}, or else the file in place.'}
     actions:
       Diff:
         summary: Compare the content on the host with the declaration.

@@ -31,8 +31,8 @@ class HistoryHandlers:
     async def cluster_diff(self, *, old: int, new: int | None = None) -> VersionDiff:
         """Return the changes from one version to another, or to the current settings. Version 0 is empty."""
         self._rpc.require_online("read the history")
-        before = await self._history.content(old) if old else {}
         after = await (self._history.current() if new is None else self._history.content(new))
+        before = await self._history.content(old) if old else {}
         # A section is None if its owner did not respond, which must not be mistaken for an empty section.
         unread = {section for side in (before, after) for section, entries in side.items() if entries is None}
         changes = [change for change in versions.differences(before, after) if change.section not in unread]

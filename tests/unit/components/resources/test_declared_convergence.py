@@ -217,7 +217,7 @@ def test_going_back_after_a_crash_restores_what_only_the_newer_version_had(text:
         assert (host.live, host.resources["site"], host.items()) == ("old", {"Text": "old", "Mode": "644"}, {}), point
 
 
-def test_a_failure_is_held_until_the_found_values_change_or_a_retry_comes() -> None:
+def test_a_failure_is_held_until_the_found_values_change_or_a_turn_comes() -> None:
     host = serving()
     host.assign(site("broken"))
     host.run(60)
@@ -228,7 +228,29 @@ def test_a_failure_is_held_until_the_found_values_change_or_a_retry_comes() -> N
     assert (host.log.count("set site"), host.live) == (2, "edited")
     host.node.start_over(host.now)
     host.run(10)
-    assert host.log.count("set site") == 3
+    assert (host.log.count("set site"), list(host.node.given_up())) == (2, ["site"])
+    host.assign(site("broken"), "t1")
+    host.run(10)
+    assert (host.log.count("set site"), host.node.given_up()) == (3, {})
+
+
+def test_a_turn_without_a_policy_fails_only_when_it_stops_making_progress() -> None:
+    host = serving(faults={"slow Unit"})
+    host.run(1)
+    host.assign(site("new", rollout=None), "t1")
+    host.run(50)
+    host.node.entries["site"].changed_at = host.now - 1
+    host.run(50)
+    assert not host.outcomes
+    host.run(15)
+    assert host.outcomes == [Outcome("web", "the change did not finish within 60 s")]
+
+
+def test_an_action_that_fails_again_during_the_return_is_quoted_once() -> None:
+    host = serving(faults={"Reload"})
+    host.assign(site("new"), "t1")
+    host.run(5)
+    assert host.outcomes[0].message.count("it is down") == 1
 
 
 def test_a_refused_change_is_neither_set_back_nor_followed_by_the_action() -> None:
