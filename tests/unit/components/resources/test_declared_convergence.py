@@ -348,3 +348,20 @@ def test_many_changes_share_one_action_and_a_few_writes() -> None:
     host.run(4)
     assert (host.log[100:], host.outcomes) == (["Reload", "check", "check"], [Outcome()])
     assert host.writes <= 5
+
+
+@pytest.mark.parametrize(("discoveries", "failed"), [(4, ""), (2, "c")])
+def test_a_turn_without_a_policy_is_overdue_only_after_a_minute_without_a_change(discoveries: int, failed: str) -> None:
+    host = Host({}, faults={"slow File", "slow Unit"})
+    host.run(1)
+    host.assign(declare("File", "a") | declare("Unit", "b", after=("a",)) | declare("File", "c", after=("b",)), "t1")
+    for _ in range(discoveries):
+        host.run(4)
+        host.now += 40
+        host.discover("File")
+        host.discover("Unit")
+    host.run(4)
+    assert not any(outcome.failed for outcome in host.outcomes)
+    host.now += 60
+    host.run(1)
+    assert [outcome.failed for outcome in host.outcomes] == [failed]
