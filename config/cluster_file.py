@@ -15,9 +15,8 @@ from .fields.field_types import Name
 from .loading.error_locator import Problem
 from .loading.findings import Finding
 from .loading.loader import Check, read_bytes
-from .loading.yaml_tree import Limits
+from .loading.yaml_tree import CLUSTER_FILE_LIMITS
 
-CLUSTER_FILE_LIMITS = Limits(bytes=1024 * 1024, nodes=200_000)
 CODE_PREFIX = "cluster."
 
 

@@ -99,9 +99,8 @@ def _read_entries(text: str) -> dict[str, Any]:
     """Return the declarations of a file that may have sources. The node reports the errors of an invalid one."""
     if "source" not in text or SECTION not in text:
         return {}
-    from ...config.cluster_file import CLUSTER_FILE_LIMITS
     from ...config.loading.findings import Source
-    from ...config.loading.yaml_tree import child_of, parse, plain
+    from ...config.loading.yaml_tree import CLUSTER_FILE_LIMITS, child_of, parse, plain
 
     section = child_of(parse(text.encode(), Source(""), None, CLUSTER_FILE_LIMITS)[0], SECTION)
     entries = section and plain(section)

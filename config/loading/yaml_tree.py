@@ -44,6 +44,7 @@ class Limits(NamedTuple):
 
 
 LIMITS = Limits()
+CLUSTER_FILE_LIMITS = Limits(bytes=1024 * 1024, nodes=200_000)
 
 _UNPRINTABLE = re.compile(
     "[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]",
