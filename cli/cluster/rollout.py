@@ -17,13 +17,14 @@ from ..core.waiting import poll_until
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import Applied
-    from ...components.interfaces.health import ClusterStatus
+    from ...components.interfaces.health import ClusterStatus, NodeStatus
     from ...components.interfaces.rollouts import RolloutNode, RolloutStatus
 
 WAIT_TIMEOUT_SECONDS = 3600.0
 CALL_TIMEOUT_SECONDS = 10.0
 """Seconds for one check, so that a request that a lost node would never answer is repeated."""
 
+PROBE_TIMEOUT_SECONDS = 2.0
 MAX_NAMED_DECLARATIONS = 10
 
 rollout_wait_option = click.option(
@@ -147,18 +148,25 @@ def _has_reached_online_nodes(rollout: RolloutStatus) -> bool:
 
 
 async def wait_until_converged(session: Session) -> ClusterStatus:
-    """Wait until the rollout has ended, and each online node matches its declarations. Raises Timeout."""
+    """Wait until the rollout has ended, and each online or joining node matches its declarations. Raises Timeout."""
     import asyncio
 
     from ...components.interfaces.hold import HELD
     from .overview import fetch_hold
 
-    async def check_node(name: str, number: int) -> list[str]:
+    async def check_node(node: NodeStatus) -> list[str]:
+        if node.state == "offline":
+            with suppress(CoveyError):  # Only the node itself knows that it is about to enter the view.
+                if (await session.dcm(node=node.number, timeout=PROBE_TIMEOUT_SECONDS).node_show()).state != "offline":
+                    return [f"{node.name} is joining"]
+            return []
+        if node.state != "online":
+            return [f"{node.name} is {node.state}"]
         try:
-            declared = await session.resources(node=number, timeout=CALL_TIMEOUT_SECONDS).declared()
+            declared = await session.resources(node=node.number, timeout=CALL_TIMEOUT_SECONDS).declared()
         except CoveyError as error:
-            return [f"{name}: {error.message}"]
-        return [f"{name}: resources/{item.name}: {item.message}" for item in declared.items if not item.is_left]
+            return [f"{node.name}: {error.message}"]
+        return [f"{node.name}: resources/{item.name}: {item.message}" for item in declared.items if not item.is_left]
 
     async def fetch() -> tuple[ClusterStatus, list[str]]:
         cluster = await session.dcm(timeout=CALL_TIMEOUT_SECONDS).cluster_status()
@@ -170,11 +178,7 @@ async def wait_until_converged(session: Session) -> ClusterStatus:
             rollout = await _fetch_status(session)
             if not _has_reached_online_nodes(rollout):
                 return cluster, [rollout.message]
-        online = [node for node in cluster.nodes if node.state == "online" and not node.health]
-        for node in (node for node in cluster.nodes if node not in online):
-            if node.number in cluster.view.members or node.state == "pending online":
-                return cluster, [f"{node.name} is {node.health or node.state}, and has not finished joining or leaving"]
-        found = await asyncio.gather(*(check_node(node.name, node.number) for node in online))
+        found = await asyncio.gather(*map(check_node, cluster.nodes))
         return cluster, [line for lines in found for line in lines]
 
     def describe(result: tuple[ClusterStatus, list[str]]) -> str:

@@ -12,6 +12,7 @@ PLAN = {
     "node_changes": [],
     "services": [{"name": "db", "action": "start", "node": "n2", "note": "after fencing n1"}],
     "digest": "shown",
+    "effects": [{"service": "Service nginx", "node": "n2", "action": "run", "certain": False, "note": "Reload"}],
     "warnings": ["n1 is not online"],
 }
 
@@ -28,6 +29,7 @@ def questions(bus, monkeypatch):
 def test_the_confirmed_plan_is_sent_with_the_commit(covey, bus, questions):
     result = covey("cluster", "resume")
     assert "after fencing n1" in result.stdout and result.stderr.count("n1 is not online") == 1
+    assert "Service nginx" in result.stdout
     assert questions == ["Resume the cluster?"]
     assert [call[-1] for call in bus.calls] == [
         {"plan": True, "confirmed": None},
