@@ -31,6 +31,9 @@ MAX_RUNNING_CHECKS = 4
 UNRELATED_WAIT_SECONDS = 5.0
 """How long an action or a check waits for changes that have nothing to do with it."""
 
+UNKNOWN_GRACE_SECONDS = 8.0
+"""How long a turn keeps quiet about a resource that cannot be checked. The same apply may restart its controller."""
+
 RUNNING_ATTRIBUTE = "ShouldRun"
 """A resource of any class is meant to be stopped where this is declared as false."""
 
@@ -395,6 +398,9 @@ class Convergence:
             notable = [each for each in records if each.name != name and (each.is_new or each.error or each.staying)]
             parts += [f"{each.name}: {each.describe_failure()}" for each in notable[:3]]
             problem = (name, "; ".join(parts))
+        elif problem and (entry := self.entries.get(problem[0])) and entry.standing == "unknown":
+            if now < state.started_at + UNKNOWN_GRACE_SECONDS:
+                return
         elif not problem and (overdue := self._overdue(state)):
             changed_at = [self.entries[name].changed_at for name in state.turn.names & self.entries.keys()]
             if state.is_guarded or now < max([state.started_at, *changed_at]) + state.timeout:

@@ -365,3 +365,13 @@ def test_a_turn_without_a_policy_is_overdue_only_after_a_minute_without_a_change
     host.now += 60
     host.run(1)
     assert [outcome.failed for outcome in host.outcomes] == [failed]
+
+
+@pytest.mark.parametrize(("seconds", "failures"), [(5, [""]), (9, ["site", ""])])
+def test_a_controller_that_restarts_briefly_does_not_make_a_turn_fail(seconds: int, failures: list[str]) -> None:
+    host = serving(faults={"discover File"})
+    host.assign(site("new", rollout=None), "t1")
+    host.run(seconds)
+    host.faults.clear()
+    host.run(10)
+    assert [outcome.failed for outcome in host.outcomes] == failures
