@@ -142,7 +142,7 @@ class Procedures(Area):
         if hold:
             await asyncio.sleep(hold)
             await holds.resume(is_comparable=True)
-        has_warned = hold != 0 or any("declar" in warning for warning in outcome.warnings)
+        has_warned = hold != 0 or "warning: without --hold" in outcome.stderr
         restored = world.settings.get("resources")
         if restored and restored != before.get("resources") and not has_warned:
             world.report("unconfirmed-change/restore", "a restore changed declared resources without a warning")
