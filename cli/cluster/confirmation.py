@@ -129,7 +129,7 @@ class SettingsChange:
         return [*self.questions, "interruption"] if is_interactive else list(self.questions)
 
     async def _call(self, session: Session, plan: bool, conditions: Conditions) -> Applied:
-        if self.undefine and not plan:
+        if self.undefine:
             conditions = {**conditions, "undefine": list(self.undefine)}
         if self.if_version is None:
             return await self.send(session, plan, conditions)

@@ -57,6 +57,10 @@ def apply_and_undefine(
     async def preview(session: Session) -> Applied:
         result = await change.plan(session)
         _require_known_resources(result)
+        if _released(result) and any(each.before and "on_change" in each.before for each in result.changes):
+            change.undefine = sorted(_released(result))  # The actions that follow these removals are effects.
+            session.warnings.clear()
+            result = await change.plan(session)
         return _mark_undefined(result, _released(result))
 
     if plan:

@@ -18,6 +18,7 @@ _ANY_FILE: dict[str, str] = {
     "duplicate_key": "A key appears twice in one section. The message gives both lines. Remove one.",
     "merge_key": "A merge key (`<<`) takes a mapping or a list of mappings, and appears once in a section.",
     "invisible": "A no-break or zero-width space, usually from pasted text, is not a space to YAML. Replace it.",
+    "altered_number": "A template prints a number such as `1.10` in its shortest form. Put it in quotes.",
     "leading_zero": "An integer such as `0644` is decimal, as in YAML 1.2. Drop the zero, or write `0o644` for octal.",
     "bad_variable": "A variable is malformed or not UTF-8. Write `${env:NAME}`, not `${NAME}`, or `${env:NAME:-text}`.",
     "unset_variable": "An environment variable is not set. Set it, or give a default: `${env:NAME:-default}`.",

@@ -27,7 +27,7 @@ from .error_messages import validation_error
 from .expected_types import Expected, reinterpret
 from .findings import Finding, Position, Source, render_findings
 from .fixes import Fix, apply_fixes
-from .lookalikes import leading_zeros, with_invisible_characters, with_shell_variables
+from .lookalikes import misread_numbers, with_invisible_characters, with_shell_variables
 from .verbatim import VerbatimAt, keep_marked, keep_text
 from .yaml_text import encoding_of
 from .yaml_tree import LIMITS, MAX_BYTES, Limits, Tree, parse, plain
@@ -153,7 +153,7 @@ def _build_model(
     findings = with_invisible_characters(root, source, findings)
     if not any(finding.severity == "error" for finding in findings):
         typed = [field.alias or name for name, field in model.model_fields.items() if field.annotation is not Any]
-        findings = [*findings, *leading_zeros(root, source, typed)]
+        findings = [*findings, *misread_numbers(root, source, typed)]
     return None if any(finding.severity == "error" for finding in findings) else instance, findings
 
 

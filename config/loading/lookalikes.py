@@ -44,16 +44,24 @@ def with_invisible_characters(root: Tree | None, source: Source, findings: list[
     return invisible if invisible and error_lines else [*findings, *invisible]
 
 
-def leading_zeros(root: Tree | None, source: Source, sections: Collection[str]) -> list[Finding]:
-    """Warn about the integers in these sections that YAML 1.1 and most programs would read as octal."""
+def misread_numbers(root: Tree | None, source: Source, sections: Collection[str]) -> list[Finding]:
+    """Return the warnings about the numbers in these sections."""
     items = root.items if isinstance(root, Section) else {}
-    warnings = (
-        source.finding("leading_zero", scalar.position, message, "for text, put it in quotes", "warning")
-        for name in sections
-        for scalar in _scalars(items.get(name))
-        if isinstance(scalar.value, int) and (message := octal_warning(scalar.written))
-    )
-    return list(islice(warnings, MAX_FINDINGS))
+    return list(islice((each for name in sections for each in _misread_numbers(items.get(name), source)), MAX_FINDINGS))
+
+
+def _misread_numbers(tree: Tree | None, source: Source, is_printed: bool = False) -> Iterator[Finding]:
+    """Warn about integers that look octal, and about numbers in `Variables` that a template prints in another form."""
+    if isinstance(tree, Section):
+        for name, child in tree.items.items():
+            yield from _misread_numbers(child, source, is_printed or name == "Variables")
+        return
+    for scalar in (each for each in _scalars(tree) if type(each.value) in (int, float)):
+        if message := octal_warning(scalar.written):
+            yield source.finding("leading_zero", scalar.position, message, "for text, put it in quotes", "warning")
+        elif is_printed and str(scalar.value) != scalar.written:
+            message = f"{scalar.written} is read as a number, which a template prints as {scalar.value}"
+            yield source.finding("altered_number", scalar.position, message, f"write '{scalar.written}'", "warning")
 
 
 def _misplaced_spans(root: Tree | None, source: Source, error_lines: set[int]) -> Iterator[Span]:

@@ -44,7 +44,8 @@ class Roles(covey.Controller):
             "Limits": {"type": "map", "values": {"type": "uint32", **timeout}, "default": {}, **writable},
             "ReadOnly": {"type": "bool", "default": False, **writable},
         }
-        return {"covey": 4, "classes": {"Role": {"version": 1, "key": ["Name"], "attributes": attributes, **extra}}}
+        role = {"version": 1, "key": ["Name"], "attributes": attributes, "actions": {"Notify": {"summary": "Notify."}}}
+        return {"covey": 4, "classes": {"Role": role | extra}}
 
     async def discover(self):
         return [covey.Found("Role", key={"Name": name}, **values) for name, values in roles[self.node.name].items()]
@@ -54,6 +55,11 @@ class Roles(covey.Controller):
         roles[self.node.name].setdefault(resource.key["Name"], {}).update(values)
 
     define = set
+
+    async def run(self, resource, action, arguments):
+        if "Notify" in locked:
+            raise covey.Failed("nobody listens")
+        removed.append("notified")
 
     async def undefine(self, resource):
         if resource.key["Name"] in locked:
@@ -285,3 +291,41 @@ def test_a_controller_that_finds_only_declared_resources_can_remove_one(cluster:
     assert path.read_text() == "hello"
     apply(node, {}, prune=True, undefine=[("File", str(path), "n1")])
     assert (path.exists(), states(node)) == (False, {})
+
+
+def test_on_change_follows_removals_once_and_survives_a_restart(node: HostedNode, world: Any) -> None:
+    on_change = [{"class": "Role", "key": "dan", "action": "Notify"}]
+    apply(node, {name: role(name)[name] | {"on_change": on_change} for name in ("ann", "bob")} | role("dan"))
+    world.removed.clear()
+    world.locked.add("Notify")
+    result = apply(node, {}, prune=True, undefine=[("Role", "ann", "n1"), ("Role", "bob", "n1")])
+    assert [(each["service"], each["action"]) for each in result["effects"]] == [("Role dan", "run")]
+    assert (list(world.roles["n1"]), states(node)) == (["dan"], {"ann": "not_removed", "bob": "not_removed"})
+    node.call("dcm", "node_offline")
+    world.locked.clear()
+    node.clock.advance("3s")
+    node.call("dcm", "node_online")
+    node.clock.advance("15s")
+    assert (world.removed[2:], states(node)) == (["notified"], {})
+
+
+def test_a_plan_compares_a_newly_declared_path_with_the_host(cluster: Start, tmp_path: Path) -> None:
+    node = cluster(controllers={"file": {}})[1]
+    node.clock.advance("2s")
+    (tmp_path / "same").write_text("hello")
+    (tmp_path / "other").write_text("mine")
+    names = ("new", "other", "same")
+    entries = {name: {"class": "File", "values": {"Path": str(tmp_path / name), "Content": "hello"}} for name in names}
+    rows = apply(node, entries, plan=True)["node_changes"]
+    assert [(row["name"], row["action"]) for row in rows] == [("new", "define"), ("other", "set")]
+    assert node.call("resources", "ls", cls="File")["items"] == []
+    values = f"{{Path: {tmp_path}/same, Template: hello, Variables: {{a: [1.10, 1.5, 0755]}}}}"
+    text = f"covey: 1\nresources: {{same: {{class: File, values: {values}}}}}"
+    result = node.call("dcm", "cluster_apply", text=text, plan=True)
+    assert not result.get("node_changes") and len(result["warnings"]) == 2 and "prints as 1.1" in result["warnings"][0]
+
+
+def test_slips_are_explained(node: HostedNode) -> None:
+    mistyped = role("dir")["dir"] | {"on_change": [{"class": "Role", "key": "dir", "action": "notify"}]}
+    with pytest.raises(InvalidFile, match=r"(?s)did you mean dir\?.*did you mean 'Notify'"):
+        apply(node, role(after=("dri",)) | {"dir": mistyped})

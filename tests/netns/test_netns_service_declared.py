@@ -76,5 +76,20 @@ def test_a_declared_unit_is_kept_running_and_left_alone_afterwards(systemd_shell
 
     shell.run("sed -i s/1000/2000/ /run/systemd/system/web.service; covey resource run Service web Restart")
     assert "2000" in shell.show("web", "ExecStart")
+
+    def unit(text: str, key: str = "web") -> dict[str, Any]:
+        values = {"Path": "/run/systemd/system/web.service", "Template": text + INSTALL}
+        on_change = [{"class": "Service", "key": key, "action": "Restart"}]
+        return {"unit": {"class": "File", "values": values, "on_change": on_change, "rollout": {"timeout": "30s"}}}
+
+    assert "while there is no wbe.service" in apply("--plan", resources=unit(DAEMON, "wbe"))
+    assert "did not stay running" in apply("--wait --yes", resources=unit(DAEMON.replace("1000", "--broken")))
+    assert "2000" in shell.show("web", "ExecStart") and is_kept()
+
+    site = unit("")["unit"] | {"values": {"Path": "/run/site", "Content": ""}}
+    assert "refused" not in apply("--wait --prune --yes", resources={"site": site, "web": web})
+    invocation = shell.show("web", "InvocationID")
+    assert "may restart" in apply("--prune --undefine --plan", resources={})
     assert "refused" not in apply("--prune --undefine --yes", resources={})
+    assert shell.show("web", "InvocationID") != invocation
     assert is_kept()

@@ -1,19 +1,40 @@
-"""Asks this node's controllers whether they would reject new declarations."""
+"""Asks this node's controllers about declarations that are not stored yet."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import Any
 
 from ....bus.rpc.client import Client
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import AssignedResource
-from ....errors import CoveyError
-from .declaration import Declaration, interpret
+from ....errors import CoveyError, Gone
+from .declaration import Declaration, Target, interpret
 
 TIMEOUT_SECONDS = 10.0
+READ_SECONDS = 3.0
+
+READABLE_CLASSES = {"File": "file", "Service": "service"}
+"""These controllers do not discover all that exists, but can read any key."""
+
+
+async def read_unlisted(bus: Client, cls: ClassDescription | None, targets: Mapping[str, Target]) -> dict[str, Any]:
+    """Return the attributes of each target, or None if it does not exist. They are empty if they cannot be read."""
+    if cls is None or READABLE_CLASSES.get(cls.name) != cls.controller:
+        return {}
+    controller = call_controller(bus, service=f"controller.{cls.controller}")
+    found: dict[str, Any] = {name: {} for name in targets}
+    with suppress(TimeoutError):
+        async with asyncio.timeout(READ_SECONDS):
+            for name, target in targets.items():
+                try:
+                    found[name] = (await controller.read(cls=cls.name, key=target.key, stored=target.values)).attributes
+                except CoveyError as error:
+                    found[name] = None if isinstance(error, Gone) else {}
+    return found
 
 
 async def find_rejections(

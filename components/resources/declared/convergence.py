@@ -86,7 +86,7 @@ class Convergence:
         self._records = records
         self._new_planner = new_planner
         self._observe = observe
-        self._node_name = ""
+        self.node_name = ""
         self._turn: _TurnState | None = None
         self._jobs: list[Job] = []
         self._depends: dict[str, tuple[str, ...]] = {}
@@ -97,7 +97,7 @@ class Convergence:
         self, now: float, node_name: str, assignment: Assignment, since: float, applied: Mapping[str, str]
     ) -> None:
         """Replace the declarations. A changed one needs a discovery that began at `since` or later."""
-        self._node_name = node_name
+        self.node_name = node_name
         by_class: dict[str, dict[str, Declaration]] = {}
         for name, declaration in assignment.declarations.items():
             by_class.setdefault(declaration.cls, {})[name] = declaration
@@ -288,7 +288,7 @@ class Convergence:
     def _skip_stopped(self, record: Record) -> bool:
         """Drop the actions and the check that concern something stopped. Return whether there were any."""
         before = (record.owed, record.check)
-        record.owed = [trigger for trigger in record.owed if not self._is_stopped(trigger.cls, trigger.key)]
+        record.owed = [trigger for trigger in record.owed if not self.is_stopped(trigger.cls, trigger.key)]
         if record.check and self._proves_nothing(record.name):
             record.check = None
         if not record.owed:
@@ -303,12 +303,12 @@ class Convergence:
         subjects = [(trigger.cls, trigger.key) for trigger in declaration.on_change]
         if declaration.rollout and declaration.rollout.check:
             subjects.append((declaration.cls, entry.key))
-        return any(self._is_stopped(cls, key) for cls, key in subjects)
+        return any(self.is_stopped(cls, key) for cls, key in subjects)
 
-    def _is_stopped(self, cls: str, key: str) -> bool:
+    def is_stopped(self, cls: str, key: str) -> bool:
         """Return whether failover or a declaration means a resource not to run on this node."""
         if cls not in self._stopped:
-            keys = [each.key for each in self._observe(cls).managed if each.is_stopped_on(self._node_name)]
+            keys = [each.key for each in self._observe(cls).managed if each.is_stopped_on(self.node_name)]
             for entry in self.planners[cls].entries.values() if cls in self.planners else ():
                 if entry.target and entry.target.values.get(RUNNING_ATTRIBUTE) is False:
                     keys.append(entry.key)

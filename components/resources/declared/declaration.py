@@ -198,7 +198,7 @@ def _replace_references(
                 )
             items = value if field.many and isinstance(value, list) else [value]
             if field.type == "string" and any(isinstance(item, int | float) for item in items):
-                raise error("takes text, and YAML reads this as a number or a boolean", "put the value in quotes")
+                raise error("takes text, but YAML reads a number or a boolean", "put the value in quotes, as in '0644'")
             return value
         if not field.sensitive and isinstance(value, Mapping):
             return {name: visit(attribute, item, field.field(name)) for name, item in value.items()}

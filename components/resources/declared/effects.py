@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from ...interfaces.cluster_file import Effect, NodeChange
 from .declaration import Declaration
@@ -11,16 +11,19 @@ INTERRUPTING_ACTIONS = {"Restart": "restart", "Stop": "stop"}
 
 
 def declared_effects(
-    before: Mapping[str, Declaration], after: Mapping[str, Declaration], rows: Sequence[NodeChange]
+    before: Mapping[str, Declaration],
+    after: Mapping[str, Declaration],
+    rows: Sequence[NodeChange],
+    removals: Collection[tuple[str, str, str]] = (),
 ) -> list[Effect]:
     """Return the effects of the nodes' changes, each once. None is certain, since they depend on what runs."""
-    effects = [
-        effect
-        for row in rows
-        if row.action in ("define", "set", "unknown") and row.name in after
-        for node in row.nodes
-        for effect in _effects_on(node, row, before.get(row.name), after[row.name])
-    ]
+    effects: list[Effect] = []
+    for row in rows:
+        for node in row.nodes:
+            if row.action in ("define", "set", "unknown") and row.name in after:
+                effects += _effects_on(node, row, before.get(row.name), after[row.name])
+            elif row.action == "release" and (row.cls, row.key, node) in removals:
+                effects += _effects_on(node, row, before[row.name], before[row.name])
     return sorted(set(effects), key=lambda effect: (effect.service, effect.node, effect.action, effect.note))
 
 

@@ -37,7 +37,8 @@ async def run_job(job: Job, surroundings: Surroundings, node: Node) -> str:
         if job.trigger is None:
             await _run_check(job, node)
         else:
-            await _run_action(job, job.trigger, surroundings)
+            is_retry = any(record.error for record in job.current)
+            await run_action(job.trigger, [record.name for record, _ in job.records], is_retry, surroundings)
     except CoveyError as error:
         return scrub(error.message)
     return ""
@@ -62,7 +63,8 @@ async def _run_check(job: Job, node: Node) -> None:
         raise Failed(": ".join(filter(None, [f"{job.command[0]} {status}", output])))
 
 
-async def _run_action(job: Job, trigger: Trigger, surroundings: Surroundings) -> None:
+async def run_action(trigger: Trigger, names: list[str], is_retry: bool, surroundings: Surroundings) -> None:
+    """Run an action of `on_change` for some declarations. Raises CoveyError."""
     resource_id = await _find_target(trigger, surroundings)
     description = surroundings.observe(trigger.cls).description
     action = description.action(trigger.action) if description else None
@@ -75,19 +77,18 @@ async def _run_action(job: Job, trigger: Trigger, surroundings: Surroundings) ->
         raise Refused(f"the failover service {paused[0]} is paused")
     if surroundings.observe(trigger.cls).managed and surroundings.runner.check_change:
         await surroundings.runner.check_change(change)
-    names = [record.name for record, _ in job.records]
     details = {"class": trigger.cls, "id": resource_id, "action": trigger.action, "declarations": names}
     try:
         await surroundings.runner.request(change)
     except CoveyError as error:
-        if not any(record.error for record in job.current):  # Endless retries must not flush the log.
+        if not is_retry:  # Endless retries must not flush the log.
             await audit(surroundings.bus, SERVICE, -1, "declared_on_change", error.code, details)
         raise
     await audit(surroundings.bus, SERVICE, -1, "declared_on_change", "done", details)
 
 
 async def _find_target(trigger: Trigger, surroundings: Surroundings) -> str:
-    """Return the id of an action's resource, which a change may just have created. Raises ResourceNotFound."""
+    """Return the id of an action's resource, which a change may just have created. Raises CoveyError."""
     started_at = asyncio.get_running_loop().time()
     with suppress(TimeoutError):
         async with asyncio.timeout(TARGET_WAIT_SECONDS):
@@ -99,4 +100,6 @@ async def _find_target(trigger: Trigger, surroundings: Surroundings) -> str:
                     break
                 surroundings.runner.feed(DiscoverClass(trigger.cls, started_at))
                 await asyncio.sleep(TARGET_POLL_SECONDS)
-    raise ResourceNotFound(observation.problem or "this node has no such resource")
+    if observation.problem or observation.listed_at < started_at:
+        raise Failed(observation.problem or "its class has not been discovered in time")
+    raise ResourceNotFound("this node has no such resource")

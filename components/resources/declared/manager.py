@@ -16,6 +16,7 @@ import msgspec
 
 from ....bus.rpc.component_context import ComponentContext
 from ....controllers.api.base import Node
+from ....controllers.schema.key_notation import UNIT_CLASS, to_key_text
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, Timeout
 from ...interfaces.hold import HELD
@@ -33,13 +34,14 @@ from ..machine import ResourcesMachine
 from ..messages import ChangeRequest, ClassesDeclared, DiscoverClass
 from ..rpc.class_variants import ClassVariants
 from . import reports
+from .controller_checks import read_unlisted
 from .controller_view import ControllerView
 from .convergence import Convergence, Job, Step
-from .declaration import Declaration
+from .declaration import Declaration, Target
 from .follow_up import run_job
 from .journal import Journal
 from .mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, Applied, DeclarationMirror
-from .planner import ClassPlanner, Entry
+from .planner import ClassPlanner, Entry, Observation
 from .reconciler import ClassReconciler, Surroundings
 from .remover import Remover
 from .rollout_driver import RolloutDriver
@@ -83,8 +85,8 @@ class DeclaredResources:
             self._progressed,
             UnitRecord(context.bus, variants),
         )
-        self._remover = Remover(context, self._surroundings, lambda: self._node_name)
         self._convergence = Convergence(self._journal.records, self._new_planner, self._surroundings.observe)
+        self._remover = Remover(context, self._surroundings, self._convergence)
         self.view = ControllerView(lambda cls: runner.feed(DiscoverClass(cls, asyncio.get_running_loop().time())))
         runner.on("class_observed", self._on_class_observed)
 
@@ -156,11 +158,28 @@ class DeclaredResources:
                 new.records = running.planner.records
             old.declare(0.0, old_by_class.get(cls, {}), {})
             new.declare(0.0, new_by_class.get(cls, {}), {})
-            observation = await self._surroundings.observe_with_secrets(cls, new)
+            observation = await self._with_unlisted(new, await self._surroundings.observe_with_secrets(cls, new))
             old.describe(observation.description)
             exempt = self._exempt(cls, old) | self._exempt(cls, new)
             rows += [row for row in reports.preview(old, new, observation) if row.name not in exempt]
-        return rows
+        return rows + await self._find_missing_units(after)
+
+    async def _with_unlisted(self, planner: ClassPlanner, observation: Observation) -> Observation:
+        """Add the resources that their controller would discover if they were declared."""
+        entries = [each for each in planner.entries.values() if observation.attributes(each.id) is None]
+        targets = {each.id: each.target for each in entries if each.target and not observation.problem}
+        found = await read_unlisted(self._context.bus, observation.description, targets)
+        return replace(observation, attributes=lambda identity: found.get(identity, observation.attributes(identity)))
+
+    async def _find_missing_units(self, after: Mapping[str, Declaration]) -> list[DeclaredChange]:
+        """Return the units that `on_change` names, and that neither exist nor have a declared file."""
+        files = {str(each.values.get("Path")).rpartition("/")[2] for each in after.values()}
+        triggers = [trigger for each in after.values() for trigger in each.on_change if trigger.cls == UNIT_CLASS]
+        units = {to_key_text(UNIT_CLASS, trigger.key).removeprefix("Name=") for trigger in triggers} - files
+        targets = {unit: Target({"Name": unit}, {}, {}) for unit in units}
+        found = await read_unlisted(self._context.bus, self._surroundings.observe(UNIT_CLASS).description, targets)
+        missing = [unit for unit, state in found.items() if state is None or state.get("LoadState") == "not-found"]
+        return [DeclaredChange("", UNIT_CLASS, unit, "missing", "") for unit in missing]
 
     def start_over(self) -> None:
         """Compare all declarations with a new discovery, and retry failed changes now."""
@@ -201,7 +220,7 @@ class DeclaredResources:
         if self._mirror.held:  # The time of a turn must not run while nothing may be changed.
             assignment = assignment._replace(turn=None)
         self._remover.update()
-        self.view.update(assignment.declarations, list(self._remover.pending))
+        self.view.update(assignment.declarations, self._remover.resources())
         digests = self._mirror.applied.digests if is_first else {}
         self._convergence.assign(now, self._node_name, assignment, since, digests)
         for cls in self._convergence.planners.keys() - self._reconcilers.keys():

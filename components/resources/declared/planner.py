@@ -20,7 +20,7 @@ from ....config.known_secrets import scrub
 from ....config.text_diff import differing_excerpts
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....controllers.schema.conformance import checked_changes
-from ....controllers.schema.content import OUTDATED_PREFIX, is_content_reference
+from ....controllers.schema.content import FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
 from ....controllers.schema.key_notation import UNIT_CLASS, key_text, names_resource
 from ....controllers.schema.values import format_value
 from ....errors import BadAttribute, CoveyError
@@ -626,7 +626,7 @@ def _paths(entry: Entry) -> list[str]:
 def _describe_difference(name: str, actual: Any, wanted: Any) -> str:
     if str(actual).startswith(OUTDATED_PREFIX):
         return f"{name} now gives another result"
-    if isinstance(wanted, list | dict) or is_content_reference(wanted):
+    if isinstance(wanted, list | dict) or is_content_reference(wanted) or str(actual).startswith(FOUND_PREFIX):
         return f"{name} is not as declared"
     if (
         isinstance(actual, str)

@@ -18,7 +18,7 @@ from ...interfaces.resources import KeptResource
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored
-from .declaration import FEATURE, GUARD_KEY, MAX_DECLARATIONS, REMOVALS_KEY, Declaration, declared_key
+from .declaration import FEATURE, GUARD_KEY, MAX_DECLARATIONS, REMOVALS_KEY, Declaration, Trigger, declared_key
 
 CONTROLLERS_PREFIX = "/cluster/controllers/"
 
@@ -42,6 +42,7 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     role: Role
     settings: int = 0
     after: tuple[str, ...] = ()
+    on_change: tuple[Trigger, ...] = ()
 
     @property
     def resource(self) -> tuple[str, str]:
@@ -135,6 +136,7 @@ async def plan_removals(
                 role=file.role,
                 settings=settings.get(classes[cls][0].controller, 0),
                 after=before[name].after,
+                on_change=before[name].on_change,
             )
             added.setdefault((name, resource), removal).nodes.append(number)
     if added:

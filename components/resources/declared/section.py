@@ -114,8 +114,11 @@ class DeclarationSection:
         review.complete(plan, nodes)
         await plan_removals(self._bus, file, plan, _declarations(stored.values), _declarations(after), review.classes)
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
-            plan.node_changes = await self._preview(file, changes, after, nodes, plan.warnings)
-            plan.effects = declared_effects(_declarations(stored.values), _declarations(after), plan.node_changes)
+            rows = await self._preview(file, changes, after, nodes, plan.warnings)
+            plan.node_changes = [row for row in rows if row.action != "missing"]
+            for row in (row for row in rows if row.action == "missing"):
+                plan.warnings.append(f"`on_change` fails while there is no {row.key} on {', '.join(row.nodes)}")
+            plan.effects = declared_effects(_declarations(stored.values), _declarations(after), rows, file.undefine)
         if changes:
             await plan_rollout(
                 self._bus, self._variants, file, plan, _declarations(stored.values), _declarations(after)

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ....errors import Cancelled
+from ....errors import Cancelled, Gone
 from ...api.base import Controller, Failed, Found, Resource, Retry, action
 from ...api.progress import cancelled
 from ...api.reporter import Reporter
@@ -126,17 +126,25 @@ class File(Controller):
 
     @validator
     def check_declarations(self, resources: list[Resource]) -> list[str]:
-        """Find contradicting values, and syntax errors in templates."""
-        references = {each.attributes.get("Template") or "" for each in resources} - {""}
-        syntax_errors = self._templates.find_syntax_errors(sorted(references))
-        messages = []
-        for resource in resources:
+        """Find contradicting values, and errors in templates."""
+        messages, specs = {}, {}
+        for index, resource in enumerate(resources):
             try:
-                spec = parse_spec(resource.key["Path"], resource.attributes)
-                messages.append(syntax_errors.get(spec.values.get("Template", ""), ""))
+                specs[index] = parse_spec(resource.key["Path"], resource.attributes)
             except Failed as error:
-                messages.append("; ".join(filter(None, (error.message, error.hint))))
-        return messages
+                messages[index] = "; ".join(filter(None, (error.message, error.hint)))
+        messages |= self._templates.find_errors(
+            {index: spec for index, spec in specs.items() if spec.body == "Template"}
+        )
+        return [messages.get(index, "") for index in range(len(resources))]
+
+    def read(self, resource: Resource) -> dict[str, Any]:
+        """Compare a path with the values that a plan would declare."""
+        spec = parse_spec(resource.key["Path"], resource.attributes)
+        rendering = self._wanted_data(spec) if spec.body == "Template" and os.path.lexists(spec.path) else None
+        if (found := self._describe(spec.path, _Entry(spec=spec, rendering=rendering))) is None:
+            raise Gone(f"{spec.path} does not exist")
+        return found
 
     def define(self, resource: Resource, values: dict[str, Any]) -> dict[str, Any]:
         """Create a file, a directory or a link."""
@@ -160,7 +168,8 @@ class File(Controller):
         with self._lock:
             spec = self._entries.get(path, _Entry()).spec
         if spec is None or not spec.body:
-            raise Failed(f"{path} has no declared Content, Template or Target")
+            hint = "a node keeps the previous declarations until its turn succeeds; see `covey cluster rollout status`"
+            raise Failed(f"this node enforces no Content, Template or Target for {path} at present", hint)
         wanted = self._wanted_data(spec)
         with locate(path, self._state) as location:
             found = location.read()
@@ -177,7 +186,12 @@ class File(Controller):
         path = resource.key["Path"]
         bodies = {name: values[name] for name in BODY_ATTRIBUTES if values.get(name) is not None}
         with self._changing(path) as entry:
-            if found_id := _parse_token(bodies):
+            was_absent = entry.declared.get("Type") == "absent" and not os.path.lexists(path)
+            found_id = _parse_token(bodies)
+            if values.get("Type") == "absent":
+                if os.path.lexists(parse_spec(path, values).path):
+                    self._changer.remove(path)
+            elif found_id or (was_absent and not bodies and values.get("Type") in ("file", "link")):
                 permissions = {name: values[name] for name in _PERMISSIONS if values.get(name) is not None}
                 self._changer.restore(path, found_id, parse_spec(path, permissions).values)
             else:
@@ -186,7 +200,7 @@ class File(Controller):
                 self._refuse_alias(path)
                 self._remember(spec)
                 writes_body = spec.body and (is_new or bodies or "Variables" in values)
-                if not writes_body and not is_new and not os.path.lexists(path):
+                if not (writes_body or is_new or was_absent or os.path.lexists(path)):
                     raise Failed(f"{path} no longer exists")
                 data = self._wanted_data(spec) if writes_body else None
                 self._changer.write(spec, data, _parse_token(resource.attributes))
@@ -299,6 +313,8 @@ class File(Controller):
     def _describe(self, path: str, entry: _Entry) -> dict[str, Any] | None:
         if (spec := entry.spec) is None:
             return None
+        if spec.kind == "absent" and not os.path.lexists(path):
+            return {**dict.fromkeys(_PERMISSIONS), "Type": "absent"}
         try:
             with locate(path, self._state) as location:
                 if (found := location.read(with_content=bool(spec.body))) is None:
@@ -332,11 +348,12 @@ class File(Controller):
         else:
             wanted = rendering if isinstance(rendering, bytes) else str(rendering).encode()
             matches = found.data == rendering
-        if matches and found.kind == spec.kind and not self._changer.is_unvalidated(spec.path):
+        is_exposed = spec.permissions(found.mode) != spec.values
+        if matches and not is_exposed and found.kind == spec.kind and not self._changer.is_unvalidated(spec.path):
             return body | {spec.body: declared}
         found_id = self._store.identify(spec.path, found.kind, found.data)
         wanted_id = self._store.identify(spec.path, "wanted", wanted)[:8]
-        is_outdated = spec.body == "Template" and self._store.was_written(spec.path, found_id)
+        is_outdated = spec.body == "Template" and not is_exposed and self._store.was_written(spec.path, found_id)
         return body | {spec.body: f"{_OUTDATED if is_outdated else _FOUND}{found_id}-{wanted_id}"}
 
 

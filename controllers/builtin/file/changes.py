@@ -71,10 +71,8 @@ class Changer:
             if old is not None and (data is None or (old.kind, old.data) == (spec.kind, data)):
                 if spec.values.get("Type", old.kind) != old.kind:
                     raise Failed(f"{spec.path} is a {old.kind}, not a {spec.kind}", "move it away")
-                _change_permissions(spec.path, location, old, spec.values)
+                _change_permissions(spec.path, location, old, spec.permissions(old.mode))
                 return
-            if old is not None and old.kind not in ("file", "link"):
-                raise Failed(f"{spec.path} is a {old.kind}, which covey does not replace", "move it away")
             new = _build_replacement(spec, old, data)
             if spec.validates_copy:
                 self._validate_copy(spec, new)
@@ -86,15 +84,13 @@ class Changer:
                 location.replace(new)
 
     def restore(self, path: str, content_id: str, permissions: Mapping[str, Any]) -> None:
-        """Return to a content that was found earlier. It is not validated, since it was in use."""
+        """Return to a content that was found earlier, or without an id to the last one. It is not validated again."""
         with self._changing(path) as location:
             old = location.read()
             if old is not None and self._identify(path, old) == content_id:
                 _change_permissions(path, location, old, permissions)
                 return
             saved = self._store.find_copy(path, content_id)
-            if old is not None and old.kind not in ("file", "link"):
-                raise Failed(f"{path} is a {old.kind}, which covey does not replace", "move it away")
             self._prepare(path, old)
             location.replace(_with_permissions(saved, permissions))
 
@@ -126,6 +122,8 @@ class Changer:
         return "" if found is None else self._store.identify(path, found.kind, found.data)
 
     def _prepare(self, path: str, old: Snapshot | None, new_id: str = "", reported_id: str = "") -> None:
+        if old is not None and old.kind not in ("file", "link"):
+            raise Failed(f"{path} is a {old.kind}, which covey does not replace", "move it away")
         if copy := self._store.record_change(path, old, new_id, reported_id):
             log.info("saved %s as %s", path, copy)
         if _is_unit(path) and SYSTEMD_MARKER.is_dir():
@@ -234,12 +232,7 @@ def _change_permissions(path: str, location: Location, old: Snapshot, values: Ma
 
 
 def _build_replacement(spec: Spec, old: Snapshot | None, data: bytes | None) -> Snapshot:
-    if spec.kind == "link" and data is None:
-        raise Failed(f"the link {spec.path} does not exist, and has no Target")
     base = old if old is not None and old.kind == spec.kind else Snapshot(spec.kind, DEFAULT_MODES[spec.kind])
-    mode = base.mode
-    if spec.secret_files() and mode & stat.S_IRWXO:  # A group keeps its access only if that was a deliberate choice.
-        mode &= stat.S_IRWXU
     if spec.kind == "file":
         data = data or b""
-    return _with_permissions(msgspec.structs.replace(base, mode=mode, data=data), spec.values)
+    return _with_permissions(msgspec.structs.replace(base, data=data), spec.permissions(base.mode))

@@ -20,11 +20,13 @@ from jinja2.sandbox import SandboxedEnvironment
 
 
 def _check_printable(value: Any) -> Any:
-    """Refuse what would be printed as a memory address, or as the word Undefined."""
+    """Refuse what would be printed as a memory address, as the word Undefined, or as a Python dict."""
     if isinstance(value, Undefined):
         return str(value)
-    if isinstance(value, list | tuple | dict):
-        for item in value.values() if isinstance(value, dict) else value:
+    if isinstance(value, dict):
+        raise TypeError("a mapping cannot be printed; add `| tojson`, or write {file: PATH} for a secret")
+    if isinstance(value, list | tuple):
+        for item in value:
             _check_printable(item)
     elif isinstance(value, Iterator) or callable(value):
         raise TypeError("a function or an iterator cannot be printed; call it, or add `| join` or `| list`")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -36,7 +37,7 @@ class Spec:
         """Whether that command takes a copy, instead of needing the file in place."""
         return any(PATH_PLACEHOLDER in word for word in self.validate)
 
-    def variables(self, read_secret: Callable[[str], str]) -> dict[str, Any]:
+    def variables(self, read_secret: Callable[[str], object]) -> dict[str, Any]:
         """Return the template's variables, with `read_secret(PATH)` for each `{file: PATH}`."""
 
         def resolve(value: Any) -> Any:
@@ -50,15 +51,15 @@ class Spec:
 
         return {name: resolve(value) for name, value in self.values.get("Variables", {}).items()}
 
+    def permissions(self, mode: int) -> Mapping[str, Any]:
+        """Return the values, with a private `Mode` if there is none and `mode` would give all users a secret."""
+        is_exposed = mode & stat.S_IRWXO and self.secret_files()
+        return {"Mode": f"{mode & stat.S_IRWXU:04o}", **self.values} if is_exposed else self.values
+
     def secret_files(self) -> list[str]:
         """Return the paths of the secrets among the variables."""
         paths: list[str] = []
-
-        def record(path: str) -> str:
-            paths.append(path)
-            return path
-
-        self.variables(record)
+        self.variables(paths.append)
         return paths
 
 
@@ -74,6 +75,10 @@ def parse_spec(path: str, attributes: Mapping[str, Any]) -> Spec:
         raise Failed(f"{' and '.join(bodies)} exclude each other")
     implied_kind = "link" if "Target" in values else "file"
     spec = Spec(path, values, bodies[0] if bodies else "", values.get("Type", implied_kind))
+    if spec.kind == "absent" and values.keys() - {"Path", "Type"}:
+        raise Failed("`Type: absent` takes no other values")
+    if spec.kind == "link" and not spec.body:
+        raise Failed("a link needs a Target")
     if spec.body and spec.kind != implied_kind:
         raise Failed(f"a {spec.kind} cannot have a {spec.body}")
     if not re.fullmatch(r"0?[0-7]{3,4}", values.get("Mode", "0644")):
@@ -83,10 +88,18 @@ def parse_spec(path: str, attributes: Mapping[str, Any]) -> Spec:
     for name in ("Target", "Owner", "Group"):
         if name in values and not (values[name] and values[name].isprintable()):
             raise Failed(f"{name} must be printable text, and not empty")
+    _check_variables(spec)
+    _check_command(spec)
+    return spec
+
+
+def _check_command(spec: Spec) -> None:
     if spec.validates_copy and spec.kind != "file":
         raise Failed(f"only a file can be validated as a copy at {PATH_PLACEHOLDER}")
-    _check_variables(spec)
-    return spec
+    if len(spec.validate) == 1 and " " in spec.validate[0]:
+        raise Failed("Validate runs without a shell", "give each word as an item, as in [nginx, -t]")
+    if not spec.validates_copy and any(re.search(r"(^|[ =])%s$", word) for word in spec.validate):
+        raise Failed("Validate does not replace %s", f"write '{PATH_PLACEHOLDER}' for the file to check")
 
 
 def _check_variables(spec: Spec) -> None:

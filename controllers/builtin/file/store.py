@@ -104,9 +104,9 @@ class Store:
         return notable
 
     def find_copy(self, path: str, content_id: str) -> Snapshot:
-        """Return the newest copy with an id."""
+        """Return the newest copy with an id, or without one the newest of all."""
         for copy in self._history(path).copies:
-            if content_id and content_id in copy.ids:
+            if not content_id or content_id in copy.ids:
                 with suppress(FileNotFoundError):
                     data = (self.copies_directory(path) / copy.name).read_bytes()
                     return msgspec.structs.replace(copy.metadata, data=data)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -132,16 +132,18 @@ class Templates:
         """Render a template with a placeholder for each secret."""
         return next(_run([self._job(spec, spec.variables(lambda _: PLACEHOLDER))]))
 
-    def find_syntax_errors(self, references: Sequence[str]) -> dict[str, str]:
-        """Compile templates without rendering them, and return the errors by reference. Any thread may call this."""
-        errors, jobs = {}, {}
-        for reference in references:
+    def find_errors(self, specs: Mapping[int, Spec]) -> dict[int, str]:
+        """Render the templates that do not depend on a node, and compile the others. Any thread may call this."""
+        read, errors, jobs = cache(self._node.content), {}, {}
+        for index, spec in specs.items():
             try:
-                jobs[reference] = json.dumps([_decode(self._node.content(reference)), None])
+                source = _decode(read(spec.values["Template"]))
+                depends_on_node = "node" in source or spec.secret_files()
+                jobs[index] = json.dumps([source, None if depends_on_node else spec.variables(str)], sort_keys=True)
             except Failed as error:
-                errors[reference] = error.message
+                errors[index] = error.message
         results = zip(jobs, _run(list(jobs.values())), strict=True)
-        return errors | {reference: result.message for reference, result in results if isinstance(result, Failed)}
+        return errors | {index: result.message for index, result in results if isinstance(result, Failed)}
 
     def retain(self, specs: Collection[Spec]) -> None:
         """Forget what these templates do not need."""

@@ -20,7 +20,7 @@ from ....config.fields.quantities import Duration, between
 from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
 from ....config.node import as_written
-from ....errors import Cancelled, Gone, Retry, Unsupported
+from ....errors import Cancelled, Gone, ResourceNotFound, Retry, Unsupported
 from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource, action
 from ...api.progress import cancelled
 from ...api.reporter import Reporter
@@ -111,6 +111,8 @@ class Service(Controller):
         """The declared values by unit. Those that only `on_change` names have none."""
         self._reported: dict[str, dict[str, bool]] = {}
         """The writable attributes of each declared unit, as last discovered or read."""
+        self._broken: set[str] = set()
+        """Units whose last restart or reload after a change has failed. Nobody meant them to stop."""
         self._action_seconds: dict[str, dict[str, float]] = {}
         self._own_unit = cgroups.find_own_unit() if self.options.supervised else ""
 
@@ -241,6 +243,7 @@ class Service(Controller):
     def stop(self, resource: Resource) -> None:
         """Stop the unit and the services that it consists of, and verify that they have stopped."""
         with self._acting("Stop", resource) as (systemctl, name):
+            self._broken.discard(name)
             systemctl.run("stop", "--no-block", "--", name)
             if not name.endswith(".service"):
                 self._stop_triggered(systemctl, name)
@@ -265,17 +268,31 @@ class Service(Controller):
 
     @action("Service", "Restart")
     def restart(self, resource: Resource, *, UnlessStopped: bool = False) -> None:
-        """Stop and start the unit. A failed unit does not count as stopped, since a change may have repaired it."""
-        with self._acting("Restart", resource) as (systemctl, name):
-            if not UnlessStopped or systemctl.show_one(name)["ActiveState"] != "inactive":
-                systemctl.run("restart", "--", name)
+        """Stop and start the unit."""
+        self._refresh("Restart", resource, UnlessStopped)
 
     @action("Service", "Reload")
     def reload(self, resource: Resource, *, UnlessStopped: bool = False) -> None:
         """Reload the unit's configuration."""
-        with self._acting("Reload", resource) as (systemctl, name):
-            if not UnlessStopped or not systemctl.show_one(name).is_stopped:
-                systemctl.run("reload", "--", name)
+        self._refresh("Reload", resource, UnlessStopped)
+
+    def _refresh(self, action_name: str, resource: Resource, follows_change: bool) -> None:
+        """After a change, a stopped unit is left alone and any other must keep running. A restart repairs a failure."""
+        verb = action_name.lower()
+        with self._acting(action_name, resource) as (systemctl, name):
+            if not follows_change:
+                systemctl.run(verb, "--", name)
+                return
+            unit = systemctl.show_one(name)
+            if unit["LoadState"] == "not-found":
+                raise ResourceNotFound(f"the unit {name} does not exist")
+            if name in self._broken and not unit.is_running(time.monotonic()):
+                verb = "restart"
+            elif unit["ActiveState"] == "inactive" or (verb == "reload" and unit.is_stopped):
+                return
+            self._broken.add(name)
+            changes.run_and_settle(systemctl, unit, verb)
+            self._broken.discard(name)
 
     def _is_resource(self, name: str, unit: Unit) -> bool:
         """Decide for one name of a unit. A configured alias takes the place of the primary name."""

@@ -1,4 +1,4 @@
-"""Enables, disables and starts units for `set`. Each function verifies its result, and raises Failed."""
+"""Enables, disables and starts units. Each function verifies its result, and raises Failed."""
 
 from __future__ import annotations
 
@@ -40,9 +40,16 @@ def keep_running(systemctl: Systemctl, unit: Unit) -> None:
     if unit["Type"] == "oneshot" and unit["RemainAfterExit"] != "yes":
         hint = "give it RemainAfterExit=yes, or declare the timer that starts it"
         raise Failed(f"{unit.name} is a oneshot unit, which does not stay active", hint)
+    run_and_settle(systemctl, unit, "start")
+
+
+def run_and_settle(systemctl: Systemctl, unit: Unit, verb: str) -> None:
+    """Start, restart or reload a unit, which must still be running a moment later."""
     if unit["ActiveState"] == "failed":
         systemctl.run("reset-failed", "--", unit.name)  # systemd refuses a unit that has reached its start limit.
-    systemctl.run("start", "--", unit.name)
+    systemctl.run(verb, "--", unit.name)
+    if unit["Type"] == "oneshot":  # systemctl has waited for its result.
+        return
     started = systemctl.show_one(unit.name)
     if cancelled(LOOP_SECONDS if started.keeps_restarting else SETTLE_SECONDS):
         raise Cancelled(f"the wait for {unit.name} was cancelled")

@@ -35,12 +35,12 @@ classes:
       Stop:    {summary: Stop the unit and verify that it and its parts have stopped., deadline: 2m, effects: [ActiveState, ShouldRun]}
       Restart:
         summary: Restart the unit.
-        arguments: {UnlessStopped: {type: bool, default: false, summary: Do nothing if the unit is inactive.}}
+        arguments: {UnlessStopped: {type: bool, default: false, summary: Skip an inactive unit; fail unless any other stays active.}}
         deadline: 4m
         effects: [ActiveState]
       Reload:
         summary: Reload the configuration of the unit.
-        arguments: {UnlessStopped: {type: bool, default: false, summary: Do nothing if the unit is inactive or failed.}}
+        arguments: {UnlessStopped: {type: bool, default: false, summary: Skip an inactive or failed unit; fail unless any other stays active.}}
         deadline: 2m
         effects: [ActiveState]
     discover: {every: 5m}

@@ -118,6 +118,11 @@ def test_files_directories_and_links_are_created_with_safe_defaults(host: Host) 
         ("{}", {"Content": "a", "Target": "b"}, "exclude each other"),
         ("{}", {"Content": "a", "Type": "directory"}, "cannot have a Content"),
         ("{}", {"Mode": "u+x"}, "octal"),
+        ("{}", {"Type": "link"}, "needs a Target"),
+        ("{}", {"Type": "absent", "Mode": "0644"}, "no other values"),
+        ("{}", {"Validate": ["nginx -t"]}, "without a shell"),
+        ("{}", {"Validate": ["visudo", "-cf", "%s"]}, "does not replace %s"),
+        ("{}", {"Template": "{{ a.b }}", "Variables": {"a": {"b": {"flie": "/x"}}}}, "mapping cannot be printed"),
         ("{}", {"Owner": "no such user"}, "no user"),
         ("{}", {"Template": "", "Variables": {"nodes": 1}}, "cannot be named nodes"),
         ("{}", {"Template": b"\xff"}, "UTF-8"),
@@ -426,7 +431,36 @@ def test_only_an_admin_can_see_a_diff() -> None:
 
 
 def test_the_validator_finds_what_would_fail_on_any_host(host: Host) -> None:
-    for number, values in enumerate([{"Template": "{{ later }}"}, {"Template": "{{"}, {"Mode": "9"}]):
+    for number, values in enumerate([{"Template": "{{ node.name }}"}, {"Template": "{{"}, {"Mode": "9"}]):
         host.declare(f"{host.path}{number}", **values)
     accepted, syntax, mode = host.controller.check_declarations(host.node.declared("File"))
     assert accepted == "" and syntax.startswith("Template: line 1") and "octal" in mode
+
+
+def test_the_validator_renders_a_template_that_is_the_same_on_all_nodes(host: Host) -> None:
+    for number, template in enumerate(["\n{{ prot }}", "{{ slip }}", "{{ slip | tojson }}{{ other | default(1) }}"]):
+        host.declare(f"{host.path}{number}", Template=template, Variables={"slip": {"flie": "/x"}})
+    undefined, mapping, accepted = host.controller.check_declarations(host.node.declared("File"))
+    assert undefined == "Template: line 2: 'prot' is undefined" and "a mapping" in mapping and accepted == ""
+
+
+def test_a_secret_that_all_users_can_read_is_made_private_again(host: Host) -> None:
+    values = {"Template": "{{ password }}", "Variables": {"password": host.secret("secret")}}
+    host.apply(**values)
+    host.path.chmod(0o640)
+    assert host.apply(**values) == {}
+    host.path.chmod(0o644)
+    assert "outdated" not in host.apply(**values)["Template"] and mode_of(host.path) == 0o600
+    host.apply(**values, Mode="0644")
+    assert mode_of(host.path) == 0o644
+
+
+def test_an_absent_path_is_removed_and_can_be_put_back(host: Host) -> None:
+    host.path.symlink_to("default")
+    found = host.apply(Type="absent")
+    assert not host.path.is_symlink() and host.saved() == [(".original", "default")]
+    host.set(found)
+    assert host.path.readlink() == Path("default")
+    assert host.apply(host.path.parent / "no" / "directory", Type="absent") == {}
+    with pytest.raises(covey.Failed, match="not empty"):
+        host.apply(host.path.parent, Type="absent")

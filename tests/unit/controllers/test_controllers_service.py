@@ -17,7 +17,7 @@ from covey.controllers.commands import subprocesses
 from covey.controllers.runtime.binding import bind
 from covey.controllers.runtime.options import create_controller
 from covey.controllers.schema.conformance import checked_definition
-from covey.errors import BadAttribute, Gone, PluginError, Unsupported
+from covey.errors import BadAttribute, Gone, PluginError, ResourceNotFound, Unsupported
 from covey.testing import FakeNode
 
 SHOW_OUTPUT = """MainPID=36
@@ -246,9 +246,32 @@ def test_a_declaration_names_one_unit_and_changes_none_of_the_settings_that_fail
 def test_unless_stopped_starts_only_a_failed_unit(
     monkeypatch: pytest.MonkeyPatch, state: str, verbs: list[str]
 ) -> None:
-    run = Mock(side_effect=FakeSystemctl(a=(state, "enabled")))
-    monkeypatch.setattr(Systemctl, "run", run)
+    run = Mock()
+    monkeypatch.setattr(Systemctl, "run", FakeSystemctl(a=(state, "enabled")))
+    monkeypatch.setattr("covey.controllers.builtin.service.changes.run_and_settle", run)
     controller = create_controller(Service)
     for action in (controller.reload, controller.restart):
         action(Resource("Service", {"Name": "a.service"}, "x"), UnlessStopped=True)
-    assert [call.args[0] for call in run.call_args_list if call.args[0] != "show"] == verbs
+    assert [call.args[2] for call in run.call_args_list] == verbs
+
+
+@pytest.mark.parametrize("state", ["failed", "inactive"])
+@pytest.mark.parametrize("action", ["restart", "reload"])
+def test_a_unit_that_ends_after_a_change_fails_and_is_started_after_the_next(
+    monkeypatch: pytest.MonkeyPatch, action: str, state: str
+) -> None:
+    def run(_: Systemctl, verb: str, *arguments: str) -> str:
+        if verb == "restart" or (verb == "reload" and len(outcomes) == 2):
+            systemctl.states["a.service"] = (outcomes.pop(0), "enabled")
+        return systemctl(verb, *arguments)
+
+    systemctl, outcomes = FakeSystemctl(a=("active", "enabled")), [state, "active"]
+    monkeypatch.setattr(Systemctl, "run", run)
+    monkeypatch.setattr("covey.controllers.builtin.service.changes.SETTLE_SECONDS", 0.001)
+    follow = getattr(create_controller(Service), action)
+    with pytest.raises(Failed, match="did not stay running"):
+        follow(Resource("Service", {"Name": "a.service"}, "x"), UnlessStopped=True)
+    follow(Resource("Service", {"Name": "a.service"}, "x"), UnlessStopped=True)
+    assert outcomes == []
+    with pytest.raises(ResourceNotFound, match="does not exist"):
+        follow(Resource("Service", {"Name": "typo.service"}, "x"), UnlessStopped=True)
