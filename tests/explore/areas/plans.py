@@ -140,6 +140,7 @@ class Plans(Area):
             if node not in unknown:
                 yield "unplanned-change", f"{key} has changed on {node}"
         reloads = Counter(each.node for each in changes if each.event == "reload")
+        removals = Counter(each.node for each in changes if each.event == "undefine")
         announced = {each["node"] for each in plan.get("effects", ()) if each["service"] == "Server web"}
         for node in sorted(reloads.keys() - announced):
             yield "unplanned-action", f"the server was reloaded on {node}"
@@ -150,7 +151,7 @@ class Plans(Area):
             if each.declaration.get("on_change"):
                 if not world.hosts[each.node].has_loaded(each.key):
                     yield "on-change-forgotten", f"no reload has followed {each.name} on {each.node}"
-                elif reloads[each.node] > 1:
+                elif reloads[each.node] > 1 + removals[each.node]:
                     yield "on-change-repeated", f"one apply has caused {reloads[each.node]} reloads on {each.node}"
             for earlier in each.declaration.get("after", ()):
                 if (each.node, earlier) in order[order.index((each.node, each.key)) :]:
