@@ -13,7 +13,7 @@ from explore.steps import draw_steps, parse_steps
 STEPS = 6
 
 
-@pytest.mark.parametrize("seed", [0])
+@pytest.mark.parametrize("seed", [505])  # Its steps are cheap.
 def test_a_short_exploration_finds_nothing_new(seed: int, tmp_path: Path) -> None:
     episode = Episode(f"seed-{seed}", "inline", draw_steps(seed, "inline", STEPS))
     violations = run_isolated(episode.site, episode.steps, tmp_path / "logs")

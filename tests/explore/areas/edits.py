@@ -70,7 +70,7 @@ class Edits(Area):
     @step("rollouts", weight=8, commands=_APPLY, edit=_SITE_EDITS, wait=(False, True))
     async def edit_site(self, edit: str, wait: bool) -> None:
         await self._declare_site()
-        await self._apply(edit, "--prune --undefine", options="--wait" * wait)
+        await self._apply(edit, "--prune --undefine" if edit == "remove-site" else "", options="--wait" * wait)
 
     @step("rollouts", weight=3, commands=_APPLY, edit=_SITE_CHANGES, victim=("first", "@primary"), seconds=(3, 20, 60))
     async def interrupt_rollout(self, edit: str, victim: str, seconds: float) -> None:
