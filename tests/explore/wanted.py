@@ -48,7 +48,9 @@ class Wanted(NamedTuple):
         if text is None:
             matches = False
         elif "Template" in self.values:
-            matches = text == self._render() and Path(self.key).stat().st_mode & 0o007 == 0
+            # The nodes are listed by number, which depends on the order in which they have enrolled.
+            matches = sorted(text.splitlines()) == sorted(self._render().splitlines())
+            matches &= Path(self.key).stat().st_mode & 0o007 == 0
         elif self.is_file:
             matches = _reference(text) == self.values["Content"]
         else:
