@@ -41,7 +41,8 @@ answers:
     (services)~: [{name: text, state: text, node~: text, reason: text}],
     (alerts)~: [{condition: text, severity: text, node: text, key: {<name>: any}, since: time, stale: bool}],
     (failing_responses)~: [{response: text, condition: text, node: text, since: time, reason: text}],
-    (failed_plugins): [{node: text, name: text, reason: text}], (hold)~: hold:Hold, (unchecked): {<part>: text}}
+    (failed_plugins): [{node: text, name: text, reason: text}], (hold)~: hold:Hold,
+    (rollout)~: rollouts:RolloutStatus, (unchecked): {<part>: text}}
   cluster.wait-for: *cluster
   cluster.views: [liveness:PastView]
   cluster.define: {name: text, id: text, node: *definition, (created): bool}
