@@ -160,7 +160,7 @@ def test_a_damaged_content_is_not_returned(node: HostedNode, monkeypatch: pytest
         apply(node, page("good"))
     with pytest.raises(Failed, match="does not match its digest"):
         node.call("resources", "content", reference=reference("good"))
-    assert not (node.state / "home.page").exists()
+    assert (node.state / "home.page").read_text() == "good"  # The applying node still has the staged content.
 
 
 def _encode_damaged(data: bytes, encode: Callable[[bytes], bytes] = base64.b64encode) -> bytes:

@@ -125,6 +125,7 @@ class Daemon:
         """Whether a process was blocked, disabled or uninstalled, so that it is not restarted after a crash."""
         self._driver = Driver(self.machine, self._enqueue)
         self._effects: asyncio.Queue[lifecycle_events.Effect] = asyncio.Queue()
+        self._unfinished_effects = 0
         self._background = Background()
         self._changed = Signal()
         self._global_config: GlobalConfig | None = None
@@ -153,9 +154,9 @@ class Daemon:
         await self._background.close()
 
     async def wait_for_state(self, states: Iterable[lifecycle_events.State]) -> lifecycle_events.State:
-        """Wait until the node is in one of `states` with no effects queued."""
+        """Wait until the node is in one of `states` with no effects queued or being performed."""
         targets = set(states)
-        while self.machine.state not in targets or not self._effects.empty():
+        while self.machine.state not in targets or self._unfinished_effects:
             await self.wait_for_change()
         return self.machine.state
 
@@ -223,6 +224,7 @@ class Daemon:
     # --- effects ----------------------------------------------------------------------------------------------
 
     def _enqueue(self, effect: lifecycle_events.Effect) -> None:
+        self._unfinished_effects += 1
         self._effects.put_nowait(effect)
 
     async def _perform_all(self) -> None:
@@ -237,6 +239,7 @@ class Daemon:
                     await _INLINE_HANDLERS[type(effect)](self, effect)
             except (CoveyError, OSError) as error:
                 log.error("%s failed: %s", type(effect).__name__, error)
+            self._unfinished_effects -= 1
             self.wake()
 
     async def _feed_result(self, work: Awaitable[lifecycle_events.Input | None], boot_id: str) -> None:
