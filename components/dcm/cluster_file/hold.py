@@ -19,6 +19,7 @@ from ...interfaces.cluster_file import NodeChange
 from ...interfaces.dcm import call_dcm
 from ...interfaces.hold import HOLD_FEATURE, HOLD_KEY, Hold, Resumed, ServiceStep
 from ...interfaces.resources import call_resources
+from ...interfaces.rollouts import FAILED_STATES
 from ...registry.client import read_prefix
 from ...resources.declared.removals import read_removals
 from ..membership.update_driver import submit_transaction
@@ -110,7 +111,7 @@ class HoldHandlers:
         return result, transaction
 
     async def _plan_removals(self) -> list[NodeChange]:
-        """A removal that was pending at the time of the backup may hit a resource that has been created since."""
+        """A removal that was pending in a snapshot of etcd may hit a resource that has been created since."""
         removals, _ = await read_removals(self._bus)
         nodes, rows = self._rpc.local_node.nodes, []
         for item in removals.items:
@@ -128,7 +129,7 @@ class HoldHandlers:
 
     async def _warn_of_retry(self) -> list[str]:
         rollout = await call_resources(self._bus).rollout_status()
-        return [f"{rollout.message}; resuming retries it"] if rollout.state in ("halted", "stuck") else []
+        return [f"{rollout.message}; resuming retries it"] if rollout.state in FAILED_STATES else []
 
     async def _plan_services(self, *, probe: bool) -> list[ServiceStep]:
         try:

@@ -13,6 +13,7 @@ from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import AssignedResource
 from ....errors import CoveyError, Gone
 from .declaration import Declaration, Target, interpret
+from .validation import split_by_node
 
 TIMEOUT_SECONDS = 10.0
 READ_SECONDS = 3.0
@@ -55,9 +56,8 @@ def _list_candidates(
     candidates = []
     for name, declaration in declarations.items():
         # The common values alone may be incomplete if there are overrides, so they count only on a listed node.
-        plain_nodes = [node for node in declaration.nodes if node not in declaration.per_node]
-        for node in [*declaration.per_node, *plain_nodes[:1]] or [""]:
+        for part in split_by_node(declaration, ()).values():
             with suppress(CoveyError):
-                target = interpret(description, declaration.for_node(node).values)
+                target = interpret(description, part.values)
                 candidates.append((name, AssignedResource(target.key, target.values)))
     return candidates

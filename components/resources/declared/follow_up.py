@@ -66,16 +66,14 @@ async def _run_check(job: Job, node: Node) -> None:
 async def run_action(trigger: Trigger, names: list[str], is_retry: bool, surroundings: Surroundings) -> None:
     """Run an action of `on_change` for some declarations. Raises CoveyError."""
     resource_id = await _find_target(trigger, surroundings)
-    description = surroundings.observe(trigger.cls).description
-    action = description.action(trigger.action) if description else None
+    observation = surroundings.observe(trigger.cls)
+    action = observation.description.action(trigger.action) if observation.description else None
     defaults = {UNLESS_STOPPED: True} if action and action.argument(UNLESS_STOPPED) else {}
     change = ChangeRequest("run", trigger.cls, resource_id, defaults | trigger.arguments, trigger.action, as_text=True)
-    managed = [
-        each for each in surroundings.observe(trigger.cls).managed if each.key == to_key_text(trigger.cls, trigger.key)
-    ]
+    managed = [each for each in observation.managed if each.key == to_key_text(trigger.cls, trigger.key)]
     if paused := [each.service for each in managed if each.state.get("paused")]:
         raise Refused(f"the failover service {paused[0]} is paused")
-    if surroundings.observe(trigger.cls).managed and surroundings.runner.check_change:
+    if observation.managed and surroundings.runner.check_change:
         await surroundings.runner.check_change(change)
     details = {"class": trigger.cls, "id": resource_id, "action": trigger.action, "declarations": names}
     try:

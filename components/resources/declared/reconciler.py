@@ -271,18 +271,16 @@ class ClassReconciler:
 
 def _read_secrets(paths: Collection[str]) -> tuple[Secrets, dict[str, str]]:
     """Return the contents of secret files, and what shows a change of each without revealing it."""
-    from pydantic import TypeAdapter, ValidationError
+    from ....config.fields.field_types import read_secret_file
 
-    from ....config.fields.field_types import Secret
-
-    adapter, secrets = TypeAdapter(Secret), dict[str, str | CoveyError]()
+    secrets: dict[str, str | CoveyError] = {}
     stamps = {}
     for path in paths:
         with suppress(OSError):
             status = Path(path).stat()
             stamps[path] = f"{status.st_ino}:{status.st_mtime_ns}"
         try:
-            secrets[path] = adapter.validate_python({"file": path}).get_secret_value()
-        except ValidationError as error:
-            secrets[path] = BadAttribute(error.errors()[0]["msg"])
+            secrets[path] = read_secret_file(Path(path))
+        except ValueError as error:
+            secrets[path] = BadAttribute(str(error))
     return secrets, stamps

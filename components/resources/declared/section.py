@@ -45,6 +45,7 @@ from .rollout_plan import plan_rollout
 from .validation import classes_to_know, find_mistakes, needs_admin, split_by_node
 
 if TYPE_CHECKING:
+    from ....config.cluster_file import Sections
     from ....config.loading.error_locator import Problem
     from ....config.loading.findings import Finding
 
@@ -80,15 +81,8 @@ class DeclarationSection:
         self._variants = variants
 
     async def plan(self, file: ClusterFile) -> Plan:
-        from ....config.cluster_file import Sections
-        from ....config.declared_resources import DeclarationEntry
-
-        parsed = await asyncio.to_thread(Sections, file.text, file.name, {SECTION: DeclarationEntry})
+        parsed, wanted = await asyncio.to_thread(_parse, file)
         guard_revision, stored = await revision_of(self._bus, GUARD_KEY), await read_stored(self._bus, PREFIX)
-        wanted = {
-            name: entry.model_dump(by_alias=True, exclude_defaults=True)
-            for name, entry in parsed.entries[SECTION].items()
-        }
         resolved, content_plan = await self._contents.resolve(file, wanted, stored.values)
         await self._variants.wait_for_reports()
         review = await Review.load(self._bus, self._variants, file, stored.values, resolved.entries)
@@ -112,17 +106,16 @@ class DeclarationSection:
         if any(finding.severity == "error" for finding in plan.findings):
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
         review.complete(plan, nodes)
-        await plan_removals(self._bus, file, plan, _declarations(stored.values), _declarations(after), review.classes)
+        old, new = _declarations(stored.values), _declarations(after)
+        await plan_removals(self._bus, file, plan, old, new, review.classes)
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
             rows = await self._preview(file, changes, after, nodes, plan.warnings)
             plan.node_changes = [row for row in rows if row.action != "missing"]
             for row in (row for row in rows if row.action == "missing"):
                 plan.warnings.append(f"`on_change` fails while there is no {row.key} on {', '.join(row.nodes)}")
-            plan.effects = declared_effects(_declarations(stored.values), _declarations(after), rows, file.undefine)
+            plan.effects = declared_effects(old, new, rows, file.undefine)
         if changes:
-            await plan_rollout(
-                self._bus, self._variants, file, plan, _declarations(stored.values), _declarations(after)
-            )
+            await plan_rollout(self._bus, self._variants, file, plan, old, new)
         return plan
 
     async def applied(self, changes: list[Change]) -> list[str]:
@@ -224,14 +217,9 @@ class DeclarationSection:
 
 def check_declarations(file: ClusterFile) -> list[Finding]:
     """Validate the section without a cluster. The nodes that it names are taken to exist."""
-    from ....config.cluster_file import Sections
-    from ....config.declared_resources import DeclarationEntry
     from ...sections.section import unverified
 
-    parsed = Sections(file.text, file.name, {SECTION: DeclarationEntry})
-    wanted = {
-        name: entry.model_dump(by_alias=True, exclude_defaults=True) for name, entry in parsed.entries[SECTION].items()
-    }
+    parsed, wanted = _parse(file)
     descriptions = {cls: from_wire(planned.description) for cls, planned in file.classes.items()}
     resolved = resolve_contents(wanted, descriptions, file.sources, {})
     secret_warnings = warn_about_secrets(resolved, file.sources)
@@ -249,6 +237,16 @@ def check_declarations(file: ClusterFile) -> list[Finding]:
         field = descriptions[place.cls].attribute(descriptions[place.cls].current_name(place.attribute))
         problems += [place.problem(warning, severity="warning") for warning in octal_warnings(place.value, field)]
     return parsed.findings([*resolved.problems, *secret_warnings, *problems])
+
+
+def _parse(file: ClusterFile) -> tuple[Sections, dict[str, Any]]:
+    """Return the parsed section, and its valid entries as plain data."""
+    from ....config.cluster_file import Sections
+    from ....config.declared_resources import DeclarationEntry
+
+    parsed = Sections(file.text, file.name, {SECTION: DeclarationEntry})
+    entries = parsed.entries[SECTION]
+    return parsed, {name: entry.model_dump(by_alias=True, exclude_defaults=True) for name, entry in entries.items()}
 
 
 def _declarations(entries: Mapping[str, Any]) -> dict[str, Declaration]:

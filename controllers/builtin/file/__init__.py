@@ -23,7 +23,7 @@ from ...api.base import Controller, Failed, Found, Resource, Retry, action
 from ...api.progress import cancelled
 from ...api.reporter import Reporter
 from ...runtime.lifecycle import discovery_deadline, setup, task, validator
-from ...schema.content import content_reference
+from ...schema.content import FOUND_PREFIX, OUTDATED_PREFIX, content_reference
 from .changes import Changer, find_id
 from .diff import format_diff
 from .location import Signature, Snapshot, locate, read_signature
@@ -43,8 +43,6 @@ MAX_RELEASED_PATHS = 2000
 
 _PERMISSIONS = ("Owner", "Group", "Mode")
 _PATHS = "paths.json"
-_FOUND = "found:"
-_OUTDATED = "found:outdated:"
 
 
 @dataclass
@@ -354,7 +352,7 @@ class File(Controller):
         found_id = self._store.identify(spec.path, found.kind, found.data)
         wanted_id = self._store.identify(spec.path, "wanted", wanted)[:8]
         is_outdated = spec.body == "Template" and not is_exposed and self._store.was_written(spec.path, found_id)
-        return body | {spec.body: f"{_OUTDATED if is_outdated else _FOUND}{found_id}-{wanted_id}"}
+        return body | {spec.body: f"{OUTDATED_PREFIX if is_outdated else FOUND_PREFIX}{found_id}-{wanted_id}"}
 
 
 def _found(path: str, attributes: Mapping[str, Any]) -> Found:
@@ -364,7 +362,7 @@ def _found(path: str, attributes: Mapping[str, Any]) -> Found:
 def _parse_token(values: Mapping[str, Any]) -> str:
     """Return the id of the found content that some values name, or ""."""
     for name in BODY_ATTRIBUTES:
-        if (value := str(values.get(name))).startswith(_FOUND):
+        if (value := str(values.get(name))).startswith(FOUND_PREFIX):
             return value.rpartition(":")[2].partition("-")[0] or value
     return ""
 

@@ -11,9 +11,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from pydantic import SecretStr, TypeAdapter, ValidationError
-
-from ....config.fields.field_types import Secret
+from ....config.fields.field_types import read_secret_file
 from ...api.base import Failed, Node, Retry
 from .location import Signature, read_signature
 from .spec import Spec
@@ -95,9 +93,9 @@ class Inputs:
             return self._latest[name]
         self._signatures[name] = signature
         try:
-            return _secret_reader().validate_python({"file": name}).get_secret_value()
-        except ValidationError as error:
-            return ValueError(error.errors()[0]["msg"])
+            return read_secret_file(Path(name))
+        except ValueError as error:
+            return error
 
 
 class Templates:
@@ -176,11 +174,6 @@ def _decode(source: bytes) -> str:
         return source.decode()
     except UnicodeDecodeError:
         raise Failed("Template is not UTF-8 text", "use Content for a binary file") from None
-
-
-@cache
-def _secret_reader() -> TypeAdapter[SecretStr]:
-    return TypeAdapter(Secret)
 
 
 def _run(jobs: Sequence[str]) -> Iterator[Rendering]:
