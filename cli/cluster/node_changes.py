@@ -12,7 +12,7 @@ from ..core.node_names import number_by_name
 from ..core.output import Block, Table
 from ..core.session import Session, run_in_session, run_query
 from .confirmation import SettingsChange
-from .rollout import WAIT_TIMEOUT_SECONDS, with_rollout
+from .rollout import run_with_rollout
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import Applied, NodeChange
@@ -87,17 +87,21 @@ def apply_and_undefine(
             lines = [f"{_name_resources({removal})}: {failures[removal]}" for removal in sorted(failures)]
             message = "the settings were applied, but these resources were not undefined:\n" + "\n".join(lines)
             raise Failed(message, hint)
-        return await with_rollout(session, _mark_undefined(result, removals), wait)
+        return _mark_undefined(result, removals)
 
-    return change.run(lambda: run_query(apply, render, timeout=WAIT_TIMEOUT_SECONDS if wait else TIMEOUT_SECONDS))
+    return change.run(lambda: run_with_rollout(apply, render, wait, TIMEOUT_SECONDS))
 
 
 def _require_known_resources(result: Applied) -> None:
     """Raise Refused unless each resource to undefine can be found. The user confirms only what exists."""
+    from ...components.interfaces.cluster_file import NOT_REMOVABLE
+
     replaced = {change.name for change in result.changes if change.section == "resources" and change.before}
     for row in result.node_changes or ():
         if row.action == "unknown" and row.name in replaced:
             hint = "try again when the node works"
+        elif row.action == "release" and row.note == NOT_REMOVABLE:
+            hint = "give the class an `undefine`"
         elif row.action == "release" and row.note:
             hint = "remove the declaration in an apply of its own first"
         else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -11,7 +11,7 @@ import click
 from ...errors import CoveyError, Failed, NoQuorum, NoVerb, Timeout
 from ..core.command_types import CommandGroup
 from ..core.options import settings
-from ..core.output import Block, Table, one_line, print_note
+from ..core.output import Block, Table, one_line, print_blocks, print_note, print_warning
 from ..core.session import Session, run_query
 from ..core.waiting import poll_until
 
@@ -88,7 +88,29 @@ def _note(row: RolloutNode) -> str:
     return one_line(f"resources/{row.declaration}: {row.message}" if row.declaration else row.message)
 
 
-async def with_rollout(session: Session, applied: Applied, wait: bool) -> Applied:
+def run_with_rollout(
+    commit: Callable[[Session], Awaitable[Applied]],
+    render: Callable[[Applied], Iterator[Block]],
+    wait: bool,
+    timeout: float,
+) -> int:
+    """Apply settings and print the result. As text, the changes come before the wait, which may be long or fail."""
+    prints_early = wait and settings().output not in ("json", "yaml")
+
+    async def request(session: Session) -> Applied:
+        applied = await commit(session)
+        if prints_early:
+            print_blocks(render(applied))
+            while session.warnings:
+                print_warning(session.warnings.pop(0))
+        return await _with_rollout(session, applied, wait)
+
+    return run_query(
+        request, render_outlook if prints_early else render, timeout=WAIT_TIMEOUT_SECONDS if wait else timeout
+    )
+
+
+async def _with_rollout(session: Session, applied: Applied, wait: bool) -> Applied:
     """Add the state of the rollout to the result of an apply. With `wait`, raise Failed unless it succeeds."""
     from msgspec.structs import replace
 

@@ -16,7 +16,7 @@ from ..core.session import Session, run_query
 from ..resource.condition import read_text
 from .confirmation import SettingsChange, ask_about_deletions, effects_table
 from .node_changes import apply_and_undefine, render_node_changes
-from .rollout import WAIT_TIMEOUT_SECONDS, render_outlook, with_rollout
+from .rollout import render_outlook, run_with_rollout
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import Applied, Change, Conditions, VersionDiff
@@ -56,15 +56,13 @@ def run_change(change: SettingsChange, source: str, plan: bool, undefine: bool, 
     def render(data: Applied) -> Iterator[Block]:
         return render_result(data, source)
 
-    async def commit(session: Session) -> Applied:
-        return await with_rollout(session, await change.commit(session), wait)
-
     if plan and wait:
         raise UsageError("--plan changes nothing, so there is nothing to wait for", "leave out --wait")
     if undefine:
         return apply_and_undefine(change, render, plan, wait)
-    timeout = WAIT_TIMEOUT_SECONDS if wait else TIMEOUT_SECONDS
-    return change.run(lambda: run_query(change.plan if plan else commit, render, timeout=timeout))
+    if plan:
+        return run_query(change.plan, render, timeout=TIMEOUT_SECONDS)
+    return change.run(lambda: run_with_rollout(change.commit, render, wait, TIMEOUT_SECONDS))
 
 
 def take_warnings(session: Session, result: WithWarnings) -> WithWarnings:

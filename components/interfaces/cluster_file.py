@@ -29,6 +29,10 @@ class ContentSource(Result, frozen=True, omit_defaults=True):
     problem: str = ""
 
 
+NOT_REMOVABLE = "its controller cannot remove resources of this class"
+"""The `note` of such a release."""
+
+
 class NodeChange(Result, frozen=True):
     """What some nodes will do to a resource because of the entry `name`.
 

@@ -70,6 +70,11 @@ def class_revision(method: Callable[[Any, str], str]) -> Callable[[Any, str], st
     return _mark_hook(method, "class_revision")
 
 
+def removable(method: Callable[[Any, str], bool]) -> Callable[[Any, str], bool]:
+    """Mark a quick method that returns whether `undefine` supports a class, given its name."""
+    return _mark_hook(method, "removable")
+
+
 def single_threaded(controller: ControllerClass) -> ControllerClass:
     """Run all methods of this controller class, including `__init__`, on one thread.
 
@@ -137,6 +142,11 @@ class Lifecycle:
     def class_revision(self, name: str) -> str:
         """Return the revision of one class, or "" if the controller has only one for all of them."""
         return next((method(name) for method in _find_hooks(self._controller, "class_revision")), "")
+
+    def can_undefine(self, name: str) -> bool:
+        """Return whether the controller implements `undefine` for a class."""
+        is_implemented = type(self._controller).undefine is not Controller.undefine
+        return is_implemented and all(method(name) for method in _find_hooks(self._controller, "removable"))
 
     async def discovery_deadline(self, deadline: float) -> float | None:
         """Return the controller's own discovery timeout, if it has one."""

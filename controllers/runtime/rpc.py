@@ -269,6 +269,11 @@ class ControllerService:
             return await self._lifecycle.validate(resources, _limit_timeout(CALL_TIMEOUT_SECONDS, request))
 
     @verb(role=Role.COMPONENT)
+    async def can_undefine(self, *, cls: str) -> bool:
+        """Return whether the controller implements `undefine` for a class."""
+        return self._lifecycle.can_undefine(self._find_class(self._require_loaded()[0], cls).name)
+
+    @verb(role=Role.COMPONENT)
     async def set(
         self,
         request: Request,

@@ -53,7 +53,10 @@ def test_a_bad_change_reaches_one_node_even_if_that_node_is_lost(cluster: Cluste
         return [row["name"] for row in second.call("resources", "condition_ls", built_in=True) if row["fired"]]
 
     block_until(lambda: "rollout-failed" in alerts(), "the alert")
-    assert second.covey("cluster", "rollback", "2", "--wait", "--yes").code == 0
+    retried = third.covey("cluster", "apply", str(tmp_path / "cluster.yaml"), "--wait", timeout=90)
+    assert retried.code == 1 and "no changes" in retried.out
+    rolled_back = second.covey("cluster", "rollback", "2", "--wait", "--yes")
+    assert rolled_back.code == 0 and rolled_back.out.count('values.Text: "beer" -> "milk"') == 1
     block_until(lambda: "rollout-failed" not in alerts(), "the end of the alert")
 
     script = f"touch {tmp_path}/began; while [ $COVEY_NODE_NAME = n1 -a -e {tmp_path}/began ]; do sleep 0.1; done"

@@ -15,6 +15,7 @@ import yaml
 from covey.bus.messages import Role
 from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
+from covey.components.interfaces.cluster_file import NOT_REMOVABLE
 from covey.components.resources.declared.review import Review
 from covey.components.resources.rpc.change_router import ChangeRouter
 from covey.components.resources.rpc.class_variants import ClassVariants
@@ -245,6 +246,30 @@ def test_a_value_that_is_no_longer_declared_is_said_to_stay(node: HostedNode) ->
 def test_a_value_that_another_attribute_replaces_is_not_said_to_stay(node: HostedNode) -> None:
     apply(node, role(Timeout="1s"))
     assert not apply(node, role(Limits={"a": "1s"}))["warnings"]
+
+
+def test_an_action_that_needs_an_admin_needs_one_in_on_change(node: HostedNode, world: Any) -> None:
+    world.extra["actions"] = {"Notify": {"summary": "Notify.", "role": "admin"}}
+    upgrade_plugin(node)
+    entries = {"ann": role()["ann"] | {"on_change": [{"class": "Role", "key": "ann", "action": "Notify"}]}}
+    with as_operator(), pytest.raises(Denied):
+        apply(node, entries)
+    apply(node, entries)
+    assert world.removed == ["notified"]
+
+
+def test_a_plan_names_the_resources_that_cannot_be_undefined(cluster: Start) -> None:
+    attributes = {"Name": {"type": "string", "kind": "persistent"}}
+    commands = {"Fixed": {}, "Loose": {"undefine": ["true"]}}
+    classes = {
+        name: {"version": 1, "key": ["Name"], "attributes": attributes, "exec": {"get": ["echo", "Name=a"], **more}}
+        for name, more in commands.items()
+    }
+    node = cluster(controllers={"exec": {"options": {"classes": classes}}})[1]
+    node.clock.advance("2s")
+    apply(node, {name: {"class": name, "values": {"Name": "a"}} for name in classes})
+    rows = apply(node, {}, prune=True, plan=True)["node_changes"]
+    assert [(row["class"], row["note"]) for row in rows] == [("Fixed", NOT_REMOVABLE), ("Loose", "")]
 
 
 def undefine(node: HostedNode, *names: str, place: str = "n1") -> None:

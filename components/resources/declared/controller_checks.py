@@ -10,6 +10,7 @@ from typing import Any
 from ....bus.rpc.client import Client
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.key_notation import UNIT_CLASS
 from ....controllers.schema.queries import AssignedResource
 from ....errors import CoveyError, Gone
 from .declaration import Declaration, Target, interpret
@@ -36,6 +37,16 @@ async def read_unlisted(bus: Client, cls: ClassDescription | None, targets: Mapp
                 except CoveyError as error:
                     found[name] = None if isinstance(error, Gone) else {}
     return found
+
+
+async def is_unremovable(bus: Client, description: ClassDescription | None) -> bool:
+    """Return whether `--undefine` could never succeed for a class. It does not try for a unit, which stays as it is."""
+    if description is None or description.name == UNIT_CLASS:
+        return False
+    controller = call_controller(bus, service=f"controller.{description.controller}", timeout=READ_SECONDS)
+    with suppress(CoveyError):
+        return not await controller.can_undefine(cls=description.name)
+    return False
 
 
 async def find_rejections(

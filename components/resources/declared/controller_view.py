@@ -21,6 +21,8 @@ from ....errors import CoveyError, NoQuorum, Retry
 from ...interfaces.dcm import call_dcm
 from ..change_roles import requires_admin
 from .declaration import Declaration, interpret
+from .unit_record import UnitRecord
+from .units import Units, with_units
 
 FIRST_LISTING_SECONDS = 1.0
 """How long a controller waits for the declarations at a join, since both are loaded at the same time."""
@@ -44,10 +46,11 @@ class _Listing(NamedTuple):
 class ControllerView:
     """The last known assignment by class. `rediscover` is called for a class whose controller has an outdated one."""
 
-    def __init__(self, rediscover: Callable[[str], None]) -> None:
+    def __init__(self, rediscover: Callable[[str], None], units: UnitRecord) -> None:
         self.too_early: set[str] = set()
         """The classes whose controllers had to discover without the declarations."""
         self._rediscover = rediscover
+        self._units = units
         self._declarations: Mapping[str, Declaration] = {}
         self._removals: Sequence[tuple[str, str]] = ()
         self._listings: dict[str, _Listing] = {}
@@ -64,16 +67,18 @@ class ControllerView:
         self.too_early = set()
 
     async def listing(self, description: ClassDescription, known: str) -> AssignedResources:
-        """Return the resources of a class, or only their version if it is `known`. Raises Retry."""
+        """Return the resources of a class, or only their version if it is `known`. Raises CoveyError."""
         cls = description.name
         with suppress(TimeoutError):
             await asyncio.wait_for(self._is_known.wait(), FIRST_LISTING_SECONDS)
         if not self._is_known.is_set():
             self.too_early.add(cls)
             raise Retry("this node has not received the declarations yet")
-        if cls not in self._listings or self._listings[cls].description is not description:
+        while cls not in self._listings or self._listings[cls].description is not description:
             inputs = self._inputs(cls)
-            self._listings[cls] = _Listing(description, inputs, _list_resources(description, inputs))
+            units = await self._units.fetch(description, [each.values for each in inputs.declarations], complete=True)
+            if inputs == self._inputs(cls):
+                self._listings[cls] = _Listing(description, inputs, _list_resources(description, inputs, units))
         result = self._listings[cls].result
         return AssignedResources(known) if result.version == known else result
 
@@ -86,12 +91,12 @@ class ControllerView:
         return _Inputs([each for each in declarations if each.cls == cls], sorted(keys | operator_keys), operator_keys)
 
 
-def _list_resources(description: ClassDescription, inputs: _Inputs) -> AssignedResources:
+def _list_resources(description: ClassDescription, inputs: _Inputs, units: Units) -> AssignedResources:
     """Leave out what does not fit the class, which `cluster drift` reports."""
     by_key: dict[bytes, AssignedResource] = {}
     for declaration in (each for each in inputs.declarations if not each.lacks_approval(description)):
         with suppress(CoveyError):
-            target = interpret(description, declaration.values)
+            target = interpret(description, with_units(description, declaration.values, units))
             by_key.setdefault(msgspec.json.encode(target.key), AssignedResource(target.key, target.values))
     for text in inputs.trigger_keys:
         if text in inputs.operator_keys and requires_admin(description):

@@ -19,6 +19,7 @@ from ....controllers.api.base import Node
 from ....controllers.schema.key_notation import UNIT_CLASS, to_key_text
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, Timeout
+from ...interfaces.cluster_file import NOT_REMOVABLE
 from ...interfaces.hold import HELD
 from ...interfaces.resources import (
     ActionOutcome,
@@ -34,7 +35,7 @@ from ..machine import ResourcesMachine
 from ..messages import ChangeRequest, ClassesDeclared, DiscoverClass
 from ..rpc.class_variants import ClassVariants
 from . import reports
-from .controller_checks import read_unlisted
+from .controller_checks import is_unremovable, read_unlisted
 from .controller_view import ControllerView
 from .convergence import Convergence, Job, Step
 from .declaration import Declaration, Target
@@ -87,7 +88,9 @@ class DeclaredResources:
         )
         self._convergence = Convergence(self._journal.records, self._new_planner, self._surroundings.observe)
         self._remover = Remover(context, self._surroundings, self._convergence)
-        self.view = ControllerView(lambda cls: runner.feed(DiscoverClass(cls, asyncio.get_running_loop().time())))
+        self.view = ControllerView(
+            lambda cls: runner.feed(DiscoverClass(cls, asyncio.get_running_loop().time())), self._surroundings.units
+        )
         runner.on("class_observed", self._on_class_observed)
 
     async def run(self) -> None:
@@ -161,7 +164,11 @@ class DeclaredResources:
             observation = await self._with_unlisted(new, await self._surroundings.observe_with_secrets(cls, new))
             old.describe(observation.description)
             exempt = self._exempt(cls, old) | self._exempt(cls, new)
-            rows += [row for row in reports.preview(old, new, observation) if row.name not in exempt]
+            found = [row for row in reports.preview(old, new, observation) if row.name not in exempt]
+            released = [row for row in found if row.action == "release"]
+            if released and await is_unremovable(self._context.bus, observation.description):
+                released = [msgspec.structs.replace(row, note=NOT_REMOVABLE) for row in released]
+            rows += [row for row in found if row.action != "release"] + released
         return rows + await self._find_missing_units(after)
 
     async def _with_unlisted(self, planner: ClassPlanner, observation: Observation) -> Observation:

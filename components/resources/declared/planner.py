@@ -28,7 +28,7 @@ from ..messages import ChangeRequest
 from ..rpc.failover_rules import ManagedResource, affected_units, controls_unit, is_among_units
 from .declaration import Declaration, Secrets, Target, interpret, resolve
 from .record import Record
-from .units import Units, with_units
+from .units import Units, parse_quantities, units_in_use, with_units
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""
@@ -286,6 +286,7 @@ class ClassPlanner:
     def _review(self, now: float, resource_id: str, observation: Observation, work: Work) -> None:
         """Take a record through the phases that need no change."""
         record, entry = self.records[resource_id], self._entry_of(resource_id)
+        self._convert_found(record)
         if record.phase == "open" and self.is_outdated(resource_id):
             if record.is_guarded:
                 record.fail(now, "the declaration was replaced before the change had succeeded", "")
@@ -312,6 +313,13 @@ class ClassPlanner:
             self._replace_actions(now, record, entry)
         if entry is None and record.phase == "idle":
             del self.records[resource_id]
+
+    def _convert_found(self, record: Record) -> None:
+        """Give the found numbers the units that the class has now."""
+        if record.units and self._description:
+            found = with_units(self._description, record.found, record.units)
+            record.found = parse_quantities(self._description, found)
+            record.units = units_in_use([self._description], [record.found])
 
     def _replace_actions(self, now: float, record: Record, entry: Entry | None) -> None:
         """Stop retrying the failing actions of a replaced declaration, since they may be the mistake."""
@@ -419,6 +427,7 @@ class ClassPlanner:
             known = {name: actual[name] for name in record.unconfirmed if self._can_return(name, actual)}
             unknown = [name for name in record.unconfirmed if name not in known and name not in record.found]
             record.found, record.staying = known | record.found, sorted({*record.staying, *unknown})
+            record.units = units_in_use(filter(None, [self._description]), [known]) | record.units
         return previous
 
     def cancel(self, resource_id: str, previous: Record | None) -> None:

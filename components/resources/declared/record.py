@@ -14,6 +14,7 @@ from typing import Any, Literal
 import msgspec
 
 from .declaration import Declaration, RolloutPolicy, Trigger
+from .units import Units
 
 NEW_AND_STAYING = "the resource was newly defined, and stays"
 
@@ -41,6 +42,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     is_new: bool = False
     """Whether the resource was defined by a change that has not succeeded as a whole."""
     found: dict[str, Any] = {}
+    units: Units = {}
+    """Those of the numbers in `found`, since a plugin may be upgraded before they are set back."""
     staying: list[str] = []
     """The attributes whose previous values are secret or unknown."""
     is_pending: bool = False
@@ -107,7 +110,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def release(self) -> None:
         """Allow changes again. The actions that are owed remain so."""
         self.phase, self.is_guarded, self.is_pending = "open", False, False
-        self.found, self.staying, self.unconfirmed = {}, [], []
+        self.found, self.units, self.staying, self.unconfirmed = {}, {}, [], []
         self.failure = self.turn = self.left = self.error = ""
 
     def close(self) -> None:

@@ -52,12 +52,13 @@ class Review:
     async def load(cls, bus: Client, variants: ClassVariants, file: ClusterFile, *sections: Entries) -> Review:
         """Fetch what is known about the classes of these entries."""
         classes: dict[str, list[ClassDescription]] = {}
-        for name in {entry["class"] for entries in sections for entry in entries.values()}:
+        all_entries = [entry for entries in sections for entry in entries.values()]
+        for name in {each["class"] for entry in all_entries for each in (entry, *entry.get("on_change", ()))}:
             classes[name] = [variant.description for variant in await variants.fetch_variants(name)]
             classes[name] += [from_wire(file.classes[name].description)] if name in file.classes else []
         review = cls(file, classes, await read_stored(bus, UNITS_PREFIX))
         for name, descriptions in classes.items():
-            entries = [entry for entries in sections for entry in entries.values() if entry["class"] == name]
+            entries = [entry for entry in all_entries if entry["class"] == name]
             used = units_in_use(descriptions, [values for entry in entries for values in _all_values(entry)])
             review._units[name] = used | review._units.get(name, {})
         return review
@@ -104,6 +105,11 @@ class Review:
         ]
 
     def _requires_admin(self, entry: Mapping[str, Any]) -> bool:
+        """The nodes run the actions of `on_change` without a caller, so their role is checked here."""
+        for trigger in entry.get("on_change", ()):
+            actions = [description.action(trigger["action"]) for description in self.classes[trigger["class"]]]
+            if any(action and action.role != "operator" for action in actions):
+                return True
         return any(map(requires_admin, self.classes[entry["class"]]))
 
     async def _approve(self, bus: Client, revised: dict[str, Any], names: list[str], stored: Entries) -> None:
@@ -117,7 +123,7 @@ class Review:
             return
         for name in names:
             if revised[name] == stored.get(name):
-                self._warnings.append(f"this approves resources/{name}, whose class requires the role admin now")
+                self._warnings.append(f"this approves resources/{name}, which requires the role admin now")
             revised[name] = revised[name] | {"approval": "required" if self._requires_admin(revised[name]) else "given"}
 
     def _check_numbers(

@@ -19,7 +19,7 @@ from ....errors import BadAttribute, PluginError, ResourceExists, Retry, Unsuppo
 from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource
 from ...api.partial_discovery import Undiscovered
 from ...commands.command_options import CommandOptions
-from ...runtime.lifecycle import class_revision, discovery_deadline
+from ...runtime.lifecycle import class_revision, discovery_deadline, removable
 from ...schema.conformance import check_key, check_reported
 from ...schema.values import format_value, normalize
 from ..listed_names import ListedNames
@@ -166,6 +166,10 @@ class Exec(Controller):
         commands = {key: value for key, value in section.items() if value or key not in MANAGING_KEYS}
         parts = str(file.directory), file.format, file.classes[name], commands
         return hashlib.blake2b(repr(parts).encode(), digest_size=16).hexdigest()
+
+    @removable
+    def _has_undefine_command(self, name: str) -> bool:
+        return name in self._files and self._files[name].sections[name].undefine is not None
 
     @discovery_deadline
     def _discovery_deadline(self) -> float:

@@ -153,7 +153,7 @@ class File(Controller):
         return self._apply(resource, values, is_new=False)
 
     def undefine(self, resource: Resource) -> None:
-        """Remove a file or a link after saving it, or an empty directory."""
+        """Remove a file, a link or an empty directory after saving it."""
         path = resource.key["Path"]
         with self._changing(path) as entry:
             self._changer.remove(path)
@@ -189,7 +189,7 @@ class File(Controller):
             if values.get("Type") == "absent":
                 if os.path.lexists(parse_spec(path, values).path):
                     self._changer.remove(path)
-            elif found_id or (was_absent and not bodies and values.get("Type") in ("file", "link")):
+            elif found_id or (was_absent and not bodies and values.get("Type")):
                 permissions = {name: values[name] for name in _PERMISSIONS if values.get(name) is not None}
                 self._changer.restore(path, found_id, parse_spec(path, permissions).values)
             else:

@@ -95,13 +95,15 @@ class Changer:
             location.replace(_with_permissions(saved, permissions))
 
     def remove(self, path: str) -> None:
-        """Remove a file or a link after saving it, or an empty directory."""
+        """Remove a file, a link or an empty directory after saving it."""
         with self._changing(path) as location:
             if (old := location.read()) is None:
                 return
             if old.kind == "special file":
                 raise Failed(f"{path} is a special file, which covey does not remove")
-            if old.kind != "directory":
+            if old.kind == "directory":  # Its copy is empty, and only keeps the owner and the mode.
+                self._store.record_change(path, msgspec.structs.replace(old, data=b""))
+            else:
                 self._prepare(path, old)
             location.remove()
 

@@ -271,7 +271,7 @@ def test_a_released_file_stays_until_it_is_undefined(host: Host) -> None:
         host.controller.undefine(directory)
     host.controller.undefine(host.resource)
     host.controller.undefine(directory)
-    assert host.controller.discover() == [] and not host.path.exists() and host.saved() == [(".previous", "a")]
+    assert host.controller.discover() == [] and not host.path.exists() and (".previous", "a") in host.saved()
 
 
 def test_a_sweep_reports_each_edit_once(host: Host) -> None:
@@ -453,6 +453,12 @@ def test_a_secret_that_all_users_can_read_is_made_private_again(host: Host) -> N
     assert "outdated" not in host.apply(**values)["Template"] and mode_of(host.path) == 0o600
     host.apply(**values, Mode="0644")
     assert mode_of(host.path) == 0o644
+
+
+def test_a_directory_is_put_back_with_its_mode(host: Host) -> None:
+    host.path.mkdir(0o700)
+    host.set(host.apply(Type="absent"))
+    assert (host.path.is_dir(), mode_of(host.path)) == (True, 0o700)
 
 
 def test_an_absent_path_is_removed_and_can_be_put_back(host: Host) -> None:

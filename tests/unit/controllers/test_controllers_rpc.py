@@ -293,5 +293,6 @@ def test_each_method_requires_its_role() -> None:
         "define": Role.COMPONENT,
         "undefine": Role.COMPONENT,
         "validate": Role.COMPONENT,
+        "can_undefine": Role.COMPONENT,
         "action": Role.COMPONENT,
     }

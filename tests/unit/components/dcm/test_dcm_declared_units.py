@@ -11,6 +11,7 @@ from covey.components.dcm.cluster_file import declared_units
 from covey.components.resources.declared.controller_view import ControllerView
 from covey.components.resources.declared.declaration import Declaration, Trigger
 from covey.components.resources.declared.planner import ClassPlanner, Observation
+from covey.components.resources.declared.unit_record import UnitRecord
 from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.rpc.failover_rules import ManagedResource, needs_check
 from covey.components.sections.plan import ClusterFile, Plan
@@ -96,6 +97,6 @@ def test_a_node_only_disables_a_managed_unit_that_is_declared_by_an_alias(values
 @pytest.mark.parametrize(("approval", "units"), [("", []), ("given", ["ssh.service"])])
 async def test_only_an_admin_can_list_a_unit_through_on_change(approval: str, units: list[str]) -> None:
     (description,) = bind("service", Service).classes
-    view, trigger = ControllerView(Mock()), Trigger(cls="Service", key="ssh", action="Stop")
+    view, trigger = ControllerView(Mock(), UnitRecord(Mock(), Mock())), Trigger(cls="Service", key="ssh", action="Stop")
     view.update({"note": Declaration(cls="Note", values={}, on_change=(trigger,), approval=approval)})
     assert [item.key["Name"] for item in (await view.listing(description, "")).items] == units
