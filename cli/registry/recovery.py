@@ -341,7 +341,7 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ho
     if check:
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
     confirm(f"{_describe_restore(data)} Adopt it here?", yes)
-    writes = [restore_backup.hold_cluster(timestamp())] if hold else []
+    writes = restore_backup.safeguards(timestamp(), hold=hold)
     _apply_recovery(
         config, stored, host, plan, writes, lambda node, plan: restore_backup.adopt(node, plan, section, stored)
     )

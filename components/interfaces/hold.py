@@ -10,6 +10,9 @@ from .cluster_file import Effect, NodeChange
 HOLD_KEY = "/hold"
 """While this key has a `Hold`, no node changes a declared resource, or starts a failover service."""
 
+REMOVALS_KEY = "/declared-removals"
+"""The pending removals of declared resources. A restore deletes it, since their keys may name newer resources now."""
+
 HOLD_FEATURE = "rollouts"
 """A node without this feature ignores the hold."""
 

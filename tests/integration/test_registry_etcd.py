@@ -308,6 +308,7 @@ async def test_a_rollback_of_etcd_stops_the_registry_until_it_is_accepted(
 ) -> None:
     async with single_server(folder, etcd.section()) as (nodes, call):
         await call("put", key="/app/a", value="old")
+        await call("put", key="/declared-removals", value={})
         await ctl(etcd, "snapshot", "save", str(folder / "snapshot"))
         lost = await call("put", key="/app/a", value="new")
         if not running:
@@ -323,6 +324,7 @@ async def test_a_rollback_of_etcd_stops_the_registry_until_it_is_accepted(
         await call("accept_rollback", hold={"since": "2026-01-01T00:00:00.000Z"})
         await wait_writable(nodes)
         assert (await call("get", key="/hold"))["value"] == {"since": "2026-01-01T00:00:00.000Z"}
+        assert not (await call("ls", prefix="/declared-removals"))["items"]
         assert (await call("get", key="/app/a"))["value"] == "old"
         assert (await call("put", key="/app/b", value=1))["revision"] > lost["revision"]
         with pytest.raises(errors.Compacted):

@@ -23,13 +23,12 @@ from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
 from ...failover.model.messages import SERVICES
 from ...features import FEATURES_PREFIX
-from ...interfaces.hold import HOLD_FEATURE, HOLD_KEY, Hold
+from ...interfaces.hold import HOLD_FEATURE, HOLD_KEY, REMOVALS_KEY, Hold
 from ...registry import administration
 from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
 from ...registry.keys import SERVERS_KEY, unpack_value
 from ...registry.messages import Comparison, Operation
 from ...resources.declared.declaration import PREFIX as DECLARATIONS_PREFIX
-from ...resources.declared.declaration import REMOVALS_KEY
 from ..cluster_file.history.versions import HEAD_KEY, Head, Restore
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
 from ..identity.sources import adopt_generated, read_original_id
@@ -134,9 +133,12 @@ def plan_restore(
     return RestorePlan(backup.header, replica, copy, old.definition if old else None, old_servers)
 
 
-def hold_cluster(since: str) -> Operation:
-    """Return the write that makes the restored cluster wait for `covey cluster resume`."""
-    return Operation("put", HOLD_KEY, msgspec.to_builtins(Hold(since)))
+def safeguards(since: str, *, hold: bool) -> list[Operation]:
+    """Return the writes that cancel pending removals, and with `hold` make the cluster wait for `cluster resume`."""
+    writes = [Operation("delete", REMOVALS_KEY)]
+    if hold:
+        writes.append(Operation("put", HOLD_KEY, msgspec.to_builtins(Hold(since))))
+    return writes
 
 
 def record_restore(backup: Backup, restore: Restore, *, hold: bool) -> list[Operation]:
@@ -144,9 +146,8 @@ def record_restore(backup: Backup, restore: Restore, *, hold: bool) -> list[Oper
     stored = backup.store.get(HEAD_KEY)
     head = msgspec.convert(unpack_value(stored.value), Head) if stored else Head()
     record = msgspec.convert(msgspec.structs.replace(head, restore=restore).put(), Operation)
-    # The key of a removal that was pending at the time of the backup may name a newer resource by now.
-    no_removals = Operation("delete", REMOVALS_KEY)
-    return [record, no_removals, hold_cluster(restore.at) if hold else Operation("delete", HOLD_KEY)]
+    release = [] if hold else [Operation("delete", HOLD_KEY)]
+    return [record, *release, *safeguards(restore.at, hold=hold)]
 
 
 def has_anything_to_hold(backup: Backup) -> bool:

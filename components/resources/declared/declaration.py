@@ -25,9 +25,6 @@ FEATURE = "rollouts"
 PREFIX = "/declared/"
 """A `Declaration` for each name."""
 
-REMOVALS_KEY = "/declared-removals"
-"""The `Removals` that are pending."""
-
 GUARD_KEY = GUARDS + SECTION
 """Rewritten with every change of the declarations, so its revision identifies their state."""
 

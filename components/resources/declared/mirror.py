@@ -10,14 +10,14 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.client import Client
-from ...interfaces.hold import HOLD_KEY
+from ...interfaces.hold import HOLD_KEY, REMOVALS_KEY
 from ...interfaces.registry import RegistryEntry, call_registry
 from ...registry.client import read_prefix
 from ...registry.watch import RegistryBatch, RegistryWatch
 from ..messages import APPLIED_PREFIX
 from ..rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
 from .assignment import Assignment, Outcome, Turn
-from .declaration import GUARD_KEY, PREFIX, REMOVALS_KEY, Declaration
+from .declaration import GUARD_KEY, PREFIX, Declaration
 from .rollout import Node, Progress, Report, Rollout
 from .rollout_store import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
 
