@@ -35,7 +35,7 @@ def schema_name(arguments: Sequence[str]) -> str:
     remaining = list(arguments)
     while remaining and remaining[0].partition("=")[0] in GLOBAL_OPTIONS:
         del remaining[: 1 if "=" in remaining[0] else 2]
-    names = [f"covey/{'.'.join(remaining[:count])}/1" for count in (2, 1)]
+    names = [f"covey/{'.'.join(remaining[:count])}/1" for count in (3, 2, 1)]
     return next((name for name in names if name in schemas()), "")
 
 
