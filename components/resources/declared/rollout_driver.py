@@ -74,6 +74,8 @@ class RolloutDriver:
         """The nodes, their features and their reports, which are followed while a rollout is open."""
         self._first_seen: dict[str, float] = {}
         self._missing_since: dict[str, float] = {}
+        self._progress_seen = (0, 0.0)
+        """The revision of the progress, and when this node first saw it."""
         self._overdue: tuple[int, float] | None = None
         """The revision of a progress that needs a step, and since when."""
 
@@ -205,13 +207,18 @@ class RolloutDriver:
         reports = {key: value for key, value in self._entries.items() if key.startswith(REPORTS_PREFIX)}
         ages = {turn: now - seen for turn, seen in self._first_seen.items()}
         nodes = self._excuse_short_absences([member.node for member in members], rollout.progress, now)
+        delay = online.index(self._node) * TAKEOVER_SECONDS
+        if self._progress_seen[0] != revision:
+            self._progress_seen = revision, now
+        if now < self._progress_seen[1] + delay:
+            return  # Computing a step is costly, and another node is still making them.
         progress = rollout.advance(nodes, msgspec.convert(list(reports.values()), list[Report]), ages)
         if progress == rollout.progress:
             self._overdue = None
             return
         if self._overdue is None or self._overdue[0] != revision:
             self._overdue = revision, now
-        if now < self._overdue[1] + online.index(self._node) * TAKEOVER_SECONDS:
+        if now < self._overdue[1] + delay:
             return
         previous_state, obsolete = rollout.progress.state, [] if progress.is_open else [CHANGES_KEY, *reports]
         is_stored = await self._store(revision, {PROGRESS_KEY: msgspec.to_builtins(progress)}, obsolete)
