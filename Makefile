@@ -11,7 +11,7 @@ RELEASES := 52fbf17 6645589 60d644b
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 
-.PHONY: etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test nginx-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test nginx-test monitoring-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -35,6 +35,7 @@ help:
 	@echo "make deb           build a Debian package in dist/ (REVISION=; needs dpkg-dev)"
 	@echo "make deb-test      install, upgrade and remove it on three Debian containers (root, debootstrap, systemd-container; minutes)"
 	@echo "make nginx-test    only its part that keeps an nginx site, and rolls out bad ones under load (minutes)"
+	@echo "make bench-test    run each benchmark briefly, and check its counts (minutes)"
 	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES) (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
@@ -81,6 +82,9 @@ test: $(INSTALLED) | $(COMPILED)
 
 test-system: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -n auto --suite=system
+
+bench-test: $(INSTALLED) | $(COMPILED)
+	$(BIN)/pytest -n 2 tests/cluster/benchmarks.py
 
 explore: $(INSTALLED)
 	PYTHONPATH=tests $(BIN)/python -m explore.run $(if $(filter command line,$(origin SEED)),--seed $(SEED)) $(if $(filter command line,$(origin DURATION)),--duration $(DURATION)) $(OPTIONS)
