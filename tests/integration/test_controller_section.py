@@ -278,7 +278,8 @@ def test_a_declaration_comes_and_goes_with_the_controller_settings_that_introduc
 
     check_declared()
     emptied = apply(node, "covey: 1\nresources: {}\n", prune=True, plan=True)
-    node_changes._require_known_resources(msgspec.convert(emptied, Applied))
+    with pytest.raises(Refused, match="its controller cannot remove resources of this class"):
+        node_changes._require_known_resources(msgspec.convert(emptied, Applied))
     changed = "covey: 1\ncontrollers:\n" + INLINE.replace("Watts=40", "Watts=60") + "resources: {}\n"
     for planned in (
         apply(node, changed, prune=True, plan=True),
