@@ -272,6 +272,11 @@ class Executor:
             self._abandoned[id(call)] = call
             self._needs_check.set()
 
+    async def wait_for_abandoned_calls(self) -> None:
+        """Wait until the calls that have timed out so far have returned."""
+        for call in list(self._abandoned.values()):
+            await call.finished.wait()
+
     async def wait_until_broken(self) -> str:
         """Wait until the controller's process must be restarted, and return the reason."""
         if debugger.is_enabled():  # A stop at a breakpoint looks like a hang.

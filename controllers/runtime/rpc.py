@@ -94,9 +94,7 @@ class ControllerService:
         executor: Executor | None = None,
         reason: str = "",
         detail: str = "",
-        poll: float | None = None,
         operations: Operations | None = None,
-        revision: str = "",
     ) -> None:
         self.name = name
         self.reason = reason
@@ -106,18 +104,34 @@ class ControllerService:
         """The loggers that only this controller uses."""
         self._log_level: log_handlers.Level = "default"
         self._logged_failures: deque[tuple[str, float]] = deque(maxlen=MAX_FINDINGS)
-        self._revision = revision
+        self._revision = ""
         self._node = node
         self._root = root or PluginRoot(name)
-        self._bound = bound
-        self._controller = controller
-        self._executor = executor
+        self._bound: BoundController | None = None
+        self._controller: Controller | None = None
+        self._executor: Executor | None = None
+        self._attached = asyncio.Event()
         self._discovery_lock = asyncio.Lock()
         self._discover_deadline: float | None = None
         self._pages: Iterator[DiscoveryPage] = iter(())
-        if bound is not None and controller is not None and executor is not None:  # Otherwise every method raises.
-            self._inventory = Inventory(bound.description, node, poll)
-            self._lifecycle = Lifecycle(name, controller, executor)
+        if bound is not None and controller is not None and executor is not None:
+            self.attach(bound, controller, executor)
+
+    def attach(
+        self,
+        bound: BoundController,
+        controller: Controller,
+        executor: Executor,
+        poll: float | None = None,
+        revision: str = "",
+    ) -> None:
+        """Begin to serve the loaded controller. Until then, every method raises."""
+        self._bound, self._controller, self._executor = bound, controller, executor
+        self._revision = revision
+        self._inventory = Inventory(bound.description, self._node, poll)
+        self._lifecycle = Lifecycle(self.name, controller, executor)
+        self.reason = self.detail = ""
+        self._attached.set()
 
     @property
     def task_failures(self) -> list[TaskFailure]:
@@ -401,11 +415,9 @@ class ControllerService:
         return [] if self._controller is None else await self._lifecycle.tear_down()
 
     async def wait_until_broken(self) -> str:
-        """Wait until the controller's process must be restarted, and return the reason. Blocks forever if unloaded."""
-        if self._executor is None:
-            await asyncio.Event().wait()
-            raise AssertionError("unreachable")
-        return await self._executor.wait_until_broken()
+        """Wait until the controller's process must be restarted, and return the reason."""
+        await self._attached.wait()
+        return await self._require_loaded()[2].wait_until_broken()
 
     # --- helpers --------------------------------------------------------------------------------------------
 

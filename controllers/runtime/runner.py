@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from ...bus.rpc.component_context import ComponentContext, Local
 from ...bus.rpc.interface import OneWay
 from ...config.known_secrets import scrub
-from ...errors import CoveyError, PluginError
+from ...errors import CoveyError, PluginError, Timeout
 from ...plugins import log_handlers
 from ...plugins.manager import PluginManager
 from ...plugins.tracebacks import find_plugin_root, format_traceback_tail
@@ -40,6 +40,8 @@ log = logging.getLogger(__name__)
 
 LOAD_TIMEOUT_SECONDS = 10.0
 """The timeout for the import, and again for instantiation."""
+
+MAX_LOAD_RETRIES = 3
 
 
 async def run_controllers(
@@ -169,11 +171,12 @@ async def load_service(
         running = plugins.load(GROUP, only=[name])
         return (bound or [bind(name, running[name])])[0] if name in running else None
 
-    try:
+    async def start() -> None:
         bound = loaded.get(name) or await executor.call(load, deadline=LOAD_TIMEOUT_SECONDS)
         if bound is None:
             status = next(status for status in plugins.status(GROUP) if status.name == name)
-            return ControllerService(name, node, root=root, reason=status.reason, detail=plugins.why(name))
+            service.reason, service.detail = status.reason, plugins.why(name)
+            return
         loaded[name] = bound
         executor.single_threaded = is_single_threaded(bound.controller)
         controller = await executor.call(
@@ -186,29 +189,40 @@ async def load_service(
             bound = add_described_classes(
                 bound, await executor.call(controller.describe, deadline=LOAD_TIMEOUT_SECONDS)
             )
-    except CoveyError as error:
-        log.error("controller %s: %s", name, error.message)
-        detail = format_traceback_tail(error.__cause__ or error, executor.root)
+        own_classes = {cls.name for cls in bound.classes}  # Their first discovery could never wait for itself.
+        dependencies.classes = {dependency for cls in bound.classes for dependency in cls.depends} - own_classes
+        dependencies.own_classes = {cls.name: cls for cls in bound.classes}
+        poll = ((local.settings.get("controllers") or {}).get(name) or {}).get("poll") if local else None
+        service.attach(bound, controller, executor, poll, revision)
+
+    async def try_start() -> CoveyError | None:
+        try:
+            await start()
+        except CoveyError as error:
+            log.error("controller %s: %s", name, error.message)
+            service.reason = error.message
+            service.detail = format_traceback_tail(error.__cause__ or error, executor.root)
+            return error
+        return None
+
+    async def retry_slow_start() -> None:
+        """A call that returns after its timeout was only slow, as on a host that is busy booting."""
+        for _ in range(MAX_LOAD_RETRIES):
+            await executor.wait_for_abandoned_calls()
+            if not isinstance(await try_start(), Timeout):
+                return
+
+    def remember_failed_import() -> None:
         if name not in loaded:  # After a successful import, the cause may be the options, which can change.
-            plugins.fail(GROUP, name, scrub(error.message), detail)
-        return ControllerService(name, node, root=root, reason=error.message, detail=detail)
-    own_classes = {cls.name for cls in bound.classes}  # Their first discovery could never wait for itself.
-    dependencies.classes = {dependency for cls in bound.classes for dependency in cls.depends} - own_classes
-    dependencies.own_classes = {cls.name: cls for cls in bound.classes}
-    poll = ((local.settings.get("controllers") or {}).get(name) or {}).get("poll") if local else None
+            plugins.fail(GROUP, name, scrub(service.reason), service.detail)
+
     operations = Operations(name, send_progress, local.state_dir if local else "")
-    service = ControllerService(
-        name,
-        node,
-        root=root,
-        bound=bound,
-        controller=controller,
-        executor=executor,
-        poll=poll,
-        operations=operations,
-        revision=revision,
-    )
+    service = ControllerService(name, node, root=root, operations=operations)
     stack.push_async_callback(service.close)
+    if error := await try_start():
+        stack.callback(remember_failed_import)
+        if isinstance(error, Timeout):
+            stack.callback(asyncio.create_task(retry_slow_start()).cancel)
     return service
 
 

@@ -23,7 +23,7 @@ from covey.controllers.runtime.runner import list_builtin_controllers, run_contr
 from covey.errors import PluginError, Timeout
 from covey.plugins.manager import PluginManager
 from support.nodes.local import make_local
-from support.waiting import once_hung
+from support.waiting import once_hung, wait_until
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "controller-loadavg"
 
@@ -129,15 +129,43 @@ def test_failed_controllers_report_their_reason_and_the_others_work(site: Path) 
     run_with_bus(work)
 
 
-def test_hanging_import_fails_its_controller(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def shorten_timeout(monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+    """Make the first call of one step time out for the controller `slow`, once that has created its `event`."""
+    steps = [step]
+
     class ImpatientWithSlow(Executor):
         async def call(self, *arguments: Any, deadline: float) -> Any:
-            if self._name != "slow":
+            if self._name != "slow" or arguments[0].__name__ not in steps:
                 return await super().call(*arguments, deadline=deadline)
+            steps.clear()
             call = super().call(*arguments, deadline=0.5)
             return await once_hung(call, lambda: hasattr(sys.modules.get("made_slow"), "event"))
 
     monkeypatch.setattr(runner, "Executor", ImpatientWithSlow)
+
+
+@pytest.mark.parametrize("step", ["load", "instantiate"])
+def test_a_controller_that_was_only_slow_to_start_is_loaded_again(site, monkeypatch, step) -> None:
+    shorten_timeout(monkeypatch, step)
+    pause = "globals().setdefault('event', __import__('threading').Event()).wait()"
+    method = "discover = lambda self: []\n    " + (pause if step == "load" else f"def __init__(self): {pause}")
+    install(site, "slow", CODE.format(method=method))
+    importlib.invalidate_caches()
+
+    async def work(bus: Client, client: Client) -> None:
+        plugins = PluginManager()
+        async with serve_controllers(bus, plugins, ["slow"]) as (service,):
+            assert (await service.status()).reason.startswith(f"{step}: timed out")
+            sys.modules["made_slow"].event.set()
+            await wait_until(lambda: not service.reason, "the second attempt")
+            assert [cls["name"] for cls in await client.call("controller.slow", "classes")] == ["Slow"]
+        assert next(status for status in plugins.status() if status.name == "slow").state == "running"
+
+    run_with_bus(work)
+
+
+def test_hanging_import_fails_its_controller(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shorten_timeout(monkeypatch, "load")
     install(site, "slow", "import threading\n\n(event := threading.Event()).wait()\n")
     importlib.invalidate_caches()
 
