@@ -29,6 +29,9 @@ from .mounts import find_mount_users
 
 log = logging.getLogger("covey.failover.guard")
 
+OWN_CHILDREN = Path("/proc/thread-self/children")
+"""Missing without the kernel option CONFIG_PROC_CHILDREN. All processes must then be scanned, which is slower."""
+
 EXIT_TIMEOUT_SECONDS = 30.0
 """How long killed processes may take to exit. One that is blocked in the kernel never does."""
 
@@ -240,7 +243,12 @@ def _name(pid: int) -> bytes:
 
 
 def _children(pid: int) -> set[int]:
-    return _read_pids(Path(f"/proc/{pid}/task"), "*/children")
+    if OWN_CHILDREN.exists():
+        return _read_pids(Path(f"/proc/{pid}/task"), "*/children")
+    try:
+        return {child.pid for child in psutil.Process(pid).children()}
+    except psutil.NoSuchProcess:
+        return set()
 
 
 def _read_pids(directory: Path, pattern: str) -> set[int]:

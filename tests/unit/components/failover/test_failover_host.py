@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
+
 import pytest
 from covey.components.failover.component.hazards import collect_hazards, inspect_host
 from covey.components.failover.guard.stopping import StopSequence
+from covey.components.failover.host import processes
 from covey.components.failover.host.mounts import find_mount_users, is_system_mount
 from covey.components.failover.model.messages import Definition, Order, ResourceRef, Status
 from covey.components.failover.model.resources import observe_unit, observed_hazards
@@ -71,3 +74,15 @@ def test_system_mounts_and_plain_directories_have_no_users(tmp_path, monkeypatch
     assert all(map(is_system_mount, ["/", "/usr", "/var/lib", "/dev/shm", "/sys/fs/cgroup", str(tmp_path)]))
     assert not any(map(is_system_mount, ["/srv/data", "/var/lib/postgresql"]))
     assert find_mount_users("/") == find_mount_users(str(tmp_path)) == set()
+
+
+@pytest.mark.parametrize("kernel_lists_children", [True, False])
+def test_the_descendants_of_a_keeper_are_found(kernel_lists_children, tmp_path, monkeypatch) -> None:
+    if not kernel_lists_children:
+        monkeypatch.setattr(processes, "OWN_CHILDREN", tmp_path / "missing")
+        monkeypatch.setattr(processes, "_read_pids", lambda directory, pattern: set())
+    command = ["sh", "-c", "sh -c 'exec 3<&0; cat <&3 & echo $$ $!; wait'; true"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as keeper:
+        descendants = set(map(int, keeper.stdout.readline().split()))
+        assert len(descendants) == 2
+        assert processes.find_processes([], keeper.pid, 0) == descendants
