@@ -283,8 +283,11 @@ def _can_take_over(situation: Situation, node: str, essential: Collection[str] |
     """Whether a node's instance would be fit for promotion if the primary were lost, or None if that is unknown."""
     state, status = situation.state, situation.status(node)
     owner = state.owner if state.active else ""
-    is_ruled_out = state.paused or state.blocked or node == owner or owner in (essential or ())
-    if is_ruled_out or status is None or situation.unfit_host(node):
+    if state.paused or state.blocked:
+        return False
+    if node == owner or owner in (essential or ()):
+        return False
+    if status is None or situation.unfit_host(node):
         return False
     if status.instance is None or status.instance.role == "unknown":
         return None

@@ -107,8 +107,11 @@ class Recipients:
         redefined = []
         for name, digests in current.items():
             before = record.sent_with.get(name, digests)
-            has_missed = name in record.failures or name not in record.sent
-            if name not in record.last[-1].due and (before[0] != digests[0] or (has_missed and before != digests)):
+            if before == digests or name in record.last[-1].due:
+                continue
+            has_new_destination = before[0] != digests[0]
+            has_missed_start = name in record.failures or name not in record.sent
+            if has_new_destination or has_missed_start:
                 redefined.append(name)
         return replace(record, sent_with=current), tuple(redefined)
 
