@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -42,6 +42,8 @@ LOAD_TIMEOUT_SECONDS = 10.0
 """The timeout for the import, and again for instantiation."""
 
 MAX_LOAD_RETRIES = 3
+
+Start = Callable[[], Awaitable[None]]
 
 
 async def run_controllers(
@@ -195,23 +197,6 @@ async def load_service(
         poll = ((local.settings.get("controllers") or {}).get(name) or {}).get("poll") if local else None
         service.attach(bound, controller, executor, poll, revision)
 
-    async def try_start() -> CoveyError | None:
-        try:
-            await start()
-        except CoveyError as error:
-            log.error("controller %s: %s", name, error.message)
-            service.reason = error.message
-            service.detail = format_traceback_tail(error.__cause__ or error, executor.root)
-            return error
-        return None
-
-    async def retry_slow_start() -> None:
-        """A call that returns after its timeout was only slow, as on a host that is busy booting."""
-        for _ in range(MAX_LOAD_RETRIES):
-            await executor.wait_for_abandoned_calls()
-            if not isinstance(await try_start(), Timeout):
-                return
-
     def remember_failed_import() -> None:
         if name not in loaded:  # After a successful import, the cause may be the options, which can change.
             plugins.fail(GROUP, name, scrub(service.reason), service.detail)
@@ -219,11 +204,31 @@ async def load_service(
     operations = Operations(name, send_progress, local.state_dir if local else "")
     service = ControllerService(name, node, root=root, operations=operations)
     stack.push_async_callback(service.close)
-    if error := await try_start():
+    if error := await _try_start(start, service, executor):
         stack.callback(remember_failed_import)
         if isinstance(error, Timeout):
-            stack.callback(asyncio.create_task(retry_slow_start()).cancel)
+            stack.callback(asyncio.create_task(_retry_slow_start(start, service, executor)).cancel)
     return service
+
+
+async def _try_start(start: Start, service: ControllerService, executor: Executor) -> CoveyError | None:
+    """Return the error with which a controller failed to start, after recording it in the service."""
+    try:
+        await start()
+    except CoveyError as error:
+        log.error("controller %s: %s", service.name, error.message)
+        service.reason = error.message
+        service.detail = format_traceback_tail(error.__cause__ or error, executor.root)
+        return error
+    return None
+
+
+async def _retry_slow_start(start: Start, service: ControllerService, executor: Executor) -> None:
+    """A call that returns after its timeout was only slow, as on a host that is busy booting."""
+    for _ in range(MAX_LOAD_RETRIES):
+        await executor.wait_for_abandoned_calls()
+        if not isinstance(await _try_start(start, service, executor), Timeout):
+            return
 
 
 def instantiate(name: str, controller: type[Controller], local: Local | None, dependencies: Dependencies) -> Controller:
