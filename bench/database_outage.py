@@ -34,7 +34,7 @@ from support.postgresql import PROGRAMS
 from support.waiting import block_until
 
 EVENTS = ("primary_lost", "crash", "switchover", "replica_lost")
-HBA = ["local all all peer", "host all all 192.0.2.0/24 trust", "host replication standby 192.0.2.0/24 trust"]
+HBA = ["local all all peer", "host all all 192.0.2.0/24 trust", "host replication replicator 192.0.2.0/24 trust"]
 AS_POSTGRES = ("setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups")
 
 WRITER = """
