@@ -145,6 +145,7 @@ class Covey:
             }
             (site.directory / f"{name}.yaml").write_text(json.dumps(node))
         self._start_daemons()
+        block_until((site.directory / "n1/run/bus.sock").exists, "the daemon")
         self._run("--state", str(site.directory / "n1"), "cluster", "wait-for", "ready", "--timeout", "100s")
         # With the default window, the crashes of different rounds would add up and move the service.
         service = {"replicated": {"class": "PostgresqlInstance", "key": "main"}, "failure_window": "10s"}

@@ -7,7 +7,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from ....bus.rpc.service import verb
 from ...interfaces.plugins import PluginObstacle, PluginRow
 from ...interfaces.resources import call_resources
+from ...registry.client import read_prefix
+from ..enrolment.local_state import LocalState
 from ..hosting.host import ComponentHost
+from ..model.exclusions import EXCLUDED_PREFIX
 from ..node.plugin_status import COMPONENTS, CONTROLLERS, PluginList
 from .context import RpcContext
 
@@ -18,9 +21,15 @@ class ReadinessHandlers:
     """Combines what the DCM and the Resource Manager know about this node's plugins."""
 
     def __init__(
-        self, rpc: RpcContext, plugins: PluginList, host: ComponentHost, pending_settings: Callable[[], Awaitable[str]]
+        self,
+        rpc: RpcContext,
+        plugins: PluginList,
+        host: ComponentHost,
+        enrolment: LocalState,
+        pending_settings: Callable[[], Awaitable[str]],
     ) -> None:
         self._rpc = rpc
+        self._enrolment = enrolment
         self._plugins = plugins
         self._host = host
         self._pending_settings = pending_settings
@@ -29,6 +38,8 @@ class ReadinessHandlers:
     async def readiness(self) -> list[PluginObstacle]:
         """Return an obstacle for each controller or plugin component that should run here and is not ready."""
         self._rpc.require_online("check its readiness")
+        if await self._is_forming():
+            return [PluginObstacle("not all hosts of its `cluster.servers` have joined")]
         if reason := await self._pending_settings():
             return [PluginObstacle(f"the cluster's controller settings are not applied yet: {reason}")]
         await self._host.wake_needed()
@@ -37,6 +48,15 @@ class ReadinessHandlers:
         rows = self._plugins.list_rows(self._rpc.daemon.crashed, self._rpc.daemon.machine.running)
         rows = [row for row in rows if row.state not in ("blocked", "shadowed") and not row.idle]
         return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows)]
+
+    async def _is_forming(self) -> bool:
+        """Return whether the cluster has fewer nodes than listed servers, although none has been undefined."""
+        section, local_node = self._enrolment.section, self._rpc.local_node
+        if section is None or len(local_node.nodes) >= len(section.servers):
+            return False
+        if self._enrolment.snapshot(section).defined != local_node.require_replica().cluster.id:
+            return False  # The node has been moved to another cluster.
+        return not await read_prefix(local_node.bus, EXCLUDED_PREFIX)
 
     def _component_obstacles(self, rows: list[PluginRow]) -> Iterator[PluginObstacle]:
         machine = self._host.machine
