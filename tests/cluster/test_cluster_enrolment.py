@@ -256,3 +256,24 @@ def test_a_lost_generated_key_is_not_replaced(nodes: ClusterFactory) -> None:
     assert node.wait_end() != 0
     assert "security.key_missing" in node.log.read_text()
     assert not (node.state / "node.key").exists()
+
+
+def test_a_cluster_is_not_ready_until_its_listed_servers_have_joined(nodes: ClusterFactory) -> None:
+    cluster = nodes(2)
+    generating_keys(cluster)
+    first, second = cluster
+    configure(cluster, servers=1)
+    first.start()
+    first.wait_online()
+    configure(cluster, servers=2)
+    assert first.covey("reload").code == 0
+    assert first.call("dcm", "readiness")[0]["reason"] == "not all hosts of its `cluster.servers` have joined"
+
+    second.start()
+    assert len(first.covey("cluster", "wait-for", "ready", "--timeout", "90s", "-o", "json").data["nodes"]) == 2
+
+    # A list that still has an undefined node is only outdated.
+    formed(first, "n1 n2", "n1 n2")
+    assert first.covey("registry", "undefine-server", "n2").code == 0
+    assert first.covey("node", "undefine", "n2", "--yes").code == 0
+    first.wait_ready()
