@@ -146,7 +146,7 @@ async def main(context: DcmContext) -> None:
         DoctorHandlers(rpc, plugins, status.cluster_status, networks.network_measure, host, drift.findings),
         LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
-        ReadinessHandlers(rpc, plugins, host, enrolment, shared.pending_reason),
+        ReadinessHandlers(rpc, plugins, host, enrolment.is_forming, shared.pending_reason),
         ServerHandlers(rpc),
         SponsorHandlers(rpc, enrolment, definer, watcher),
         TrustHandlers(rpc, definer, undefiner, enrolment),

@@ -11,8 +11,10 @@ import msgspec
 from ....config.cluster import ClusterSection, Server
 from ....config.cluster_secret import read_secrets
 from ....errors import LocalDamaged, SecretFileError
+from ...registry.client import read_prefix
 from ..definitions import endpoint
 from ..lifecycle.driver import Daemon
+from ..model.exclusions import EXCLUDED_PREFIX
 from ..network.resolver import lookup_host
 from ..node.state import LocalNode
 from ..storage.store import read_document, remove_file, write_document
@@ -84,6 +86,15 @@ class LocalState:
             return None if not hosts else matches[0] if matches else 0
 
         return await asyncio.gather(*map(node_at, section.endpoints(self._local_node.port)))
+
+    async def is_forming(self) -> bool:
+        """Return whether the cluster has fewer nodes than listed servers, although none has been undefined."""
+        section, local_node = self.section, self._local_node
+        if section is None or len(local_node.nodes) >= len(section.servers):
+            return False
+        if self.snapshot(section).defined != local_node.require_replica().cluster.id:
+            return False  # The node has been moved to another cluster.
+        return not await read_prefix(local_node.bus, EXCLUDED_PREFIX)
 
     def snapshot(self, section: ClusterSection) -> LocalSnapshot:
         """Return the node's state with respect to the section's cluster."""

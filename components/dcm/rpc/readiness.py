@@ -7,10 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from ....bus.rpc.service import verb
 from ...interfaces.plugins import PluginObstacle, PluginRow
 from ...interfaces.resources import call_resources
-from ...registry.client import read_prefix
-from ..enrolment.local_state import LocalState
 from ..hosting.host import ComponentHost
-from ..model.exclusions import EXCLUDED_PREFIX
 from ..node.plugin_status import COMPONENTS, CONTROLLERS, PluginList
 from .context import RpcContext
 
@@ -25,11 +22,11 @@ class ReadinessHandlers:
         rpc: RpcContext,
         plugins: PluginList,
         host: ComponentHost,
-        enrolment: LocalState,
+        is_forming: Callable[[], Awaitable[bool]],
         pending_settings: Callable[[], Awaitable[str]],
     ) -> None:
         self._rpc = rpc
-        self._enrolment = enrolment
+        self._is_forming = is_forming
         self._plugins = plugins
         self._host = host
         self._pending_settings = pending_settings
@@ -48,15 +45,6 @@ class ReadinessHandlers:
         rows = self._plugins.list_rows(self._rpc.daemon.crashed, self._rpc.daemon.machine.running)
         rows = [row for row in rows if row.state not in ("blocked", "shadowed") and not row.idle]
         return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows)]
-
-    async def _is_forming(self) -> bool:
-        """Return whether the cluster has fewer nodes than listed servers, although none has been undefined."""
-        section, local_node = self._enrolment.section, self._rpc.local_node
-        if section is None or len(local_node.nodes) >= len(section.servers):
-            return False
-        if self._enrolment.snapshot(section).defined != local_node.require_replica().cluster.id:
-            return False  # The node has been moved to another cluster.
-        return not await read_prefix(local_node.bus, EXCLUDED_PREFIX)
 
     def _component_obstacles(self, rows: list[PluginRow]) -> Iterator[PluginObstacle]:
         machine = self._host.machine
