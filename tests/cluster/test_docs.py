@@ -105,6 +105,7 @@ def test_commands_and_programs_run(page: Path, directory: Path) -> None:
         "PIP_TARGET": str(site),
     }
     environment.pop("COVEY_STATE", None)
+    environment.pop("PYTEST_ADDOPTS", None)  # It would change the output of the examples that run pytest.
     if page.name in REQUIRED_EXAMPLES:
         put_example(site, ROOT / "examples" / REQUIRED_EXAMPLES[page.name])
     put_covey(directory / "bin")
