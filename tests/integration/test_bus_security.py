@@ -1,4 +1,4 @@
-"""In curve mode, everyone who must not get in is refused, counted and reported, and delivers nothing."""
+"""In curve mode, everyone who must not get in is refused, counted and reported, and delivers nothing (INV-33)."""
 
 from __future__ import annotations
 

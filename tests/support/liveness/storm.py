@@ -92,7 +92,7 @@ def schedule_local_faults(world: World, end: float) -> None:
 
 
 def check_no_healthy_node_removed(cluster: Cluster) -> None:
-    """Check that each removed node had crashed, paused, been partitioned, or lost most of its peers at once."""
+    """Check INV-21: each removed node had crashed, paused, been partitioned, or lost most of its peers at once."""
     minority = (len(cluster.world.nodes) - 1) // 2
     for at, boot_id in cluster.departures():
         number = int(boot_id[1:].partition(".")[0])

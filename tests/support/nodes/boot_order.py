@@ -1,4 +1,4 @@
-"""Checks that a boot log follows the required order of the boot steps."""
+"""Checks that a boot log follows the required order of the boot steps (INV-30)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dependency graphs built from declarations; cycles are rejected."""
+"""Dependency graphs built from declarations (INV-30); cycles are rejected."""
 
 from __future__ import annotations
 
