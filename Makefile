@@ -61,6 +61,7 @@ help:
 # An existing environment keeps its interpreter, because `venv` with another one would mix the two.
 $(INSTALLED): pyproject.toml
 	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
+	@echo "Installing covey and its development tools in $(VENV); this takes a minute or two."
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	@stubs="$$($(BIN)/python -I -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/covey-stubs" && mkdir -p "$$stubs" && \
 		for part in $(dir $(wildcard */__init__.py)) errors.py testing.py; do ln -sf "$(CURDIR)/$${part%/}" "$$stubs"; done && \

@@ -257,7 +257,7 @@ def _version_option() -> click.Option:
 
 root = _make_root(
     "covey",
-    help="Manage covey clusters: membership, a replicated registry, process groups and resources.\n\n"
+    help="Keep the hosts of a cluster configured, and their services running.\n\n"
     "Commands connect to the local node through its state directory (--state or COVEY_STATE). The --output, "
     "--state, --timeout and --cluster options can appear anywhere on the command line. To try a cluster on "
     "this host:\n\n"

@@ -45,7 +45,7 @@ covey --state "$dir/n3" registry watch /app/ --count 1 >"$dir/watched" &
 watcher=$!
 ( sleep 2; covey --state "$dir/n2" registry put /app/greeting hello >/dev/null ) &
 writer=$!
-run covey tap 'topic =~ "registry.[!m]*"' --for 5s
+run covey tap 'topic =~ "registry.[!m]*"' --for 5s -o table
 wait "$writer" "$watcher"
 echo "what the watch on node 3 saw:"
 cat "$dir/watched"
@@ -102,7 +102,7 @@ run covey --state "$dir/n3" node boot-log
 await greets Welcome n3
 run grep . "$dir"/n?.motd
 
-say "Edit the file on node 2 without covey: the edit is undone and reported"
+say "Edit the file on node 2 without covey: the edit is undone and reported, so no drift remains"
 echo Goodbye >"$dir/n2.motd"
 await greets Welcome n2
 await covey cluster drift

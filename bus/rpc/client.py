@@ -743,7 +743,7 @@ def find_endpoint(state: str | os.PathLike[str] | None) -> str:
     path = run_directory / "bus.sock"
     hint = (
         "start it with `covey node start FILE`, a lab with `covey lab up`; or name another state folder: --state or "
-        "COVEY_STATE"
+        "COVEY_STATE, such as covey-lab/n1 for a lab"
     )
     with sockets.socket(sockets.AF_UNIX) as probe:
         probe.setblocking(False)

@@ -20,6 +20,7 @@ from ...errors import (
     Timeout,
 )
 from .output import print_note
+from .polling import polling
 from .session import TIMEOUT_HINT, Session, run_in_session
 
 T = TypeVar("T")
@@ -59,7 +60,8 @@ async def poll_until(
     remaining_at_last_contact = session.remaining_seconds
     while True:
         try:
-            data = await fetch()
+            with polling(session.bus):
+                data = await fetch()
             summary = describe(data)
             if is_done(data):
                 session.timeout_message = previous_message

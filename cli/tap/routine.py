@@ -3,25 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from itertools import count
 from typing import TYPE_CHECKING
 
 import click
 
+from ..core.polling import POLL_PREFIX
 from .long_polls import is_long_poll
 
 if TYPE_CHECKING:
     from ...bus.capture.record import Record
-    from ...bus.rpc.client import Client
     from ..core.output import Stream
 
 COMPONENTS = ("bus", "controllers", "dcm", "failover", "groups", "liveness", "registry", "resources")
 """The addresses of covey's own processes that work in the background."""
-
-POLL_PREFIX = "poll:"
-"""Begins the trace id of each status request of `top` and the console."""
 
 # Heartbeats, replication and renewals are routine whoever has caused them.
 _UPKEEP = {
@@ -38,15 +32,16 @@ _CHECKS = {
     "controller": ("discover", "next_page", "read", "revision"),
     "dcm": (
         *("cluster_status", "contributions", "controller_is_current", "doctor_report", "features", "health", "local"),
-        *("network_traffic", "node_assess", "plugins"),
+        *("network_traffic", "node_assess", "plugins", "drift_report", "settings_status"),
     ),
     "failover": ("findings", "ls"),
     "liveness": ("paths", "seen", "status", "traffic"),
     "registry": ("get", "ls", "status", "traffic"),
-    "resources": ("class", "controllers", "declared_local", "findings", "health_alerts_local", "undecided_local"),
+    "resources": (
+        *("class", "controllers", "declared", "declared_local", "findings", "health_alerts_local", "rollout_status"),
+        "undecided_local",
+    ),
 }
-
-_poll_numbers = count(1)
 
 routine_option = click.option(
     "--routine", is_flag=True, help="On a terminal, also show covey's routine traffic, such as heartbeats."
@@ -75,15 +70,3 @@ def is_routine_topic(topic: str, *, by_component: bool) -> bool:
 def is_terminal(stream: Stream) -> bool:
     """Whether a stream prints text on a terminal. No other output hides routine traffic."""
     return stream.output_format == "table" and sys.stdout.isatty()
-
-
-@contextmanager
-def polling(bus: Client) -> Iterator[None]:
-    """Mark the requests within the context, and all that they cause, as routine."""
-    from ...bus.rpc.service import current_cause
-
-    token = current_cause.set(f"{POLL_PREFIX}{bus.name}@{bus.node.number}#{next(_poll_numbers)}")
-    try:
-        yield
-    finally:
-        current_cause.reset(token)

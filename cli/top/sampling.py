@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 from ...errors import CoveyError
 from ..core.output import fields_of, timestamp
+from ..core.polling import polling
 from ..core.session import Session
 from ..tap.brokers import Histograms, subtract_histograms
 from ..tap.latency import latency_rows
-from ..tap.routine import polling
 
 REQUEST_TIMEOUT_SECONDS = 5.0
 """The timeout of each request, unless --timeout is given."""

@@ -11,8 +11,8 @@ from typing import TypeVar
 from ...bus.rpc.client import Client, find_endpoint
 from ...errors import Refused, Timeout
 from ..core.options import Settings
+from ..core.polling import POLL_PREFIX, polling
 from ..core.session import Session, connect_to_node, start_session
-from ..tap.routine import POLL_PREFIX, polling
 
 T = TypeVar("T")
 
