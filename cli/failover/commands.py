@@ -159,12 +159,22 @@ def undefine(name: str, yes: bool) -> int:
 
     confirm_subject(f"Stop and remove the service {name}?", yes, read_placement, describe)
 
+    async def remove(session: Session) -> UndefinedService:
+        before = await _call(session, lambda failover: failover.why(name=name))
+        result = await _call(session, lambda failover: failover.undefine(name=name))
+        if before.instances:
+            session.warnings.append(
+                "the instances keep their replication settings, so one that you start by hand may not commit; "
+                "the manual of its controller says how to reset them"
+            )
+        return result
+
     def lines(service: UndefinedService) -> list[Block]:
         if service.stopped:
             return [f"service {name}: stopped and removed"]
         return [f"service {name}: removed, but its node is unreachable; see `covey failover why {name}`"]
 
-    return _run(lambda failover: failover.undefine(name=name), lines, WAIT_TIMEOUT_SECONDS)
+    return run_query(remove, lines, timeout=WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("ls", examples=["covey failover ls"])

@@ -19,3 +19,4 @@ failover:
     replicated: {class: PostgresqlInstance, key: main}
     resources:
       - {class: OcfHeartbeatIPaddr2, key: db-address}
+    requires: [{class: Adapter, key: eth1, when: Up}]

@@ -95,6 +95,16 @@ def test_why_names_the_awaited_copy_and_the_command_that_gives_it_up(ledger, clu
     assert node.call("failover", "promote", name="db", to="n3", timeout=60)["node"] == "n3"
 
 
+def test_no_loss_is_suggested_between_different_databases_and_undefine_warns(ledger, cluster):
+    ledger.create("n1", ["ours"])
+    ledger.create("n2", ["theirs"])
+    node, _ = define(cluster)
+    why = wait_for_sentence(node, "there are different databases on n1, n2")
+    assert "--accept-data-loss" not in " ".join(why["explanation"])
+    result = node.covey("failover", "undefine", "db", "--yes")
+    assert result.code == 0 and "keep their replication settings" in result.err
+
+
 def test_warnings_and_a_kept_database_are_reported(ledger, cluster):
     ledger.create("n1", ["ours"], "primary")
     ledger.create("n2", ["theirs"])

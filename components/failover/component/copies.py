@@ -81,9 +81,9 @@ def explain_forced_promotion(situation: Situation, replication: Replication) -> 
     nodes = [node for node in nodes if roster is None or copies[node].origin == roster.origin]
     if not nodes or set(nodes) & set(_complete(replication)):
         return
-    best = max(nodes, key=lambda node: (copies[node].term, copies[node].position or (0, 0)))
     if len({copies[node].origin for node in nodes}) > 1:
-        best = "NODE"  # Different databases cannot be compared.
+        return  # Different databases cannot be compared, and the unwanted ones should be moved away.
+    best = max(nodes, key=lambda node: (copies[node].term, copies[node].position or (0, 0)))
     command = f"covey failover promote {situation.name} --to {best} --accept-data-loss"
     yield f"To run it now and give up the writes that {best} lacks, run `{command}`."
 

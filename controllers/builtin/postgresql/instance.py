@@ -11,9 +11,19 @@ from contextlib import closing
 from ....errors import Diverged, Failed
 from ...api.replication import TIMEOUT_SECONDS, Primary, PrimarySettings
 from .directory import CLONE, SHUT_DOWN_STATES, DataDirectory
-from .monitor import DURABLE_COMMIT_LEVELS, NOBODY, ROLE, STATE_QUERY, Monitor, format_standby_names, is_set_by_hand
+from .monitor import (
+    DURABLE_COMMIT_LEVELS,
+    IDLE,
+    NOBODY,
+    PAUSED,
+    ROLE,
+    STATE_QUERY,
+    Monitor,
+    format_standby_names,
+    is_set_by_hand,
+)
 from .options import InstanceOptions
-from .server import Server
+from .server import LIMITS, Server
 from .session import Session, connection_string, literal, poll
 from .source import TIMELINE, Source, create_slot, drop_slot, release_slot, replication_target, slot_name
 from .wal import UNENDED, Log, fork_offset, parse_lsn
@@ -39,6 +49,10 @@ _SENDER_OPTIONS = "-c tcp_user_timeout=10s"
 _HBA_COMMENT = "# managed by covey"
 
 _EMPTY_COMMIT = "SELECT pg_logical_emit_message(true, 'covey', '')"
+
+_HAS_RAISED_LIMITS = (
+    f"EXISTS (SELECT FROM pg_settings WHERE source = 'command line' AND name IN ({', '.join(map(literal, LIMITS))}))"
+)
 
 _GRANTS = f"""
 GRANT pg_checkpoint TO {ROLE};
@@ -82,7 +96,11 @@ class Instance:
             next(attempts)
             self.server.disk.check()
             state = session.rows(STATE_QUERY)[0]
-            if not state["receiver"] and self.monitor.has_replayed(pid, state):
+            if state["startup"] == PAUSED:  # A paused replica neither drops a stream nor opens one.
+                session.rows("SELECT pg_wal_replay_resume()")
+            elif state["receiver"] == "waiting":  # Between two timelines, it ignores a change of primary_conninfo.
+                self.server.terminate("walreceiver")
+            elif not state["receiver"] and self.monitor.has_replayed(pid, state):
                 return state
 
     def follow(self, primary: Primary) -> None:
@@ -140,7 +158,7 @@ class Instance:
             previous, replayed = replayed, parse_lsn(state["replayed"])
             if replayed != previous:
                 busy_at = time.monotonic()
-            has_settled = state["idle"] == "t" and time.monotonic() - busy_at > REPLAY_SETTLE_SECONDS
+            has_settled = state["startup"] == IDLE and time.monotonic() - busy_at > REPLAY_SETTLE_SECONDS
             if replayed > offset or has_settled:
                 break
         return replayed > offset
@@ -232,6 +250,17 @@ class Instance:
         self._data.move_in()
 
     def promote(self, settings: PrimarySettings) -> None:
+        """Every server starts as a standby, which cannot lower a limit. That takes a run as a primary in between."""
+        self._promote(settings)
+        with self.server.connect() as session:
+            has_raised_limits = session.value(_HAS_RAISED_LIMITS) == "t"
+        if has_raised_limits:
+            self.server.stop()
+            self.server.record_limits()
+            self.start()
+            self._promote(settings)
+
+    def _promote(self, settings: PrimarySettings) -> None:
         self.server.disk.require()
         with self.server.connect() as session:
             state = session.rows(STATE_QUERY)[0]

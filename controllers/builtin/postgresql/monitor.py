@@ -26,6 +26,10 @@ NOBODY = 'FIRST 1 ("covey-nobody")'
 
 DURABLE_COMMIT_LEVELS = ("on", "remote_apply")
 
+IDLE = "RecoveryRetrieveRetryInterval"
+PAUSED = "RecoveryPause"
+"""What a replica's startup process waits for when it has no WAL to replay, and when it may not replay any."""
+
 UNIT_LINKS = Path("/etc/systemd/system/multi-user.target.wants")
 
 STATE_QUERY = f"""
@@ -34,8 +38,8 @@ SELECT pg_is_in_recovery() AS recovering,
     CASE WHEN NOT pg_is_in_recovery() THEN pg_walfile_name(pg_current_wal_flush_lsn()) END AS segment,
     pg_last_wal_receive_lsn() AS received, pg_last_wal_replay_lsn() AS replayed,
     (SELECT status FROM pg_stat_get_wal_receiver()) AS receiver,
-    CASE WHEN pg_is_in_recovery() THEN EXISTS (SELECT FROM pg_stat_get_activity(NULL)
-        WHERE backend_type = 'startup' AND wait_event = 'RecoveryRetrieveRetryInterval') END AS idle,
+    CASE WHEN pg_is_in_recovery() THEN (SELECT wait_event FROM pg_stat_get_activity(NULL)
+        WHERE backend_type = 'startup' LIMIT 1) END AS startup,
     (SELECT json_object_agg(application_name, flush_lsn) FROM pg_stat_replication WHERE usename = '{ROLE}'
         AND state IN ('catchup', 'streaming') AND application_name ~ '^[a-z0-9]+$' AND flush_lsn > '0/0') AS streams,
     EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) AS entry
@@ -137,7 +141,7 @@ class Monitor:
 
     def has_replayed(self, pid: int, state: dict[str, str]) -> bool:
         """Return whether a replica has read all WAL that it had at its start. Until then its position is unknown."""
-        if state["received"] or state["idle"] == "t":
+        if state["received"] or state["startup"] == IDLE:
             self._replayed_by = pid
         return self._replayed_by == pid
 
@@ -164,6 +168,8 @@ class Monitor:
             yield f"synchronous_commit is {state['commit_level']}, so a failover can lose commits: set it to on"
         if state["exempted"] == "t":
             yield "a role or database lowers synchronous_commit, so a failover can lose its commits: see \\drds in psql"
+        if state["startup"] == PAUSED:
+            yield "replay is paused, which would delay a takeover: see its log, and run `SELECT pg_wal_replay_resume()`"
         if state["fsync"] != "on":
             yield "fsync is off, so a power loss can destroy this copy: set it to on"
         if state["senders"] == "0":

@@ -37,6 +37,15 @@ FAST_SHUTDOWN_SECONDS = 20.0
 EXIT_SECONDS = 5.0
 """How long a start waits for the killed processes of the previous run."""
 
+LIMITS = {
+    "max_connections": "max_connections",
+    "max_worker_processes": "max_worker_processes",
+    "max_wal_senders": "max_wal_senders",
+    "max_prepared_transactions": "max_prepared_xacts",
+    "max_locks_per_transaction": "max_locks_per_xact",
+}
+"""The parameters that must be at least as high on a standby as on its last primary, and their names in pg_control."""
+
 _DATA_DIRECTORY = re.compile(r"^\s*data_directory\s*=?\s*'([^']*)'", re.MULTILINE)
 
 
@@ -148,21 +157,55 @@ class Server:
             session.close()
 
     def start(self, parameters: Mapping[str, str], check: Callable[[], object] = lambda: None) -> None:
-        """Start the stopped server as a standby, and wait until it accepts connections or `check` raises."""
+        """Start the stopped server as a standby, and wait until it accepts connections or `check` raises.
+
+        A limit that is configured too low for a standby is raised for this run.
+        """
         self.find_config()
         if not (self.config / "postgresql.conf").exists():
             raise Failed(f"no postgresql.conf was found for {self.data.path}", "copy it, or set the option `config`")
         self.await_exit()
         self.data.write(self.data.path / "standby.signal", "")
         self.data.set_parameters(parameters)
+        try:
+            self._launch({}, check)
+        except Failed:
+            if self.postmaster() or not (limits := self._find_required_limits()):
+                raise
+            self._launch(limits, check)
+
+    def _find_required_limits(self) -> dict[str, int]:
+        """Return the last primary's value of each limit that is lower here, or nothing if that is unknown."""
+        self.disk.check()
+        try:
+            control = self.run("pg_controldata", self._version(), str(self.data.path))
+            recorded = dict(re.findall(r"^(\w+) setting: +(\d+)$", control, re.MULTILINE))
+            required = {name: int(recorded.get(label, 0)) for name, label in LIMITS.items()}
+            return {name: value for name, value in required.items() if value > self._configured_limit(name)}
+        except Failed:
+            return {}
+
+    def _configured_limit(self, name: str) -> int:
+        return int(self.run("postgres", self._version(), "-C", name, *self._arguments()))
+
+    def record_limits(self) -> None:
+        """Make a stopped primary write its configured limits to its log and to pg_control. No client can connect."""
+        self.await_exit()
+        self.run("postgres", self._version(), "--single", *self._arguments(), "postgres")
+
+    def _version(self) -> str:
+        return self.data.read(self.data.path / "PG_VERSION").strip()
+
+    def _launch(self, limits: Mapping[str, int], check: Callable[[], object]) -> None:
         self._remove_stale_files()
+        arguments = [*self._arguments(), *(f"--{name}={value}" for name, value in limits.items())]
         owner = self.data.owner()
         with self.data.as_owner():
             log = os.open(self._log(), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640)
         with os.fdopen(log, "ab") as output:
             start = output.tell()
             process = subprocess.Popen(
-                self._command("postgres", self.data.read(self.data.path / "PG_VERSION").strip(), *self._arguments()),
+                self._command("postgres", self._version(), *arguments),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -218,6 +261,7 @@ class Server:
             log.seek(start)
             lines = log.read(1 << 20).decode(errors="replace").splitlines()
         errors = [line for line in lines if "FATAL" in line or "PANIC" in line]
+        errors.sort(key=lambda line: "the database system is" in line)  # Those only turn clients away.
         return next(iter(errors or lines[-1:]), "it logged nothing")
 
     def stop(self) -> None:
@@ -245,12 +289,16 @@ class Server:
                 changed = now
             elif now - changed > REPLICA_WAIT_SECONDS:
                 changed = now
-                for pid, title in self.processes().items():
-                    if " walsender " in title:
-                        _send_signal(pid, signal.SIGTERM)
+                self.terminate("walsender")
 
-    def run(self, program: str, version: str, *arguments: str) -> None:
-        """Run a client program with the replication password. Raises Failed."""
+    def terminate(self, kind: str) -> None:
+        """Ask the processes of one kind, as their titles name it, to exit."""
+        for pid, title in self.processes().items():
+            if f" {kind} " in title.replace("\0", " "):
+                _send_signal(pid, signal.SIGTERM)
+
+    def run(self, program: str, version: str, *arguments: str) -> str:
+        """Run a program with the replication password, and return its output. Raises Failed."""
         password = self.options.replication_password.get_secret_value()
         result = run_command(
             self._command(program, version, *arguments),
@@ -259,6 +307,7 @@ class Server:
         )
         if result.code != 0:
             raise Failed(f"{program} failed: {' '.join(result.errors.split())[-400:]}")
+        return result.output
 
     def program(self, name: str, version: str) -> str:
         """Return the path of a program of a major version. Raises Failed."""
