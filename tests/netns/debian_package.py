@@ -152,7 +152,7 @@ def test_the_package_installs_without_a_network_and_starts_nothing(hosts: Hosts)
     assert "node restart" in host.run("zcat /usr/share/man/man1/covey.1.gz")
     completion = "COMP_WORDS=(covey fail); COMP_CWORD=1; _covey_completion covey; echo ${COMPREPLY[*]}"
     assert host.run(f". /usr/share/bash-completion/completions/covey; {completion}") == "failover"
-    host.run("/var/lib/covey-plugins/bin/python -c 'import aetcd, aiohttp, covey, jinja2, textual'")
+    host.run("/var/lib/covey-plugins/bin/python -c 'import aetcd, aiohttp, covey, jinja2, psycopg, textual'")
     host.run("mkdir example; cp /etc/covey/node.yaml.example example/node.yaml")
     host.run("covey cluster secret new example/cluster.secret; covey config check example/node.yaml")
 
