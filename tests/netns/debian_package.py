@@ -95,7 +95,8 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """What pip would download, because the hosts have no network."""
     directory = tmp_path_factory.mktemp("pip") / "wheels"
     metadata = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = [each for name in ("top", "web", "etcd") for each in metadata["optional-dependencies"][name]]
+    names = ("top", "web", "etcd", "postgresql")
+    extras = [each for name in names for each in metadata["optional-dependencies"][name]]
     command = [sys.executable, "-m", "pip", "--python", "/usr/bin/python3", "download", "-qq", "--dest", directory]
     subprocess.run([*command, "setuptools", *metadata["dependencies"], *extras], check=True)
     return directory
