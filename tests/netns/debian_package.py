@@ -225,7 +225,7 @@ def test_a_plugin_is_installed_as_the_manual_says(hosts: Hosts) -> None:
     wait_for(lambda: len(query(hosts[0], "resource ls LoadAverage") or ()) == 9, "the plugin's resources")
     file = hosts[0].files / "root/cluster.yaml"
     requirement = "    requires: [{class: LoadAverage, key: '1', when: 'Load >= 0'}]\n"
-    file.write_text(file.read_text().replace("conditions:", requirement + "conditions:"))
+    file.write_text(file.read_text().replace("responses:", requirement + "responses:"))
     hosts[0].run("covey cluster apply cluster.yaml")
     assert "LoadAverage" in hosts[0].run("covey cluster dump")
 

@@ -217,7 +217,7 @@ def test_deep_check_finds_used_port_and_foreign_address(covey, tmp_path) -> None
         port = listener.getsockname()[1]
         file.write_text(
             f"node:\n  name: n1\n  adapters: [127.0.0.1/8, 192.0.2.77/24]\n  port: {port}\n  identity: generated\n"
-            "security:\n  mode: curve\n  key: {file: n1.key}\n"
+            "  state_dir: state\nsecurity:\n  mode: curve\n  key: {file: n1.key}\n"
         )
         make_keys(tmp_path / "n1.key")
         assert covey("config", "check", str(file)).exit_code == 0
