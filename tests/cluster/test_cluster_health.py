@@ -131,8 +131,9 @@ def check_a_blocked_service(flags: Flags, receiver: Receiver) -> None:
     expect(receiver, "service-blocked", "web", "fired", "rearmed")
 
 
+@pytest.mark.parametrize("restarts", [False, True])
 def test_a_node_reports_its_full_state_disk_although_it_cannot_write(
-    small_disk: Path, nodes: Callable[..., Cluster], receiver: Receiver
+    small_disk: Path, nodes: Callable[..., Cluster], receiver: Receiver, restarts: bool
 ) -> None:
     cluster = nodes(1)
     node = cluster[1]
@@ -144,5 +145,9 @@ def test_a_node_reports_its_full_state_disk_although_it_cannot_write(
     expect(receiver, "state-disk-full", "n1", "fired")
     (row,) = node.call("resources", "condition_show", name="state-disk-full")["records"]
     assert (row["node"], row["state"]) == (1, "fired")
+    if restarts:
+        node.kill()
     (small_disk / "fill").unlink()
+    if restarts:
+        node.start()
     expect(receiver, "state-disk-full", "n1", "fired", "rearmed")

@@ -129,6 +129,15 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "alert-on-full-disk": Reproduction(
+        """
+        fill_disk node=n2 seconds=null
+        wait seconds=40
+        lose_power node=n2 seconds=null
+        repair_all
+        """,
+        {},
+    ),
     "silences": Reproduction(
         """
         set_temperature node=n4 hot=true

@@ -1,7 +1,8 @@
 """Alerts that a node records and delivers without the registry, such as the loss of quorum.
 
 An `AlertStore` runs on a local file, which also holds the last known definitions. The alert may be about a full or
-stalled disk, so it is delivered from memory if the file cannot be written.
+stalled disk, so it is delivered from memory if the file cannot be written. An empty file, which needs no space, then
+marks the records as outdated. After a restart, that mark puts every alert in doubt, as a recovery of the registry does.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +18,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from ....bus import wall_clock
 from ....bus.machine import Effect, Notify, Send
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background, Driver
@@ -36,15 +39,20 @@ from ..model.condition_definitions import (
 from ..settings import Settings
 from .alert_store import Alert, AlertStore
 from .delivery import Attempt
-from .recipients import RECOVERED_REASON
+from .recipients import DOUBT_SECONDS, RECOVERED_REASON
 from .responses import Responder, log_transition
 
 log = logging.getLogger(__name__)
 
 FILE_NAME = "alerts.json"
+MARK_NAME = "alerts.unsaved"
+UNSAVED_REASON = "the node could not record its alerts before it restarted"
 
 SAVE_TIMEOUT_SECONDS = 2.0
 """How long a notification waits for the file to be written."""
+
+MARK_TIMEOUT_SECONDS = 0.5
+"""How much longer it waits for the mark."""
 
 
 class _File(msgspec.Struct):
@@ -68,8 +76,9 @@ class _Observation(msgspec.Struct, frozen=True):
 class _Machine:
     """Records a transition whenever an alert differs from its latest observation."""
 
-    def __init__(self, node: int, format_time: Callable[[float], str]) -> None:
+    def __init__(self, node: int, format_time: Callable[[float], str], unsaved_at: int) -> None:
         ids = itertools.count(1)
+        self._unsaved_at = unsaved_at
         self._store = AlertStore(node, Settings(), lambda: str(next(ids)), format_time)
         self._observations: dict[str, _Observation] = {}
 
@@ -97,8 +106,8 @@ class _Machine:
                 if alert.state(condition.rules_digest) != observation.transition.status:
                     store.queue_transition(path, alert, observation.transition)
                 elif store.recipients.is_in_doubt(now, condition, alert.record):
-                    restated = msgspec.structs.replace(observation.transition, reason=RECOVERED_REASON)
-                    store.queue_transition(path, alert, restated)
+                    reason = UNSAVED_REASON if store.recipients.recovered_at == self._unsaved_at else RECOVERED_REASON
+                    store.queue_transition(path, alert, msgspec.structs.replace(observation.transition, reason=reason))
         return store.tick(now)
 
 
@@ -120,10 +129,12 @@ class LocalAlerts:
         self._path = directory / FILE_NAME
         self._format_time = format_time
         self._file = _read_file(self._path)
-        self._recovered_at = 0
+        self._mark_path = directory / MARK_NAME
+        self._recovered_at = unsaved_at = _read_mark(self._mark_path)
+        self._keep_mark_until = asyncio.get_running_loop().time() + (DOUBT_SECONDS if unsaved_at else 0.0)
         self._saving = asyncio.Lock()
         self._revisions = itertools.count(2)  # Loaded records have the revision 1.
-        self._driver = Driver(_Machine(node.number, format_time), self._perform)
+        self._driver = Driver(_Machine(node.number, format_time, unsaved_at), self._perform)
         self._responder = Responder(bus, background, node, self._driver.feed, note, descriptions)
         self._feed_definitions()
 
@@ -151,7 +162,7 @@ class LocalAlerts:
         if file != self._file:
             self._file = file
             self._background.start(self._save(), "saving the definitions of conditions")
-        self._recovered_at = message.recovered_at
+        self._recovered_at = max(self._recovered_at, message.recovered_at)
         self._feed_definitions()
 
     def set_state(
@@ -198,17 +209,42 @@ class LocalAlerts:
                 self._background.start(self._acknowledge_when_saved(id), "recording a local alert")
 
     async def _acknowledge_when_saved(self, id: str) -> None:
+        is_saved = False
         with suppress(TimeoutError):
             async with asyncio.timeout(SAVE_TIMEOUT_SECONDS):
-                await asyncio.shield(self._background.start(self._save(), "saving local alerts"))
+                is_saved = await asyncio.shield(self._background.start(self._save(), "saving local alerts"))
+        if not is_saved:
+            with suppress(OSError):  # This includes the timeout. `_save` logs what is wrong with the disk.
+                async with asyncio.timeout(MARK_TIMEOUT_SECONDS):
+                    await asyncio.to_thread(_write_mark, self._mark_path, wall_clock.now().timestamp())
         self._driver.feed(Written(id, True, next(self._revisions)))
 
-    async def _save(self) -> None:
+    async def _save(self) -> bool:
+        """Write the file, and return whether that succeeded."""
         async with self._saving:
+            content = msgspec.json.encode(self._file)
             try:
-                await asyncio.to_thread(write_atomic, self._path, msgspec.json.encode(self._file), mode=0o600)
+                await asyncio.to_thread(write_atomic, self._path, content, mode=0o600)
+                is_current = content == msgspec.json.encode(self._file)
+                if is_current and asyncio.get_running_loop().time() >= self._keep_mark_until:
+                    await asyncio.to_thread(self._mark_path.unlink, missing_ok=True)
             except OSError as error:
                 log.warning("cannot write %s, so a restart may repeat or lose a notification: %s", self._path, error)
+                return False
+            return True
+
+
+def _write_mark(path: Path, at: float) -> None:
+    path.touch(mode=0o600)
+    os.utime(path, (at, at))
+
+
+def _read_mark(path: Path) -> int:
+    """Return the Unix time of the last change that the file lacks, or 0."""
+    try:
+        return int(path.stat().st_mtime)
+    except OSError:
+        return 0
 
 
 def _read_file(path: Path) -> _File:
