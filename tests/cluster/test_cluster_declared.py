@@ -10,6 +10,7 @@ import pytest
 from covey.errors import ChangedMeanwhile
 from covey.testing import Answer, Cluster, Node, running_cluster
 from support.nodes.fake_packages import put_package
+from support.registry.etcd import delete_etcd_data
 from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
@@ -167,6 +168,7 @@ def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Clu
     second.stop()
     first.stop()
     shutil.rmtree(first.state)
+    delete_etcd_data(first)
     restored = first.covey("registry", "restore", backup, "--node", str(first.file), "--hold", "--yes")
     assert restored.code == 0 and "older release" not in restored.err, restored.err
     for node in cluster:

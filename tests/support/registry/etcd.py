@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 from covey.cli.lab import etcd, layout, ports
-from covey.testing import Cluster
+from covey.testing import Cluster, Node
 
 needs_etcd = pytest.mark.skipif(not (shutil.which("etcd") and shutil.which("etcdctl")), reason="etcd is not installed")
 
@@ -61,12 +62,23 @@ class Etcd:
 
     def ctl(self, *arguments: str, member: int = 1) -> str:
         """Run etcdctl and return its output."""
-        command = ["etcdctl", f"--endpoints={self.members[member - 1].url}", "--command-timeout=60s", *arguments]
-        if arguments[:2] == ("snapshot", "restore") and shutil.which("etcdutl"):  # etcdctl 3.6 no longer has it
-            command = ["etcdutl", *arguments]
-        process = subprocess.run(command, capture_output=True, text=True, env={"PATH": os.environ["PATH"]}, check=False)
-        assert process.returncode == 0, process.stderr
-        return process.stdout
+        return _etcdctl(self.members[member - 1].url, *arguments)
+
+
+def _etcdctl(endpoint: str, *arguments: str) -> str:
+    command = ["etcdctl", f"--endpoints={endpoint}", "--command-timeout=60s", *arguments]
+    if arguments[:2] == ("snapshot", "restore") and shutil.which("etcdutl"):  # etcdctl 3.6 no longer has it
+        command = ["etcdutl", *arguments]
+    process = subprocess.run(command, capture_output=True, text=True, env={"PATH": os.environ["PATH"]}, check=False)
+    assert process.returncode == 0, process.stderr
+    return process.stdout
+
+
+def delete_etcd_data(node: Node) -> None:
+    """Delete everything under the node's prefix, if `make etcd-test` has put its registry on etcd."""
+    section = yaml.safe_load(node.file.read_text()).get("registry", {})
+    if section.get("engine") == "etcd":
+        _etcdctl(section["endpoints"][0], "del", "--prefix", section["prefix"])
 
 
 @contextmanager
