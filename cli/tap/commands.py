@@ -21,6 +21,10 @@ from .options import TapOptions, with_tap_options
 from .routine import is_terminal, routine_option
 from .view import View
 
+ERROR_HINT = (
+    "-- some errors are normal, such as a missing key; see why with `covey tap --last 5m --kind error --payload`"
+)
+
 TRACE_HISTORY_SECONDS = 86_400.0
 """Default look-back for a trace, in seconds; longer than a flight recorder holds."""
 
@@ -316,6 +320,8 @@ def command(
         view = options.view()
         asked_for = routine or options.slower is not None or names_traffic(options.filter)
         view.hides_routine = is_terminal(view.stream) and not asked_for
+        if is_terminal(view.stream) and not options.payload and options.trace is None:
+            view.error_hint = ERROR_HINT
         return _run_capture(view, arguments, node, duration)
     if options.pairs or options.trace is not None:
         raise click.UsageError("--pairs and --trace cannot be used with --write; pass them to `covey tap read`")

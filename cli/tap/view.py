@@ -111,6 +111,8 @@ class View:
         """The clock offset in milliseconds by which each node's timestamps were corrected."""
         self.lines = 0
         self.hides_routine = False
+        self.error_hint = ""
+        """A note to print once, after the first error."""
         self.output_failed = False
         """Whether output has failed, e.g. on a full disk."""
         self.labels = NodeLabels()
@@ -227,6 +229,9 @@ class View:
         """Print a record. Only the line breaks of the layout may be left unescaped in `text`."""
         self.lines += 1
         self.stream.line(line, text.split("\n"))
+        if self.error_hint and "error" in (line["kind"], line.get("answer")):
+            self.stream.print_status(self.error_hint)
+            self.error_hint = ""
 
 
 def format_utc(at: float) -> str:

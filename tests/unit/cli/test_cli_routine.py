@@ -39,6 +39,14 @@ def test_a_terminal_shows_errors_changes_and_what_users_cause(terminal: None, co
     assert "8 matched = 4 shown + 4 routine" in summary
 
 
+@pytest.mark.parametrize(("words", "hints"), [([], 1), (["--pairs"], 1), (["--payload"], 0), (["-o", "json"], 0)])
+def test_a_terminal_says_once_where_the_reasons_of_errors_are(
+    terminal: None, covey: Any, bus: Any, words: list[str], hints: int
+) -> None:
+    FakeTap([record(number, kind="error") for number in (1, 2)]).put_on(bus)
+    assert covey("tap", "-o", "table", *words).stderr.count("--kind error --payload") == hints
+
+
 @pytest.mark.parametrize("words", [["--routine"], ["registry.*"]])
 def test_routine_traffic_is_shown_on_request(terminal: None, covey: Any, bus: Any, words: list[str]) -> None:
     FakeTap(ROUTINE[:2]).put_on(bus)
