@@ -6,13 +6,14 @@ hanging monitor cannot delay a stop.
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from dataclasses import dataclass, field
 from typing import Any
 
 from ....config.fields.field_types import read_secret_file
-from ....config.known_secrets import remember_secret
+from ....config.known_secrets import remember_secret, scrub
 from ....errors import Cancelled
 from ...api.base import MAX_DEADLINE_SECONDS, Failed, Node, Resource, Retry
 from ...commands import subprocesses
@@ -21,6 +22,11 @@ from .agents import run_agent
 from .metadata import ACTIONS, DEFAULT_TIMEOUT_SECONDS, Agent, is_sensitive
 from .options import AgentOptions, OcfOptions
 from .parameter_checks import check_parameters
+
+log = logging.getLogger(__name__)
+
+MAX_LOGGED_CHARACTERS = 2000
+"""How much of the end of a failed action's standard error is logged."""
 
 BUSY_WAIT_SECONDS = 2.0
 """How long an action waits for the one in progress."""
@@ -124,6 +130,10 @@ class Instance:
                 self._acting = False
                 self._changed.notify_all()
         if not exit_codes.succeeded(name, result.code):
+            if output := scrub(result.errors).strip():  # The agent's stated reason often omits the cause.
+                log.warning(
+                    "%s of %s failed; the agent printed: %s", action, self._name, output[-MAX_LOGGED_CHARACTERS:]
+                )
             raise Failed(f"{action} of {self._name}: {exit_codes.format_exit_reason(result)}")
 
     def _run_monitor(self, resource: Resource, abort: threading.Event) -> dict[str, Any]:

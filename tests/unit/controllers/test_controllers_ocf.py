@@ -221,6 +221,18 @@ def test_the_last_reason_is_reported_without_secrets(options: Options, tmp_path:
     assert controller.read(TINY)["Reason"].endswith(": no <redacted>")
 
 
+def test_the_end_of_a_failed_actions_errors_is_logged_without_secrets(
+    options: Options, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    script = 'seq 2000 >&2; printf "%s\\n" "$OCF_RESKEY_version is not permitted" ocf-exit-reason:failed >&2; exit 1'
+    (tmp_path / "start").write_text(script)
+    with pytest.raises(Failed, match=r"exit code 1: failed$"):
+        create_ocf(options({"version": "s3cr3t-v"}, sensitive=["version"])).run(TINY, "Start", {})
+    (message,) = caplog.messages
+    assert message.endswith("2000\n<redacted> is not permitted\nocf-exit-reason:failed")
+    assert len(message) < 2100
+
+
 def test_only_the_first_monitor_is_a_probe(options: Options, tmp_path: Path) -> None:
     controller = create_ocf(options())
     for resource in (TINY, TINY, replace(TINY, poll_interval=2.5)):
