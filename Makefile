@@ -147,7 +147,8 @@ deb-test: nginx-test
 
 # The output has the commands' reports, and for how long requests failed.
 nginx-test: deb
-	COVEY_DEB_REVISION=$(REVISION) $(BIN)/pytest -vxs --tb=short tests/netns/nginx_example.py tests/netns/nginx_rollouts.py
+	COVEY_DEB_REVISION=$(REVISION) $(BIN)/pytest -vxs --tb=short \
+		tests/netns/readme_example.py tests/netns/nginx_example.py tests/netns/nginx_rollouts.py
 
 # mypy needs the checkout in a folder named after the package.
 check: $(INSTALLED)
@@ -198,7 +199,7 @@ sim-hours: $(INSTALLED)
 soak: $(INSTALLED)
 	$(BIN)/python bench/checks/soak.py
 
-ETCD_TESTS := apply declared define enrolment failover groups health locks move
+ETCD_TESTS := apply declared define enrolment failover groups health locks move rollouts
 
 chaos: $(INSTALLED)
 	$(BIN)/python bench/checks/registry_chaos.py --engine $(or $(ENGINE),embedded)

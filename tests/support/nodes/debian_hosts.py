@@ -26,7 +26,7 @@ from support.waiting import block_until
 
 PACKAGES = (
     *("ca-certificates", "curl", "dbus", "iproute2", "procps", "systemd", "systemd-sysv"),
-    *("nginx-light", "openssh-client", "openssh-server", "python3", "python3-pip", "python3-venv"),
+    *("nginx-light", "openssh-client", "openssh-server", "python3", "python3-pip", "python3-venv", "resource-agents"),
 )
 NAMES = ("db1", "db2", "db3")
 CLIENT_ADDRESS = "10.0.0.254"
@@ -157,7 +157,7 @@ def _boot(files: Path, namespace: str) -> Iterator[int]:
             *("setpriv", "--pdeathsig=TERM", "sh", "-ec", join_groups + 'exec "$@"', "sh"),
             *("systemd-nspawn", "--quiet", "--boot", f"--directory={files}", f"--machine={namespace}"),
             *("--register=no", "--keep-unit", "--link-journal=no", "--resolv-conf=off", "--console=pipe"),
-            *("--kill-signal=KILL", f"--network-namespace-path=/run/netns/{namespace}"),
+            *("--capability=CAP_NET_ADMIN", "--kill-signal=KILL", f"--network-namespace-path=/run/netns/{namespace}"),
         ]
         environment = ENVIRONMENT | {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
         with subprocess.Popen(
