@@ -74,10 +74,12 @@ class CommandResult:
 
     @property
     def reason(self) -> str:
-        """The exit status and the first line of stderr."""
+        """The exit status and the first line of stderr, or the exception if that is a Python traceback."""
         status = f"terminated by signal {-self.code}" if self.code < 0 else f"exit code {self.code}"
-        line = next((line.strip() for line in scrub(self.errors).splitlines() if line.strip()), "")
-        return f"{status}: {line[:200]}" if line else status
+        lines = [line for line in scrub(self.errors).splitlines() if line.strip()]
+        if lines[:1] == ["Traceback (most recent call last):"]:
+            lines = [line for line in lines[1:] if not line.startswith(" ")]
+        return f"{status}: {lines[0].strip()[:200]}" if lines else status
 
 
 def environment(node: Node, resource: Resource | None = None) -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -298,3 +299,10 @@ def test_background_children_of_a_command_are_not_awaited(tmp_path: Path) -> Non
     with pytest.raises(Failed, match=r"/no/such cannot be started: No such file"):
         subprocesses.run_command(["/no/such"], env=env, timeout=30)
     assert subprocesses.run_command(["sh", "-c", "kill -9 $$"], env=env, timeout=30).reason == "terminated by signal 9"
+
+
+def test_the_reason_of_a_python_traceback_is_its_exception() -> None:
+    result = subprocesses.run_command(
+        [sys.executable, "-c", r"raise ValueError('no section\nline 1')"], env={}, timeout=30
+    )
+    assert result.reason == "exit code 1: ValueError: no section"
