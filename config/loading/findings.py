@@ -160,7 +160,8 @@ def sort_findings(findings: Iterable[Finding]) -> list[Finding]:
 
 
 def render_findings(findings: Sequence[Finding], limit: int = MAX_RENDERED_FINDINGS) -> str:
-    """Format the first `limit` findings, followed by a summary line."""
+    """Format the first `limit` findings, errors first, followed by a summary line."""
+    findings = sorted(findings, key=lambda finding: finding.severity != "error")
     parts = [finding.render() for finding in findings[:limit]]
     if len(findings) > limit:
         parts.append(f"… and {len(findings) - limit} more")

@@ -149,7 +149,8 @@ def checked_definition(
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the normalized key and attributes of a new resource, with defaults applied.
 
-    Only key, required and writable attributes are accepted. Raises BadAttribute.
+    Only key, required and writable attributes are accepted. Raises BadAttribute, whose detail `rejected` lists the
+    given attributes that are wrong.
     """
     problems: list[str] = []
     valid: dict[str, Any] = {}
@@ -159,8 +160,10 @@ def checked_definition(
     }
     allowed = _format_choices("", definable, "allowed")
     misspelled: set[str | None] = set()
+    rejected = []
     values = _with_current_names(description, values, problems)
     for name, value in values.items():
+        problem_count = len(problems)
         if name in definable and value is None and _defaults_to_null(definable[name]) and name not in description.key:
             valid[name] = None
         elif name in definable:
@@ -171,6 +174,8 @@ def checked_definition(
             problems.append(f"there is no attribute {name!r} ({f'did you mean {match!r}?' if match else allowed})")
         else:
             problems.append(f"{name} is set by the controller ({allowed})")
+        if len(problems) > problem_count:
+            rejected.append(name)
     for name, declared in definable.items():
         if name not in values and declared.has_default and not (name in description.key and declared.default is None):
             valid[name] = declared.default
@@ -181,7 +186,7 @@ def checked_definition(
         if not UNIT_NAME_PATTERN.fullmatch(valid["Name"]):
             problems.append(f"{valid['Name']!r} is not the name of one unit, such as nginx or getty@tty1")
     if problems:
-        raise BadAttribute(f"{description.name}: {'; '.join(problems)}", "nothing was defined")
+        raise BadAttribute(f"{description.name}: {'; '.join(problems)}", "nothing was defined", rejected=rejected)
     return {name: valid.pop(name) for name in description.key}, valid
 
 

@@ -328,9 +328,11 @@ def _check_resources(
             identity = _check_values(part, variants)
         except BadAttribute as error:
             attribute = error.details.get("attribute")
-            if attribute in part.values:
-                place = (*place, attribute) if attribute in own else (name, "values", attribute)
-            problems[error.message] = _problem(place, error.message, error.hint if attribute else "")
+            culprit = attribute or next(iter(error.details.get("rejected", ())), None)
+            if culprit in part.values:
+                place = (*place, culprit) if culprit in own else (name, "values", culprit)
+            problem = _problem(place, error.message, error.hint if attribute else "")
+            problems[error.message] = problem._replace(at_key=attribute is None and culprit in part.values)
             continue
         others = owners.setdefault((declaration.cls, identity), []) if identity else []
         if other := next((other for other, each in others if other != name and _overlap(part, each)), None):

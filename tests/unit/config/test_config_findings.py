@@ -72,6 +72,11 @@ def test_the_last_line_counts_errors_and_warnings() -> None:
     assert render_findings([]) == ""
 
 
+def test_errors_are_rendered_before_warnings() -> None:
+    warning = Finding("config.unknown_controller", "warning", "node.yaml", 1, 1, "m")
+    assert render_findings([warning, finding(9)]).startswith("node.yaml:9:")
+
+
 def test_a_generic_code_gets_the_prefix_of_its_file() -> None:
     source = Source("gpu.yaml", "a\r\nb\rc\n", prefix="description.")
     result = source.finding("missing", Position(3, 1), "m")
