@@ -33,6 +33,8 @@ _CHECKS = {
     "dcm": (
         *("cluster_status", "contributions", "controller_is_current", "doctor_report", "features", "health", "local"),
         *("network_traffic", "node_assess", "plugins", "drift_report", "settings_status"),
+        *("address_ls", "section.conditions.dump", "section.resources.dump"),
+        "reload",  # The drift report asks for its plan.
     ),
     "failover": ("findings", "ls"),
     "liveness": ("paths", "seen", "status", "traffic"),

@@ -23,14 +23,14 @@ from ....bus.rpc.service import Request, verb
 from ....config.loading.findings import Finding, render_findings, sort_findings
 from ....errors import Busy, ChangedMeanwhile, CoveyError, Denied, InvalidFile, NoService, Refused, TooLarge
 from ...interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack
-from ...interfaces.hold import HELD, HOLD_KEY
+from ...interfaces.hold import HELD
 from ...interfaces.resources import call_resources
 from ...registry.settings import MAX_OPERATIONS
 from ...sections.plan import ClusterFile, Owner, Plan
 from ...sections.service import TIMEOUT_SECONDS
 from ..membership.update_driver import compare_and_swap
 from ..model.node_transactions import Transaction
-from ..node.cluster_queries import read_value
+from ..node.cluster_queries import read_hold
 from ..rpc.context import RpcContext
 from .controller_section import check_failover_services
 from .declared_units import check_declared_units
@@ -243,7 +243,7 @@ class ClusterFileHandlers:
         combined.effects = [
             effect for effect in combined.effects if effect.action != "pending_restart" or effect.service not in ending
         ]
-        if combined.changes and (await read_value(self._bus, HOLD_KEY))[0] is not None:
+        if combined.changes and await read_hold(self._bus) is not None:
             combined.warnings.append(f"changes of declared resources and failover services wait: {HELD}")
             combined.effects = []
         if (size := max(len(combined.compare), len(combined.put) + len(combined.delete))) > MAX_KEYS:

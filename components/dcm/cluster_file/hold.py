@@ -24,7 +24,7 @@ from ...registry.client import read_prefix
 from ...resources.declared.removals import read_removals
 from ..membership.update_driver import submit_transaction
 from ..model.node_transactions import Transaction
-from ..node.cluster_queries import read_value
+from ..node.cluster_queries import read_hold, read_value
 from ..rpc.context import RpcContext
 from .apply import ClusterFileHandlers
 from .history.recorder import SettingsHistory
@@ -40,12 +40,12 @@ FAILOVER_TIMEOUT_SECONDS = 30.0
 
 async def describe_hold(bus: Client) -> str:
     """Return a sentence about the hold, or "" if there is none. Raises CoveyError."""
-    value, _ = await read_value(bus, HOLD_KEY)
-    if value is None:
+    hold = await read_hold(bus)
+    if hold is None:
         return ""
-    since = msgspec.convert(value, Hold).since
     text = (
-        f"the cluster has been held since a restore at {since}: it changes no declared resource, and starts no service"
+        f"the cluster has been held since a restore at {hold.since}: "
+        "it changes no declared resource, and starts no service"
     )
     try:
         await require_feature(bus, HOLD_FEATURE, "the hold")

@@ -18,6 +18,7 @@ from ....bus.rpc.interface import CallOptions, ping
 from ....bus.transport.trust import MAX_REVOKED_KEYS
 from ....errors import BadArguments, CoveyError, KeyNotFound, Malformed
 from ...interfaces.dcm import call_dcm
+from ...interfaces.hold import HOLD_KEY, Hold
 from ...interfaces.liveness import ViewMember, call_liveness
 from ...interfaces.nodes import DefinitionStatus
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
@@ -157,6 +158,12 @@ async def read_value(bus: Client, key: str, cluster_id: str = "") -> tuple[Any, 
     except KeyNotFound:
         return None, 0
     return item.value, item.mod_revision
+
+
+async def read_hold(bus: Client) -> Hold | None:
+    """Return the hold, if there is one. A `get` would fail in the normal case, and a tap shows every error."""
+    listing = await call_registry(bus, timeout=READ_TIMEOUT_SECONDS).ls(prefix=HOLD_KEY)
+    return next((item.value_as(Hold) for item in listing.items if item.key == HOLD_KEY), None)
 
 
 async def run_transaction(

@@ -53,6 +53,13 @@ def test_routine_traffic_is_shown_on_request(terminal: None, covey: Any, bus: An
     assert "2 matched = 2 shown + 0 dropped" in covey("tap", "-o", "table", *words).stdout
 
 
+def test_a_reload_is_routine_only_as_part_of_a_components_check(terminal: None, covey: Any, bus: Any) -> None:
+    causes = ("resources@1#1", "client-1@1#2")
+    FakeTap([record(topic="dcm.reload", cause=cause) for cause in causes]).put_on(bus)
+    message, _ = covey("tap", "-o", "table").stdout.splitlines()
+    assert message.endswith("cause client-1@1#2")
+
+
 def test_a_pipe_gets_every_message(covey: Any, bus: Any) -> None:
     FakeTap(ROUTINE).put_on(bus)
     assert "4 matched = 4 shown + 0 dropped" in covey("tap", "-o", "table").stdout
