@@ -5,6 +5,7 @@ Messages are stored without copying or decoding. Older ones are compressed in bl
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Iterable
@@ -90,6 +91,7 @@ class Recorder:
         self._ring: deque[Entry] = deque()
         self._bytes = 0  # The size of the blocks and the ring, before compression.
         self._compressed_bytes = 0  # The part of that which is in blocks.
+        self._has_evicted = False
 
     def record(self, at: float, direction: str, header_frame: bytes, source: str, body: Any) -> None:
         """Store a message, evicting the oldest if necessary."""
@@ -105,6 +107,7 @@ class Recorder:
             else:
                 freed = _entry_size(self._ring.popleft())
             self._bytes -= freed
+            self._has_evicted = True
 
     def compress_block(self) -> None:
         """Compress one block of the oldest uncompressed messages. Call periodically."""
@@ -117,6 +120,12 @@ class Recorder:
         data = lz4.block.compress(msgspec.msgpack.encode(entries))
         self._blocks.append(Block(entries[0].at, entries[-1].at, len(entries), size, data))
         self._compressed_bytes += size
+
+    def reach(self) -> float:
+        """Return the age in seconds of the oldest message, or infinity if none has been evicted."""
+        if not self._has_evicted:
+            return math.inf
+        return time.monotonic() - (self._blocks[0].first_at if self._blocks else self._ring[0].at)
 
     def replay(self, seconds: float, node: int) -> Replay:
         """Return the stored messages of the last `seconds`."""

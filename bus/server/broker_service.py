@@ -221,6 +221,8 @@ class BrokerService:
         announcement = {"by": request.source, "uid": request.uid, "filter": filter, "payload": payload, "last": last}
         self._broker.publish(TAPPED_TOPIC, announcement)
         self._broker.announce_taps()
+        if replay is not None and (reach := self._broker.recorder.reach()) < last:
+            return TapAttached(tap=tap, node=number, at=time.time(), reach=reach)
         return TapAttached(tap=tap, node=number, at=time.time())
 
     @verb()

@@ -91,11 +91,12 @@ class LatencyHistogram(Result, frozen=True):
 
 
 class TapAttached(Result, frozen=True):
-    """A new tap's id, and its node's number and time."""
+    """A new tap's id, and its node's number and time. `reach` is the seconds replayed, if fewer than `last`."""
 
     tap: int
     node: int
     at: float
+    reach: Maybe[float] = UNSET
 
 
 class TapBatch(Result, frozen=True):

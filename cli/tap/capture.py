@@ -190,6 +190,8 @@ class Capture:
         tap.clock_offset = 0.0 if tap.target is None or abs(offset) <= (after - before) / 2 else offset
         tap.last_response_at = after
         tap.switch_tap(attached.tap)
+        if attached.reach:
+            self.view.report_short_history(self._label(tap), attached.reach)
         return attached
 
     async def _call_all(self, method: Callable[[BrokerMethods], Awaitable[T]]) -> dict[int, T]:

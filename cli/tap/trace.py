@@ -73,6 +73,9 @@ class TraceView(PairView):
         self._has_statuses = False
         self._lanes: dict[str, str] = {}  # By process.
 
+    def report_short_history(self, node: str, seconds: float) -> None:
+        """Say nothing, because a trace asks for more than any recorder holds."""
+
     async def fetch_context(self, call_all: CallAll) -> None:
         await super().fetch_context(call_all)
         if not self._has_statuses:

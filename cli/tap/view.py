@@ -177,6 +177,10 @@ class View:
         if count:
             self.warn(f"warning: {count} messages did not match because their body was not captured or is malformed")
 
+    def report_short_history(self, node: str, seconds: float) -> None:
+        """Report that a flight recorder has evicted some of the messages that were asked for."""
+        self.stream.print_status(f"warning: the flight recorder of {node} holds only the last {seconds:.0f} s")
+
     def until(self, at: float) -> None:
         """Note that all messages up to `at` have been processed."""
 

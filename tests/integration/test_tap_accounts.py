@@ -8,13 +8,15 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 import psutil
+from covey.bus import codec
 from covey.bus.capture import capture_file
 from covey.bus.codec import encode_item
-from covey.bus.messages import NodeInfo
+from covey.bus.messages import Header, Kind, NodeInfo
 from covey.bus.rpc.client import Client, connect
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
@@ -106,6 +108,19 @@ async def test_a_tap_whose_lease_expired_reattaches_and_reports_the_stall(folder
         assert topics == ["app.before"] * 10 + ["app.after"] * 5
         assert summary(last)["shown"] == 15
         assert b"the tap stalled" in problems and tap.returncode == 0
+
+
+async def test_a_table_warns_if_the_flight_recorder_has_evicted_messages(folder: Path) -> None:
+    async def notes() -> bytes:
+        tap = start_covey(folder, "tap", "--last", "10m", "--count", "1", "-o", "table")
+        return (await asyncio.to_thread(tap.communicate, timeout=60))[1]
+
+    async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _):
+        assert b"holds only" not in await notes()
+        header = codec.encode_header(Header(Kind.EVENT, topic="app.large"))
+        for _ in range(200):
+            broker.recorder.record(time.monotonic(), "in", header, "app@1", bytes(60_000))
+        assert b"the flight recorder of this node holds only the last" in await notes()
 
 
 async def test_a_recording_counts_its_losses_and_replays_identically(folder: Path) -> None:

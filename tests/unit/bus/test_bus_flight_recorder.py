@@ -55,6 +55,13 @@ def test_the_oldest_messages_are_evicted_at_most_one_block_early(pack_every: int
     )
 
 
+@pytest.mark.parametrize("pack_every", [1, 30_000])
+def test_the_reach_is_limited_only_after_an_eviction(pack_every: int) -> None:
+    assert filled_recorder(100, pack_every).reach() == float("inf")
+    recorder = filled_recorder(30_000, pack_every)
+    assert recorder.reach() == pytest.approx(len(last_messages(recorder, 30_000)) * INTERVAL_SECONDS, rel=0.02)
+
+
 def test_memoryviews_and_sizes_of_large_bodies_can_be_compressed() -> None:
     recorder, header_frame = Recorder(), codec.encode_header(Header(Kind.REQUEST, topic="app.x"))
     whole = bytes(flight_recorder.MAX_STORED_BODY_BYTES)
