@@ -192,7 +192,9 @@ async def _wait_until_voting(session: Session, node: Node, report: Report) -> No
 async def _wait_all_ready(session: Session, progress: Progress, report: Report) -> None:
     """Report failed plugins instead of waiting for them, since a lab is the place to try those out."""
     progress.stage("waiting for plugins", 1)
-    readiness = await poll_until_ready(session, report, allow_failed=True)
+    readiness = await poll_until_ready(
+        session, lambda obstacles: report(f"not ready yet: {obstacles}"), allow_failed=True
+    )
     report(readiness.describe())
     progress.step()
 
