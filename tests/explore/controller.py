@@ -105,7 +105,8 @@ class SimulatedHost(covey.Controller):
         event = "define" if found is None else "set"
         self._host.record(f"{event}-{BROKEN}" if BROKEN in values.get("Groups", ()) else event, name, "changes")
         self._host.write_setting(name, stored)
-        self._host.set_flag(f"not-loaded.{name}", self._host.has("reload-fails"))
+        needs_load = stored != found or self._host.has(f"not-loaded.{name}")
+        self._host.set_flag(f"not-loaded.{name}", needs_load and self._host.has("reload-fails"))
         if self._host.has("reload-fails"):
             raise covey.Failed("the reload failed")
         return stored

@@ -89,6 +89,15 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "failed-set-of-the-declared-value": Reproduction(
+        """
+        wait seconds=10
+        break_controller node=all fault=reload-fails seconds=60
+        declared_command on=n4 line='resource set Setting owner Value=1 --node @owner'
+        wait seconds=10
+        """,
+        {},
+    ),
     "rollouts": Reproduction(
         """
         edit_site edit=override-site wait=true
