@@ -161,6 +161,8 @@ class Subscription:
         self._confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         # The run and sequence number that arrived last, by source and topic.
         self._positions: dict[tuple[str, str], _Position] = {}
+        # The positions when each node's broker last restarted, by node, and then by topic and run.
+        self._positions_at_restart: dict[str, dict[tuple[str, int], _Position]] = {}
         self._closed = False
         self._error: CoveyError | None = None
         self.started_at = asyncio.get_running_loop().time()
@@ -272,16 +274,20 @@ class Subscription:
     def _record_arrival(self, header: Header, body: bytes | memoryview) -> _Message | None:
         """Advance the position of a message's source and topic, and count the gap. Return None for a repeat."""
         source = self._owner.canonical_source(header.source)
-        losses = self.losses[source.partition("@")[2]]
+        node = source.partition("@")[2]
+        losses = self.losses[node]
         key = (source, header.topic)
         position = self._positions.get(key)
+        if position is None or position.run != header.run:
+            position = self._positions_at_restart.get(node, {}).pop((header.topic, header.run), position)
+        if key not in self._positions and len(self._positions) >= MAX_SOURCES:
+            del self._positions[next(iter(self._positions))]
         missed = header.lost if position is None else position.gap_before(header)
         if missed is None:
-            self._positions[key].epoch = losses.epoch
+            assert position is not None
+            self._positions[key] = _Position(position.run, position.sequence, losses.epoch)
             return None
         losses.record_arrival(header, missed, position.epoch if position else None)
-        if position is None and len(self._positions) >= MAX_SOURCES:
-            del self._positions[next(iter(self._positions))]
         self._positions[key] = _Position(header.run, header.earlier + header.sequence + header.count - 1, losses.epoch)
         return _Message(header, body, missed, is_retained=header.welcome and position is None and not missed)
 
@@ -300,9 +306,18 @@ class Subscription:
         self._owner.count_losses(dropped=message.count)
         _add_bounded(self._dropped, key, message.count + message.missed)
 
+    def note_restart(self, node: str) -> None:
+        """Remember a node's publishers by their runs, because a broker that has lost its state renames its clients."""
+        positions = [
+            (topic, each) for (source, topic), each in self._positions.items() if source.partition("@")[2] == node
+        ]
+        positions.sort(key=lambda item: item[1].sequence)  # A run that was renamed before has several; the last counts.
+        self._positions_at_restart[node] = {(topic, each.run): each for topic, each in positions}
+
     def reset_positions(self) -> None:
         """Reset the sequence numbers after the node has moved to another cluster."""
         self._positions.clear()
+        self._positions_at_restart.clear()
 
     def confirm(self, error: CoveyError | None = None) -> None:
         """Handle the broker's confirmation or rejection."""
@@ -541,10 +556,14 @@ class Subscriptions:
         is_renewal = not self._unconfirmed[spec]
         if not is_renewal:
             self._unconfirmed[spec] -= 1
-        now = asyncio.get_running_loop().time()
+        now, node = asyncio.get_running_loop().time(), self._node_key(spec.node)
         for subscription in self._by_spec.get(spec, ()):
             is_late = now - subscription.started_at > PEERS_CONFIRM_SECONDS
-            subscription.losses[self._node_key(spec.node)].confirm(confirmation.tally, is_renewal, is_late)
+            losses = subscription.losses[node]
+            previous_epoch = losses.epoch
+            losses.confirm(confirmation.tally, is_renewal, is_late)
+            if previous_epoch not in (0, losses.epoch):
+                subscription.note_restart(node)
         self.confirm(spec)
 
     def handle_tallies(self, tallies: list[Tally]) -> None:

@@ -98,6 +98,13 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "events-before-a-restore": Reproduction(
+        """
+        publish_events node=n1 count=50 topics=one size=0
+        restore_backup node=n2 hold=null
+        """,
+        {},
+    ),
     "rollouts": Reproduction(
         """
         edit_site edit=override-site wait=true
