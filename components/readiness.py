@@ -96,6 +96,8 @@ async def find_obstacles(
                 obstacles += found
             if not only_failures(obstacles):
                 return obstacles
+    if numbers is None:
+        obstacles += await _run_check(survey.find_new_nodes, nodes[0])
     return obstacles
 
 
@@ -121,6 +123,13 @@ class _Survey:
         """The node must see the others online, and be able to use the registry."""
         status = await self._dcm(node).cluster_status()
         return [Obstacle(node.name, reason) for reason in self._view_problems(node.number, status)]
+
+    async def find_new_nodes(self, _: NodeStatus) -> list[Obstacle]:
+        """A node that was defined during this pass has not been checked."""
+        status = await call_dcm(self._bus, timeout=self._timeout).cluster_status()
+        return [
+            Obstacle(node.name, "it has just been defined") for node in status.nodes if node.number not in self._names
+        ]
 
     def _view_problems(self, number: int, status: ClusterStatus) -> Iterator[str]:
         registry = status.registry

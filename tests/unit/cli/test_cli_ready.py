@@ -39,6 +39,13 @@ def test_a_ready_cluster_prints_its_status(covey, bus) -> None:
     assert (result.exit_code, json.loads(result.stdout)["data"]) == (0, STATUS)
 
 
+def test_a_node_that_is_defined_during_a_pass_is_checked_too(covey, bus) -> None:
+    statuses = iter([cluster_status([node_status(1)])])
+    bus.responses.update(READY | {("dcm", "cluster_status"): lambda: next(statuses, STATUS)})
+    result = covey("cluster", "wait-for", "ready", "-o", "json")
+    assert (result.exit_code, json.loads(result.stdout)["data"]) == (0, STATUS)
+
+
 @pytest.mark.parametrize(
     ("number", "method", "response", "reason"),
     [
