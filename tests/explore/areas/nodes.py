@@ -20,9 +20,13 @@ from ..world import Area, Unsettled, World
 NODE_NOT_ONLINE = "unsettled/node"
 
 SPARE_THREADS = 12
+"""What a process may have gained, since thread pools and the links between nodes come and go."""
+
+THREADS_PER_SERVICE = len(NODES) + 1
+"""A controller has a thread in each worker of a service: one on each node for probes, and the owner's own."""
+
 SPARE_DESCRIPTORS = 300
 """Four nodes in one process open about 220 more once their traffic and probes use both networks."""
-"""What a process may have gained, since thread pools and the links between nodes come and go."""
 
 _TRACEBACK = re.compile(r"Traceback \(most recent call last\):\n(?: .*\n)*(.*)")
 
@@ -31,6 +35,7 @@ class Nodes(Area):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._usage: dict[psutil.Process, tuple[int, int]] = {}
+        self._initial_services = 0
         self._wound_down = False
 
     async def set_up(self) -> None:
@@ -54,7 +59,8 @@ class Nodes(Area):
         await self.world.repair()
 
     async def check(self) -> None:
-        self._usage = self._usage or self._measure_usage()
+        if not self._usage:
+            self._usage, self._initial_services = self._measure_usage(), self._count_services()
         for path in self.world.site.logs():
             with suppress(FileNotFoundError):
                 for error in _TRACEBACK.findall(path.read_text(errors="replace")):
@@ -96,12 +102,16 @@ class Nodes(Area):
                 usage[process] = process.num_threads(), process.num_fds()
         return usage
 
+    def _count_services(self) -> int:
+        return len(self.world.settings.get("failover", {}))
+
     def _find_leaks(self) -> list[Unsettled]:
         gc.collect()
+        spare_threads = SPARE_THREADS + THREADS_PER_SERVICE * max(0, self._count_services() - self._initial_services)
         leaks = []
         for process, (threads, descriptors) in self._measure_usage().items():
             old_threads, old_descriptors = self._usage.get(process, (threads, descriptors))
-            if threads > old_threads + SPARE_THREADS or descriptors > old_descriptors + SPARE_DESCRIPTORS:
+            if threads > old_threads + spare_threads or descriptors > old_descriptors + SPARE_DESCRIPTORS:
                 growth = f"threads {old_threads} -> {threads}, descriptors {old_descriptors} -> {descriptors}"
                 leaks.append(Unsettled("leak", f"{process.name()}: {growth}", 30))
         return leaks
