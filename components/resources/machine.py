@@ -60,6 +60,7 @@ from .messages import (
     ResponsesFinished,
     SelectLocal,
     StoredItems,
+    VersionsBroadcast,
     WatchLocal,
     Withdrawn,
     Written,
@@ -212,12 +213,11 @@ class ResourcesMachine:
                 self._add_controllers(now, entries)
             case ControllerAppeared() | ControllerGone() | ControllerRemoved():
                 return self._handle_controller_event(now, event)
-            case MembersChanged(nodes):
-                is_first_view = not self.versions.nodes
-                self.versions.set_members(nodes)
-                if self._request_versions_at is None:
-                    # Earlier members broadcast before this node joined. A later one is about to, so give it time.
-                    self._request_versions_at = now if is_first_view else now + self.settings.versions_retry_interval
+            case MembersChanged(nodes, missed):
+                self._set_members(now, nodes, missed)
+            case VersionsBroadcast(node, classes):
+                self.versions.set_versions(node, classes)
+                return [Notify("publish_classes")]
             case ConditionsChanged():
                 self.alerts.set_conditions(now, event)
             case ResponsesFinished():
@@ -326,11 +326,10 @@ class ResourcesMachine:
                 self.writer.handle_call_failure(now, message)
             case RequestVersions(everyone) if self._broadcast_versions is not None:
                 # Group events are ordered: after the requester's join, this node has every broadcast that it missed.
-                others = self.versions.group_by_versions() if everyone and source.node in self.versions.nodes else ()
+                others = self.versions.current_groups() if everyone and source.node in self.versions.nodes else ()
                 return [Send(Address(SERVICE, source.node), ClassVersions(self.node, self._broadcast_versions, others))]
             case ClassVersions(node, classes, others):
-                self.versions.set_versions(node, classes)
-                self.versions.fill_unreported(others, self.node)
+                self.versions.fill_awaited([(classes, [node]), *others], self.node)
                 return [Notify("publish_classes")]
         return []
 
@@ -433,16 +432,25 @@ class ResourcesMachine:
             effects.append(Notify("broadcast_versions", own))
         return effects
 
+    def _set_members(self, now: float, nodes: tuple[int, ...], missed: bool) -> None:
+        is_first_view = not self.versions.nodes
+        self.versions.set_members(nodes, missed)
+        if self.node in nodes and self._broadcast_versions is not None:  # It may have left and joined again.
+            self.versions.set_versions(self.node, self._broadcast_versions)
+        if self._request_versions_at is None:
+            # Earlier members broadcast before this node joined. A later one is about to, so give it time.
+            self._request_versions_at = now if is_first_view else now + self.settings.versions_retry_interval
+
     def _request_missing_versions(self, now: float) -> list[Effect]:
         if self._request_versions_at is None or self._request_versions_at > now:
             return []
-        unreported = [node for node in self.versions.unreported_nodes if node != self.node]
-        self._request_versions_at = now + self.settings.versions_retry_interval if unreported else None
-        if len(unreported) <= self.settings.max_direct_version_requests:
+        awaited = [node for node in self.versions.awaited_nodes if node != self.node]
+        self._request_versions_at = now + self.settings.versions_retry_interval if awaited else None
+        if len(awaited) <= self.settings.max_direct_version_requests:
             self._version_request_fanout = 1
-            return [Send(Address(SERVICE, node), RequestVersions()) for node in unreported]
+            return [Send(Address(SERVICE, node), RequestVersions()) for node in awaited]
         # Ask more peers in each round, because those asked so far may be down or run an older release.
-        targets = unreported[: self._version_request_fanout]
+        targets = awaited[: self._version_request_fanout]
         self._version_request_fanout = 4 * len(targets)
         return [Send(Address(SERVICE, node), RequestVersions(everyone=True)) for node in targets]
 

@@ -195,7 +195,7 @@ class RequestVersions(Message, frozen=True, tag="AskVersions"):
 
 
 class ClassVersions(Message, frozen=True):
-    """A node's classes, broadcast in `sys.resources` or sent in response to `RequestVersions`. The latest wins.
+    """A node's classes, sent in response to `RequestVersions`. It may arrive after a later broadcast.
 
     `others` holds each distinct set of classes with the other members that have it.
     """
@@ -259,9 +259,20 @@ class ControllerRemoved(msgspec.Struct, frozen=True):
 
 
 class MembersChanged(msgspec.Struct, frozen=True):
-    """The nodes that are currently in the group `sys.resources`, including this one."""
+    """The nodes that are currently in the group `sys.resources`, including this one.
+
+    `missed` means that this node has not received some of the group's earlier events.
+    """
 
     nodes: tuple[int, ...]
+    missed: bool = False
+
+
+class VersionsBroadcast(msgspec.Struct, frozen=True):
+    """A node's classes, delivered in the order of the group `sys.resources`."""
+
+    node: int
+    classes: Versions
 
 
 class ConditionsChanged(msgspec.Struct, frozen=True):
@@ -326,6 +337,7 @@ LocalEvent = (
     | ControllerGone
     | ControllerRemoved
     | MembersChanged
+    | VersionsBroadcast
     | ConditionsChanged
     | ResponsesFinished
     | ClassesDeclared

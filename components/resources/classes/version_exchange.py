@@ -13,13 +13,12 @@ from typing import Any
 
 import msgspec
 
-from ....bus.machine import Address, Received
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ....controllers.schema.catalog import Versions
 from ....errors import CoveyError
 from ...interfaces.groups import GroupMember, PolledEvent, call_groups
-from ..messages import GROUP, SERVICE, ClassVersions, MembersChanged
+from ..messages import GROUP, MembersChanged, VersionsBroadcast
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +52,7 @@ class VersionExchange:
         self._on_members = on_members
         self._feed = feed
         self._joined = asyncio.Event()
+        self._joined_at: int | None = None  # The sequence number of this client's latest join.
         self._changed = asyncio.Event()
         self._own_versions: Versions = {}
 
@@ -94,7 +94,8 @@ class VersionExchange:
         """Join the group, which is idempotent, and return the sequence number just before this client's join."""
         result = await call_groups(self._bus, timeout=CALL_TIMEOUT_SECONDS).join(group=GROUP)
         self._members = [_member_key(member) for member in result.members]
-        self._report_members()
+        self._report_members(missed=result.joined != self._joined_at)
+        self._joined_at = result.joined
         self._joined.set()
         return result.joined - 1
 
@@ -104,7 +105,7 @@ class VersionExchange:
         result = await groups.poll(group=GROUP, since=since, wait=POLL_SECONDS)
         if result.missed:
             self._members = [_member_key(member) for member in result.members or ()]
-            self._report_members()
+            self._report_members(missed=True)
         for event in result.events:
             self._handle_event(event)
         return result.to
@@ -124,16 +125,16 @@ class VersionExchange:
 
     def _handle_versions(self, body: Any) -> None:
         try:
-            message = ClassVersions(int(body["node"]), msgspec.convert(body["classes"], Versions))
+            message = VersionsBroadcast(int(body["node"]), msgspec.convert(body["classes"], Versions))
         except (TypeError, KeyError, ValueError, msgspec.ValidationError) as error:
             log.warning("invalid class versions message in %s: %s", GROUP, error)
             return
-        self._feed(Received(Address(SERVICE, message.node), message))
+        self._feed(message)
         if message.node == self._node:
             self.own_broadcast_delivered.set()
 
-    def _report_members(self) -> None:
-        self._feed(MembersChanged(tuple(sorted({node for node, _, _ in self._members}))))
+    def _report_members(self, *, missed: bool = False) -> None:
+        self._feed(MembersChanged(tuple(sorted({node for node, _, _ in self._members})), missed))
         self._on_members(self._members)
 
 

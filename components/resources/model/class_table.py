@@ -18,6 +18,7 @@ class VersionTable:
     def __init__(self) -> None:
         self.names = NodeNames()
         self._nodes: dict[int, Versions | None] = {}
+        self._awaited: set[int] = set()
 
     @property
     def nodes(self) -> list[int]:
@@ -34,13 +35,20 @@ class VersionTable:
         """The nodes that have reported their classes, sorted."""
         return sorted(node for node, versions in self._nodes.items() if versions is not None)
 
-    def set_members(self, nodes: Collection[int]) -> None:
-        """Replace the membership, keeping the versions of the remaining nodes."""
+    @property
+    def awaited_nodes(self) -> list[int]:
+        """The members that have not reported their classes, or whose last broadcast may have been missed, sorted."""
+        return sorted(self._awaited)
+
+    def set_members(self, nodes: Collection[int], missed: bool = False) -> None:
+        """Replace the membership, keeping the versions of the remaining nodes. After `missed` events, await all."""
+        self._awaited = {node for node in nodes if missed or node in self._awaited or node not in self._nodes}
         self._nodes = {node: self._nodes.get(node) for node in sorted(nodes)}
 
     def set_versions(self, node: int, versions: Versions) -> None:
         """Record a node's versions. Non-members are accepted because the join event may arrive later."""
         self._nodes[node] = versions
+        self._awaited.discard(node)
 
     def has_class(self, cls: str) -> bool:
         """Return whether any node has reported a class."""
@@ -59,11 +67,19 @@ class VersionTable:
                 groups.append((versions, [node]))
         return tuple((versions, tuple(nodes)) for versions, nodes in groups)
 
-    def fill_unreported(self, groups: Iterable[tuple[Versions, Iterable[int]]], own_node: int) -> None:
-        """Use a peer's table for the members that have not reported. A member's own report is never replaced."""
-        unreported = set(self.unreported_nodes) - {own_node}
+    def current_groups(self) -> tuple[tuple[Versions, tuple[int, ...]], ...]:
+        """Like `group_by_versions`, without the nodes whose versions may be outdated."""
+        return tuple(
+            (versions, current)
+            for versions, nodes in self.group_by_versions()
+            if (current := tuple(node for node in nodes if node not in self._awaited))
+        )
+
+    def fill_awaited(self, groups: Iterable[tuple[Versions, Iterable[int]]], own_node: int) -> None:
+        """Use a peer's response for the awaited members only, because it may be older than the others' broadcasts."""
         for versions, nodes in groups:
-            self._nodes.update(dict.fromkeys(unreported.intersection(nodes), versions))
+            for node in self._awaited.intersection(nodes) - {own_node}:
+                self.set_versions(node, versions)
 
     def rows(self) -> list[ClassSummary]:
         """Return an entry for each class version."""

@@ -591,12 +591,7 @@ def test_a_request_for_versions_gets_a_response_once_they_are_known(rig: Any) ->
 def test_classes_lists_nodes_and_names_differences(rig: Any) -> None:
     rig.feed(messages.MembersChanged((1, 2, 3, 4)))
     for node, version in ((1, 1), (2, 1), (3, 2)):
-        rig.feed(
-            Received(
-                Address("resources", node),
-                messages.ClassVersions(node, {"Disk": (version, f"{version}" * 16, "disks")}),
-            )
-        )
+        rig.feed(messages.VersionsBroadcast(node, {"Disk": (version, f"{version}" * 16, "disks")}))
     response = rig.request(1, messages.ListClasses())
     assert response["items"] == [
         {"class": "Disk", "version": 1, "controller": "disks", "nodes": [1, 2]},
@@ -625,7 +620,7 @@ def test_in_a_large_cluster_one_member_supplies_the_versions_of_all(rig: Any) ->
     old, new = {"Disk": (1, "aaaa", "disks")}, {"Disk": (2, "cccc", "disks")}
     rig.feed(messages.MembersChanged(tuple(range(1, 41))))
     assert [(effect.to.node, effect.message) for effect in rig.sent] == [(2, messages.RequestVersions(everyone=True))]
-    rig.feed(Received(Address("resources", 7), messages.ClassVersions(7, new)))
+    rig.feed(messages.VersionsBroadcast(7, new))
     rig.feed(Received(Address("resources", 2), messages.ClassVersions(2, old, ((old, tuple(range(1, 50))),))))
     assert rig.machine.versions.group_by_versions() == ((old, (*range(2, 7), *range(8, 41))), (new, (7,)))
     rig.sent.clear()
@@ -648,8 +643,38 @@ def test_requests_fan_out_if_members_supply_only_their_own_versions(rig: Any) ->
 def test_the_versions_of_others_are_sent_only_after_the_requester_has_joined(rig: Any) -> None:
     disk = {"Disk": (1, "aaaa", "disks")}
     rig.feed(messages.BuiltinClassesLoaded(disk))
-    rig.feed(Received(Address("resources", 2), messages.ClassVersions(2, disk)))
+    rig.feed(messages.VersionsBroadcast(2, disk))
     for members, others in (((1, 2), ()), ((1, 2, 3), ((disk, (1, 2)),))):
         rig.feed(messages.MembersChanged(members))
         rig.feed(Received(Address("resources", 3), messages.RequestVersions(everyone=True)))
         assert messages.ClassVersions(1, disk, others) == rig.sent[-1].message
+
+
+def test_a_late_response_does_not_replace_a_broadcast(rig):
+    old, new = {"Disk": (1, "aaaa", "disks")}, {"Disk": (2, "cccc", "disks")}
+    rig.feed(messages.MembersChanged((1, 2)))
+    rig.feed(messages.VersionsBroadcast(2, new))
+    rig.feed(Received(Address("resources", 2), messages.ClassVersions(2, old)))
+    assert rig.machine.versions.group_by_versions() == ((new, (2,)),)
+
+
+def test_a_late_response_does_not_bring_back_a_node_that_has_left(rig):
+    rig.feed(messages.MembersChanged((1, 2)))
+    rig.feed(messages.MembersChanged((1,)))
+    rig.feed(Received(Address("resources", 2), messages.ClassVersions(2, {})))
+    assert rig.machine.versions.nodes == [1]
+
+
+def test_versions_are_requested_again_after_missed_events(rig):
+    old, new = {"Disk": (1, "aaaa", "disks")}, {"Disk": (2, "cccc", "disks")}
+    rig.feed(messages.BuiltinClassesLoaded(old))
+    rig.feed(messages.VersionsBroadcast(2, old))
+    rig.feed(messages.MembersChanged((2,)))
+    rig.feed(messages.MembersChanged((1, 2), missed=True))
+    rig.advance(2)
+    assert [(effect.to.node, effect.message) for effect in rig.sent] == [(2, messages.RequestVersions())]
+    assert rig.machine.versions.group_by_versions() == ((old, (1, 2)),), "the last known classes stay in use"
+    rig.feed(Received(Address("resources", 2), messages.RequestVersions(everyone=True)))
+    assert rig.sent[-1].message.others == ((old, (1,)),), "but they are not passed on"
+    rig.feed(Received(Address("resources", 2), messages.ClassVersions(2, new)))
+    assert rig.machine.versions.group_by_versions() == ((old, (1,)), (new, (2,)))
