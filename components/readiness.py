@@ -188,7 +188,7 @@ class _Survey:
         async with self._services_lock:
             if self._services is None:
                 self._services = await _read_services(self._bus)
-        unprobed = [service.name for service in self._services if not _has_probed(service, node.name)]
+        unprobed = [service.name for service in self._services if not service.has_probed(node.name)]
         if not unprobed:
             return []
         plugins = await self._dcm(node).plugins()
@@ -225,8 +225,3 @@ async def _read_services(bus: Client) -> list[Situation]:
     states = msgspec.convert(await read(STATES), dict[str, State])
     members = msgspec.convert(await read(MEMBERS), dict[str, Member])
     return [Situation(name, each, states.get(name, State()), members) for name, each in definitions.items()]
-
-
-def _has_probed(service: Situation, node: str) -> bool:
-    status = service.status(node)
-    return status is not None and status.phase != "probing" and not service.members[node].leaving

@@ -54,6 +54,15 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "edit-during-pause": Reproduction(
+        """
+        failover_command on=n4 line='failover pause shop'
+        wait seconds=3
+        edit_services edit=append-cache
+        wait seconds=10
+        """,
+        {},
+    ),
     "misspelt-stop": Reproduction(
         """
         edit_services edit=misspell-stop

@@ -11,6 +11,7 @@ import pytest
 from covey import Lease
 from covey.cli.node.restart import Restart
 from covey.components.failover.component.manager import Manager
+from covey.components.readiness import wait_until_ready
 from covey.errors import CoveyError, Refused, RestartPostponed
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.failover.pumps import SERVICE, pumps, wait_for_state
@@ -194,3 +195,28 @@ def test_resume_waits_for_an_absent_owner_and_fences_it_only_by_force(
             break
         other.clock.advance("1s")
     assert "fencing n2 failed" in fence_attempts(other)[0]
+
+
+@pytest.mark.parametrize("for_restart", [False, True])
+def test_a_service_that_is_edited_during_a_pause_resumes(pumps: Any, cluster: MakeCluster, for_restart: bool) -> None:
+    other, owner = start_service(cluster, size=2, servers=1, on=2)
+    text = (
+        SERVICE.replace("key: main", "key: main, running: Running") + "    nodes: [n2, n1]\n    fence: [/bin/false]\n"
+    )
+
+    async def edit_during_an_absence() -> None:
+        await set_state(owner, "offline")
+        await other.bus.call("dcm", "cluster_apply", text=text, timeout=60)
+        await set_state(owner, "online")
+
+    if for_restart:
+        restart(owner, edit_during_an_absence)
+    else:
+        other.call("failover", "pause")
+        other.run(edit_during_an_absence())
+        other.run(wait_until_ready(other.bus, 60))
+        assert pumps.journal == ["Start n2"]
+        other.call("failover", "resume", timeout=30)
+    other.clock.advance("5s")
+    assert wait_for_state(other, "running") == "n2"
+    assert (fence_attempts(other), pumps.journal) == ([], ["Start n2", "Stop n2", "Start n2"])

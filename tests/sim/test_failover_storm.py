@@ -450,3 +450,22 @@ def test_a_stop_that_fails_in_a_restart_or_an_edit_blocks_and_gets_no_node_fence
     world.edit(*resources)
     world.run(20)
     assert (list(world.state.blocked), world.fenced_after_failed_stop) == (["n2"], 0)
+
+
+@pytest.mark.parametrize(
+    ("resources", "expected"),
+    [
+        ((ADDRESS, SERVER, PROXY), ["start n2.proxy"]),
+        ((ADDRESS,), ["stop n2.server"]),
+        ((ADDRESS, PROXY, SERVER), ["stop n2.server", "start n2.proxy", "start n2.server"]),
+    ],
+)
+def test_an_edit_during_a_pause_is_made_in_place_when_the_service_is_resumed(resources, expected) -> None:
+    world = calm(ADDRESS, SERVER)
+    world.state = replace(world.state, paused=True)
+    world.run(3)
+    world.edit(*resources)
+    assert observe(world, 10) == []
+    world.resume()
+    assert observe(world, 20) == expected
+    assert world.state.resources == resources

@@ -153,7 +153,8 @@ class ServiceMachine:
 
     def _is_chosen(self, situation: Situation, status: Status) -> bool:
         has_probed = status.fingerprint == situation.definition.fingerprint
-        return has_probed and not situation.holder and situation.choice == self._me
+        can_adopt = situation.is_edited_during_pause(self._me) and self._can_change_in_place(situation)
+        return (has_probed or can_adopt) and not situation.holder and situation.choice == self._me
 
     def _stand_by(self, situation: Situation, status: Status, is_chosen: bool, retiring: bool) -> Decision:
         """The service is stopped here."""
@@ -208,7 +209,10 @@ class ServiceMachine:
             return Decision("keep", "fence", node=node)
         if situation.obstacle(self._me):
             return Decision("keep", "release")
-        return self._write_claim(situation, self._new_claim(situation, token))
+        claim = self._new_claim(situation, token)
+        if situation.is_edited_during_pause(self._me):  # The old resources are adopted, and then changed as usual.
+            claim = replace(claim, fingerprint=situation.state.fingerprint, resources=situation.state.resources)
+        return self._write_claim(situation, claim)
 
     def _reclaim(self, situation: Situation, token: int) -> Decision:
         """A pause has ended before this node released the lock, so the lock's terms still apply."""

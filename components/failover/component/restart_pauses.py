@@ -42,11 +42,7 @@ def check_restartable(situation: Situation, *, affected: bool) -> None:
 
 def is_owner_ready(situation: Situation) -> bool:
     """Whether a paused service's node has probed it and could adopt it. A node that does not report would be fenced."""
-    owner = situation.state.owner
-    if not situation.state.active:
-        return True
-    status = situation.status(owner)
-    return status is not None and status.phase != "probing" and not situation.members[owner].leaving
+    return not situation.state.active or situation.has_probed(situation.state.owner)
 
 
 class RestartPauses:

@@ -69,16 +69,30 @@ class Situation:
     @property
     def active_nodes(self) -> list[str]:
         """The nodes that report active resources, even if those are of another definition."""
-        statuses = {node: member.services.get(self.name, Status()) for node, member in self.members.items()}
-        return sorted(node for node, status in statuses.items() if status.phase not in ("probing", "stopped"))
+        return sorted(node for node in self.members if self._report(node).phase not in ("probing", "stopped"))
 
     def status(self, node: str) -> Status | None:
         """Return a node's status. One that predates the definition or the epoch counts as probing."""
         if node not in self.members:
             return None
-        status = self.members[node].services.get(self.name, Status())
+        status = self._report(node)
         current = (status.fingerprint, status.epoch) == (self.definition.fingerprint, self.state.epoch)
-        return status if current or status.phase in ("starting", "running", "stopping") else Status()
+        is_active = status.phase in ("starting", "running", "stopping") or self.is_edited_during_pause(node)
+        return status if current or is_active else Status()
+
+    def is_edited_during_pause(self, node: str) -> bool:
+        """Return whether a pause has left the service active on a node, with other resources than are defined now."""
+        state, status = self.state, self._report(node)
+        is_found = (status.phase, status.fingerprint, status.epoch) == ("found", state.fingerprint, state.epoch)
+        return is_found and state.unguarded and state.owner == node and state.fingerprint != self.definition.fingerprint
+
+    def has_probed(self, node: str) -> bool:
+        """Return whether a node is staying and has a result. New resources are probed only once the old ones stop."""
+        if node not in self.members or self.members[node].leaving:
+            return False
+        status = self._report(node)
+        has_leftovers = status.phase in ("found", "blocked") and status.epoch == self.state.epoch
+        return has_leftovers or self._phase(node) != "probing"
 
     def order(self, node: str, mode: Mode) -> Order:
         """Return an order for a node's guard, without its times."""
@@ -211,6 +225,9 @@ class Situation:
         if self.replication:
             return self.replication.obstacle(node, [other for other in self.members if not self.unfit_host(other)])
         return ""
+
+    def _report(self, node: str) -> Status:
+        return self.members[node].services.get(self.name, Status()) if node in self.members else Status()
 
     def _phase(self, node: str) -> str:
         status = self.status(node)
