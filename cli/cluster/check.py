@@ -10,9 +10,9 @@ import click
 
 from ...errors import InvalidFile
 from ..core.command_types import standalone_command
+from ..core.file_arguments import input_name, read_text
 from ..core.output import Block
 from ..core.session import print_local_result
-from ..resource.condition import read_text
 
 
 @standalone_command("check", examples=["covey cluster check cluster.yaml", "covey cluster check cluster.yaml --strict"])
@@ -28,7 +28,7 @@ def check(file: str, strict: bool) -> int:
     from ...config.loading.findings import render_findings
     from .sources import Sources
 
-    text, name = read_text(file), "standard input" if file == "-" else file
+    text, name = read_text(file), input_name(file)
     result = OfflineCheck(text, name, Sources(text, file).read({}))
     with redirect_stdout(sys.stderr):  # A plugin may print when it is imported.
         result.run()

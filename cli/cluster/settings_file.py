@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...errors import BadArguments, Refused, UsageError
+from ..core.file_arguments import input_name, read_text
 from ..core.output import Block
 from ..core.session import Session, run_query
-from ..resource.condition import read_text
 from .confirmation import SettingsChange, ask_about_deletions, effects_table
 from .node_changes import apply_and_undefine, render_node_changes
 from .rollout import render_outlook, run_with_rollout
@@ -34,7 +34,7 @@ def apply_file(
     """Apply or plan a file, and print the changes."""
     from .sources import Sources
 
-    text, name = read_text(file), "standard input" if file == "-" else file
+    text, name = read_text(file), input_name(file)
     sources = Sources(text, file)
 
     async def send(session: Session, plan: bool, conditions: Conditions) -> Applied:

@@ -11,11 +11,11 @@ import click
 from ...errors import LeasesUnavailable, NoService, NotOnline, NoVerb
 from ..cluster.confirmation import SettingsChange
 from ..core.command_types import CommandGroup
+from ..core.file_arguments import input_name, read_text
 from ..core.node_names import identify_node
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..core.waiting import confirm_subject, yes_option
-from ..resource.condition import read_text
 
 if TYPE_CHECKING:
     from ...components.failover.interface import (
@@ -109,7 +109,7 @@ def define(file: str, yes: bool) -> int:
     those after the first difference. On a terminal, it asks before it interrupts a service. Use `covey failover ls` to
     follow the result.
     """
-    text, name = read_text(file), "standard input" if file == "-" else file
+    text, name = read_text(file), input_name(file)
 
     async def send(session: Session, plan: bool, conditions: Conditions) -> Applied:
         result = await session.dcm().cluster_apply(text=text, file=name, plan=plan, sections=["failover"], **conditions)

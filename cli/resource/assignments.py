@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from ...errors import UsageError
-from .condition import read_text
+from ..core.file_arguments import input_name, read_text
 
 
 def assignment_parameters(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -57,5 +57,5 @@ def _read_value(name: str, path: str) -> str:
     text = read_text(path)
     value = text[:-1].removesuffix("\r") if text.endswith("\n") else text
     if not value:
-        raise UsageError(f"{'standard input' if path == '-' else path} is empty", f"pass {name}= for an empty value")
+        raise UsageError(f"{input_name(path)} is empty", f"pass {name}= for an empty value")
     return value

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +14,7 @@ from ... import config
 from ...config.display_units import format_duration
 from ...errors import CoveyError, InvalidFile
 from ..core.command_types import CommandGroup
+from ..core.file_arguments import input_name, read_text
 from ..core.node_names import NODE, node_number
 from ..core.options import DURATION
 from ..core.output import Block, Fields, Table, fields_of, format_cell, print_warning
@@ -44,9 +44,6 @@ command = CommandGroup(
     "resources. When it becomes true, the condition fires once and runs its responses (see `covey response`).",
 )
 
-MAX_FILE_BYTES = 16 * 1024 * 1024
-"""Maximum input file size in bytes, limited by the bus message size."""
-
 
 @command.subcommand("define", examples=["covey condition define conditions.yaml"])
 @click.argument("file")
@@ -61,7 +58,7 @@ def define(file: str) -> int:
 
 def define_file(file: str) -> int:
     """Define the conditions and responses in a file and print their names."""
-    text, name = read_text(file), "standard input" if file == "-" else file
+    text, name = read_text(file), input_name(file)
 
     async def request(session: Session) -> Defined:
         from ...components.interfaces.conditions import Defined
@@ -75,22 +72,6 @@ def define_file(file: str) -> int:
         return [f"defined {part}: {', '.join(names)}" for part, names in parts.items() if names]
 
     return run_query(request, render)
-
-
-def read_text(file: str) -> str:
-    """Read a text file, or standard input for `-`; raises InvalidFile."""
-    from ...config.loading.yaml_text import encoding_of
-
-    try:
-        with sys.stdin.buffer if file == "-" else Path(file).open("rb") as source:
-            data = source.read(MAX_FILE_BYTES + 1)
-        if len(data) > MAX_FILE_BYTES:
-            raise InvalidFile(f"{file} is larger than {MAX_FILE_BYTES >> 20} MiB", "split it into smaller files")
-        mark, encoding = encoding_of(data)
-        return data.removeprefix(mark).decode(encoding)
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or "not valid UTF-8"
-        raise InvalidFile(f"cannot read {file}: {reason}", "pass a file, or - for standard input") from None
 
 
 @command.subcommand("examples", examples=["covey condition examples > conditions.yaml"])
@@ -359,7 +340,7 @@ def _read_recording(file: str) -> list[Any]:
         try:
             samples.append(json.loads(line))
         except ValueError:
-            raise InvalidFile(f"{file}:{number}: invalid JSON", RECORDING_HINT) from None
+            raise InvalidFile(f"{input_name(file)}:{number}: invalid JSON", RECORDING_HINT) from None
     return samples
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
 from itertools import chain, islice
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import click
 
 from ...errors import CoveyError, Refused
 from ..core.output import print_note, print_warning
@@ -134,7 +134,7 @@ def read_messages(path: str) -> Iterator[RecordedMessage]:
     from ...errors import InvalidFile
 
     has_content = False
-    with sys.stdin.buffer if path == "-" else Path(path).open("rb") as file:
+    with click.open_file(path, "rb") as file:
         try:
             for item in read(file):
                 has_content = True
