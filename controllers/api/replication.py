@@ -11,6 +11,7 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Literal
 
+from ...errors import Unsupported
 from .base import Resource
 
 TIMEOUT_SECONDS = {
@@ -20,6 +21,7 @@ TIMEOUT_SECONDS = {
     "follow": 30.0,
     "rejoin": 86_400.0,
     "promote": 3600.0,
+    "restart_primary": 3600.0,
     "configure_primary": 10.0,
 }
 """The timeout of each method of `Replicable`."""
@@ -48,6 +50,8 @@ class InstanceStatus:
 
     `pid` is the main process, which a kill of the service must reach, or 0. `warnings` tell an operator what
     undermines the guarantees, and what to do about it.
+
+    The remaining fields are optional. Failover does without those that a class leaves out.
     """
 
     role: Literal["stopped", "replica", "primary"]
@@ -60,6 +64,21 @@ class InstanceStatus:
     wait_for: tuple[str, ...] = ()
     pid: int = 0
     warnings: tuple[str, ...] = ()
+
+    replayed: int | None = None
+    """The offset up to which a replica has applied its log. Its position never falls below that, even in a crash."""
+    shutdown: tuple[int, int] | None = None
+    """The position at which a stopped instance was shut down cleanly as a primary, if it has not run since."""
+    promoted_by_hand: bool = False
+    """Whether this copy has been promoted without failover, so that it may have writes that no other copy has."""
+    recovering: str = ""
+    """Why a running instance admits no session yet. Failover does not wait long if another copy could serve."""
+    refusing: str = ""
+    """Why clients cannot commit on a primary, if a move would not help. Failover raises an alert and leaves it."""
+    unfit: str = ""
+    """Why the instance could not be restarted, reconfigured or used as the primary. No planned move relies on it."""
+    alerts: tuple[str, ...] = ()
+    """Other faults that will stop writes or lose data unless somebody acts. They make the service degraded."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +130,9 @@ class Replicable(ABC):
         Raise `Diverged` and change nothing if that cannot work without discarding data. A stream that already comes
         from this primary should not be interrupted. Raise `Failed` unless a primary of the same origin responds there:
         it may have been wiped since failover last saw it.
+
+        `Diverged(message, fork=OFFSET)` says from which offset on this copy has writes that the primary lacks, with 0
+        for an unknown one. Failover keeps the copy if some of those writes were acknowledged.
         """
 
     @abstractmethod
@@ -135,3 +157,11 @@ class Replicable(ABC):
 
         This is also the first call for a primary that was running before its service was defined.
         """
+
+    def restart_primary(self, resource: Resource, settings: PrimarySettings) -> Awaitable[None] | None:
+        """Start the stopped instance as a primary that obeys `settings` from its first write. This is optional.
+
+        It is called only during `covey failover restart`, for a primary that has just reported its `shutdown` and whose
+        node has held the lock since. After `Unsupported`, failover calls `start_instance` and `promote` instead.
+        """
+        raise Unsupported("this class starts every instance as a replica")
