@@ -17,6 +17,7 @@ from .options import PostgresqlOptions
 
 if TYPE_CHECKING:
     from .instance import Instance
+    from .primary import PrimaryRole
 
 CLASS = "PostgresqlInstance"
 
@@ -44,14 +45,17 @@ class Postgresql(Controller, Replicable):
 
     def __init__(self) -> None:
         self._instances: dict[str, Instance] = {}
+        self._primaries: dict[str, PrimaryRole] = {}
         if not self.options.instances:
             return
         try:
             from .instance import Instance
+            from .primary import PrimaryRole
         except ImportError as error:
             raise Failed(f"psycopg cannot be imported: {error}", "pip install 'covey[postgresql]'") from None
         for name, options in self.options.instances.items():
             self._instances[name] = Instance(options, self.node.name)
+            self._primaries[name] = PrimaryRole(self._instances[name], self.node.name)
 
     def describe(self) -> Mapping[str, Any]:
         """Return the class, if there are instances."""
@@ -92,12 +96,12 @@ class Postgresql(Controller, Replicable):
             instance.rejoin(primary)
 
     def promote(self, resource: Resource, settings: PrimarySettings) -> None:
-        with self._using(resource) as instance:
-            instance.promote(settings)
+        with self._using(resource):
+            self._primaries[resource.key["Name"]].promote(settings)
 
     def configure_primary(self, resource: Resource, settings: PrimarySettings) -> None:
-        with self._using(resource) as instance:
-            instance.configure_primary(settings)
+        with self._using(resource):
+            self._primaries[resource.key["Name"]].configure_primary(settings)
 
     @teardown
     def disconnect(self) -> None:

@@ -1,4 +1,4 @@
-"""The changes of an instance's role: starting as a replica, following, rejoining, and becoming the primary."""
+"""The changes of an instance's role: starting as a replica, following and rejoining."""
 
 from __future__ import annotations
 
@@ -9,23 +9,20 @@ import time
 from contextlib import closing
 
 from ....errors import Diverged, Failed
-from ...api.replication import TIMEOUT_SECONDS, Primary, PrimarySettings
+from ...api.replication import TIMEOUT_SECONDS, Primary
 from .directory import CLONE, SHUT_DOWN_STATES, DataDirectory
 from .monitor import (
-    DURABLE_COMMIT_LEVELS,
     IDLE,
     NOBODY,
     PAUSED,
     ROLE,
     STATE_QUERY,
     Monitor,
-    format_standby_names,
-    is_set_by_hand,
 )
 from .options import InstanceOptions
-from .server import LIMITS, Server
-from .session import Session, connection_string, literal, poll
-from .source import TIMELINE, Source, create_slot, drop_slot, release_slot, replication_target, slot_name
+from .server import Server
+from .session import Session, connection_string, poll
+from .source import Source, create_slot, drop_slot, release_slot, replication_target
 from .wal import UNENDED, Log, fork_offset, parse_lsn
 
 log = logging.getLogger(__name__)
@@ -33,7 +30,7 @@ log = logging.getLogger(__name__)
 REPLAY_SETTLE_SECONDS = 0.5
 """A replica that has been idle for this long has retried its own log twice, and so has replayed all that it can."""
 
-_DETACHED = {
+DETACHED = {
     "primary_conninfo": "",
     "primary_slot_name": "",
     "synchronous_standby_names": NOBODY,
@@ -41,25 +38,8 @@ _DETACHED = {
 }
 """The parameters of a replica that follows nobody. If somebody promotes it by hand, it acknowledges no commit."""
 
-_RETENTION = {"max_slot_wal_keep_size": ("-1", "4GB"), "wal_keep_size": ("0", "128MB")}
-"""PostgreSQL's default of each parameter, and the value that replaces it."""
-
 _PASSFILE = "covey.pgpass"
 _SENDER_OPTIONS = "-c tcp_user_timeout=10s"
-_HBA_COMMENT = "# managed by covey"
-
-_EMPTY_COMMIT = "SELECT pg_logical_emit_message(true, 'covey', '')"
-
-_HAS_RAISED_LIMITS = (
-    f"EXISTS (SELECT FROM pg_settings WHERE source = 'command line' AND name IN ({', '.join(map(literal, LIMITS))}))"
-)
-
-_GRANTS = f"""
-GRANT pg_checkpoint TO {ROLE};
-GRANT CONNECT ON DATABASE postgres TO {ROLE};
-GRANT EXECUTE ON FUNCTION pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), pg_read_binary_file(text),
-    pg_read_binary_file(text, bigint, bigint, boolean) TO {ROLE}
-"""
 
 
 class Instance:
@@ -70,8 +50,6 @@ class Instance:
         self._node = node
         self._data = DataDirectory(options.data, node)
         self._password = options.replication_password.get_secret_value()
-        self._role_set_by = 0
-        """The postmaster in which this process has set up the replication role."""
         self.server = Server(options, self._data)
         self.monitor = Monitor(self.server)
 
@@ -80,10 +58,10 @@ class Instance:
             raise Failed(f"{self._data.path} holds no database")
         self.server.disk.require()
         if self.server.role() == "replica" and self.server.postmaster() and self.server.is_ready():
-            session = self.server.reload(_DETACHED)
+            session = self.server.reload(DETACHED)
         else:
             self.server.stop()
-            self.server.start(_DETACHED)
+            self.server.start(DETACHED)
             session = self.server.connect()
         with session:
             self._await_detached(session)
@@ -113,7 +91,7 @@ class Instance:
         if state["source"] == stream and state["receiver"] == "streaming":
             self._data.store_term(primary.term)
             return
-        with self.server.reload(_DETACHED) as session, closing(Source(primary, self._options, self._node)) as source:
+        with self.server.reload(DETACHED) as session, closing(Source(primary, self._options, self._node)) as source:
             if source.origin != identity.origin:
                 raise Failed(f"{primary.node} has another database than {self._data.path}")
             self._check_can_follow(session, source)
@@ -180,7 +158,7 @@ class Instance:
             if not has_data or not self._try_rewind(source):
                 self._clone(source)
         self._data.write(self._data.path / "standby.signal", "")
-        self._data.set_parameters(_DETACHED)
+        self._data.set_parameters(DETACHED)
         self._data.finish_rejoin(primary.term)
 
     def _check_can_rejoin(self, source: Source, has_data: bool) -> None:
@@ -214,7 +192,7 @@ class Instance:
         if fork == UNENDED or not ours.bytes_before(fork) or ours.bytes_before(fork) != theirs.bytes_before(fork):
             raise Failed("the two logs have no known point of divergence")
         if self._data.state() not in SHUT_DOWN_STATES:
-            self.server.start(_DETACHED)
+            self.server.start(DETACHED)
             with self.server.connect() as session:
                 self._await_detached(session)
             self.server.stop()
@@ -233,7 +211,7 @@ class Instance:
             if source.has_lost_slot():
                 raise Failed("the primary no longer has the WAL that the rewound copy needs")
 
-        self.server.start(_DETACHED | {"primary_conninfo": stream, "primary_slot_name": source.slot}, check_source)
+        self.server.start(DETACHED | {"primary_conninfo": stream, "primary_slot_name": source.slot}, check_source)
         self.server.stop()
 
     def _clone(self, source: Source) -> None:
@@ -248,106 +226,3 @@ class Instance:
         self.server.run("pg_basebackup", source.version, "--checkpoint=fast", "--no-manifest", "-w", *arguments)
         self._data.remove(clone / "server.log")
         self._data.move_in()
-
-    def promote(self, settings: PrimarySettings) -> None:
-        """Every server starts as a standby, which cannot lower a limit. That takes a run as a primary in between."""
-        self._promote(settings)
-        with self.server.connect() as session:
-            has_raised_limits = session.value(_HAS_RAISED_LIMITS) == "t"
-        if has_raised_limits:
-            self.server.stop()
-            self.server.record_limits()
-            self.start()
-            self._promote(settings)
-
-    def _promote(self, settings: PrimarySettings) -> None:
-        self.server.disk.require()
-        with self.server.connect() as session:
-            state = session.rows(STATE_QUERY)[0]
-        if state["recovering"] == "t":
-            if not state["names"]:  # Only a restart proves that a replica which covey did not start will wait.
-                self.server.stop()
-                self.start()
-            self._data.store_term(settings.term)
-            with self.server.connect() as session:
-                parameters = self._prepare_primary(session, settings)
-            with self.server.reload(parameters) as session:
-                session.rows("SELECT pg_promote(false) WHERE pg_is_in_recovery()")
-                for _ in poll():
-                    self.server.disk.check()
-                    if session.value("pg_is_in_recovery()") == "f":
-                        break
-                self._admit_replicas(session, settings)
-        else:
-            self.configure_primary(settings)
-
-    def configure_primary(self, settings: PrimarySettings) -> None:
-        with self.server.connect() as session:
-            if session.value("pg_is_in_recovery()") == "t":
-                raise Failed(f"the server in {self._data.path} is not a primary")
-            self._data.store_term(settings.term)
-            names = session.setting("synchronous_standby_names")
-            if is_set_by_hand(names):
-                log.warning("synchronous_standby_names was set by hand to %s, and is replaced", names)
-            if settings.wait_for and names in ("", NOBODY):
-                self._make_commits_wait()
-            parameters = self._prepare_primary(session, settings)
-        with self.server.reload(parameters) as session:
-            # Commits that wait for a removed replica are released only when another one confirms something.
-            session.rows(f"SET synchronous_commit = local; {_EMPTY_COMMIT}")
-            self._admit_replicas(session, settings)
-
-    def _make_commits_wait(self) -> None:
-        """Commits begin to wait only when the checkpointer has read the setting, and only a waiting one shows that."""
-        commit = f"SET synchronous_commit = on; {_EMPTY_COMMIT}"
-        with self.server.reload({"synchronous_standby_names": NOBODY}) as session, self.server.connect() as probe:
-            for _ in poll(5.0, "commits do not wait for replicas: max_wal_senders is 0, or a checkpoint is slow"):
-                if session.value(f"SELECT wait_event FROM pg_stat_activity WHERE pid = {probe.pid}") == "SyncRep":
-                    session.value(f"pg_terminate_backend({probe.pid})")
-                    return
-                if probe.is_idle():
-                    probe.send(commit)
-
-    def _prepare_primary(self, session: Session, settings: PrimarySettings) -> dict[str, str]:
-        """Let the peers in through pg_hba.conf, and return the parameters of a primary."""
-        self.monitor.address = settings.peers.get(self._node, "")
-        addresses = {ipaddress.ip_address(address.partition("%")[0]) for address in settings.peers.values()}
-        if any(address.is_loopback for address in addresses):  # Connections to all of those come from this one.
-            addresses.add(ipaddress.ip_address("127.0.0.1"))
-        networks = sorted(str(ipaddress.ip_network(address)) for address in addresses)
-        rules = [f"host replication,postgres {ROLE} {network} scram-sha-256 {_HBA_COMMENT}\n" for network in networks]
-        hba = self._data.path / session.setting("hba_file")
-        rules += [line for line in self._data.read(hba).splitlines(keepends=True) if _HBA_COMMENT not in line]
-        self._data.write(hba, "".join(rules))
-
-        parameters = _DETACHED | {"synchronous_standby_names": format_standby_names(settings.wait_for)}
-        if session.setting("synchronous_commit") not in DURABLE_COMMIT_LEVELS:
-            parameters["synchronous_commit"] = "on"
-        for name, (default, value) in _RETENTION.items():
-            if session.setting(name) == default:
-                parameters[name] = value
-        return parameters
-
-    def _admit_replicas(self, session: Session, settings: PrimarySettings) -> None:
-        """Set up the replication role, and a slot for each other peer and nobody else."""
-        pid = self.server.postmaster()
-        exists = session.value(f"to_regrole('{ROLE}')")
-        if pid != self._role_set_by or not exists:
-            self._data.prepare()
-            verifier = literal(session.password_verifier(ROLE, self._password))
-            session.rows(
-                "SET synchronous_commit = local; SET log_statement = none; SET log_min_error_statement = panic;"
-                "SET log_min_duration_statement = -1"
-            )
-            session.rows(
-                f"{'ALTER' if exists else 'CREATE'} ROLE {ROLE} LOGIN REPLICATION PASSWORD {verifier};{_GRANTS}"
-            )
-            self._role_set_by = pid
-        timeline = int(session.value(TIMELINE))
-        wanted = {slot_name(node, timeline) for node in settings.peers if node != self._node}
-        rows = session.rows("SELECT slot_name FROM pg_replication_slots WHERE starts_with(slot_name, 'covey_')")
-        present = {row["slot_name"] for row in rows}
-        for name in wanted - present:
-            create_slot(session, name)
-        for name in present - wanted:
-            drop_slot(session, name)
