@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import os
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import psycopg
 import pytest
-from covey.testing import InstanceDriver
+from covey.controllers.builtin.postgresql import Postgresql
+from covey.controllers.kit.replication_contract import CHECKS
+from covey.testing import InstanceDriver, replication_contract
 
-PROGRAMS = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=Path("/absent/initdb")).parent
+_NEWEST = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=Path("/absent/initdb")).parent
+PROGRAMS = Path(os.environ.get("COVEY_TEST_POSTGRESQL") or _NEWEST)
+"""The directory of the PostgreSQL version to test."""
+
 PASSWORD = "it's a s3cret: \\"
 
 needs_postgresql = pytest.mark.skipif(not PROGRAMS.exists(), reason="needs Debian's postgresql")
@@ -35,6 +44,7 @@ class Database(InstanceDriver):
         instance = {
             "data": str(self.data),
             "port": self.port,
+            "programs": str(PROGRAMS),
             "replication_password": {"file": str(password)},
             "listen_addresses": self.address,
             "socket_directory": str(self.data.parent),
@@ -76,3 +86,16 @@ class Database(InstanceDriver):
 
     def wipe(self) -> None:
         shutil.rmtree(self.data)
+
+
+def on_instances(test: Callable[..., None]) -> Callable[..., None]:
+    """Decorate a test whose first three parameters are new instances, as in the contract. Others are fixtures."""
+
+    @functools.wraps(test)
+    def run(**fixtures: Any) -> None:
+        with patch.dict(CHECKS, {test.__name__: functools.partial(test, **fixtures)}):
+            replication_contract(Postgresql, Database)(test.__name__)
+
+    signature = inspect.signature(test)
+    run.__signature__ = signature.replace(parameters=list(signature.parameters.values())[3:])  # type: ignore[attr-defined]
+    return run
