@@ -46,10 +46,14 @@ def command(
     Exports the node's state, plugins, requests, traffic and resources. While the node has a quorum, it also exports the
     cluster's nodes, registry, failover services and alerts. The exporter is a separate process and reports `covey_up 0`
     if the node is down.
+
+    For load balancers, `/failover/NAME/primary` and `/failover/NAME/replica` return 200 while this node serves a
+    replicated service in that role, and otherwise 503.
     """
     import asyncio
 
     from .collectors import Selection, scrape
+    from .roles import check_role
     from .server import MetricsServer
 
     global_settings = settings()
@@ -57,6 +61,9 @@ def command(
 
     def render() -> str:
         return asyncio.run(scrape(global_settings, selection)).text()
+
+    def has_role(service: str, role: str) -> bool:
+        return asyncio.run(check_role(global_settings, service, role))
 
     if once and global_settings.output in (None, "table"):
         sys.stdout.write(render())
@@ -67,7 +74,7 @@ def command(
     if not host or not port.isdecimal() or int(port) > 65535:
         raise UsageError(f"{listen!r} is not ADDRESS:PORT", "for example 127.0.0.1:9464")
     try:
-        server = MetricsServer(host.strip("[]"), int(port), render)
+        server = MetricsServer(host.strip("[]"), int(port), render, has_role)
     except OSError as error:
         raise CoveyError(
             f"cannot listen on {listen}: {error.strerror or error}", "choose another address with --listen"

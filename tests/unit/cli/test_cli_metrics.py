@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import threading
-import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,7 +20,7 @@ from covey.cli.metrics.server import MAX_CONCURRENT_SCRAPES, MetricsServer
 from covey.controllers.schema.classes import Attribute, ClassDescription, to_wire
 from covey.errors import NoService, Timeout
 from support.bus.samples import broker_status
-from support.metrics import assert_promtool_accepts, parse_samples
+from support.metrics import assert_promtool_accepts, http_status, parse_samples
 from support.status import (
     cluster_status,
     node_status,
@@ -202,6 +201,7 @@ def test_metrics_are_served_until_interrupted(tmp_path: Path) -> None:
         request = urllib.request.Request(address, headers={"Accept-Encoding": "gzip"})
         with urllib.request.urlopen(request, timeout=20) as response:
             assert parse_samples(gzip.decompress(response.read()).decode()) == {("covey_up",): 0}
+        assert http_status(address.replace("/metrics", "/failover/db/primary")) == 503
         os.kill(process.pid, signal.SIGINT)
         assert process.wait(20) == 130
 
@@ -214,15 +214,11 @@ def test_scrapes_beyond_the_limit_are_refused_until_one_ends() -> None:
         may_finish.wait()
         return "covey_up 1\n"
 
-    def scrape() -> int:
-        try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{server.server_port}/metrics", timeout=60) as response:
-                return int(response.status)
-        except urllib.error.HTTPError as error:
-            with error:
-                return error.code
+    def scrape(path: str = "/metrics") -> int:
+        return http_status(f"http://127.0.0.1:{server.server_port}{path}")
 
-    with MetricsServer("127.0.0.1", 0, render) as server, ThreadPoolExecutor(MAX_CONCURRENT_SCRAPES + 1) as pool:
+    server = MetricsServer("127.0.0.1", 0, render, lambda *asked: asked == ("my db", "primary"))
+    with server, ThreadPoolExecutor(MAX_CONCURRENT_SCRAPES + 1) as pool:
         pool.submit(server.serve_forever, 0.01)
         try:
             running = []
@@ -230,6 +226,7 @@ def test_scrapes_beyond_the_limit_are_refused_until_one_ends() -> None:
                 running.append(pool.submit(scrape))
                 assert started.acquire(timeout=60)
             assert scrape() == 503
+            assert [scrape(f"/failover/my%20db/{role}") for role in ("primary", "replica", "primry")] == [200, 503, 404]
             may_finish.set()
             assert {each.result() for each in running} == {200} and scrape() == 200
         finally:
