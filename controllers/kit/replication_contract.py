@@ -66,6 +66,9 @@ class InstanceDriver(ABC):
     def wipe(self) -> None:
         """Delete the data of the stopped instance, as the replacement of a disk would."""
 
+    def close(self) -> None:  # noqa: B027
+        """Remove what a killed instance has left outside `directory`. This is optional, and called after each test."""
+
 
 class Instance:
     """One node's instance in a test. `peers` has the address of every node."""
@@ -224,6 +227,7 @@ class Instance:
             self.call("stop_instance")
         with suppress(CoveyError, AssertionError):
             _kill(self.processes())
+        self.driver.close()
 
 
 def _is_alive(process: psutil.Process) -> bool:

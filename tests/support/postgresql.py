@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -64,6 +65,8 @@ class Database(InstanceDriver):
         (self.data / "pg_hba.conf").write_text("local all all peer\nhost all app 127.0.0.0/8 trust\n")
         with (self.data / "postgresql.conf").open("a") as file:
             file.write("shared_buffers = 4MB\nmax_connections = 20\n")
+            # A killed server frees its segments only at its next start. This keeps them in the data directory.
+            file.write("dynamic_shared_memory_type = mmap\n")
         setup = "CREATE ROLE app LOGIN SUPERUSER; CREATE TABLE rows (number int)"
         self.run("postgres", "--single", "-F", "-D", self.data, "postgres", input=setup)
 
@@ -85,7 +88,14 @@ class Database(InstanceDriver):
         return self.sql("SELECT number FROM rows ORDER BY 1")
 
     def wipe(self) -> None:
+        self.close()
         shutil.rmtree(self.data)
+
+    def close(self) -> None:
+        """Remove the System V segment of a killed server, whose key and id are the seventh line of its pid file."""
+        with suppress(FileNotFoundError, IndexError):
+            segment = (self.data / "postmaster.pid").read_text().splitlines()[6].split()[1]
+            subprocess.run(["ipcrm", "--shmem-id", segment], stderr=subprocess.DEVNULL, check=False)
 
 
 def on_instances(test: Callable[..., None]) -> Callable[..., None]:
