@@ -99,6 +99,10 @@ class Postgresql(Controller, Replicable):
         with self._using(resource):
             self._primaries[resource.key["Name"]].promote(settings)
 
+    def restart_primary(self, resource: Resource, settings: PrimarySettings) -> None:
+        with self._using(resource):
+            self._primaries[resource.key["Name"]].restart_primary(settings)
+
     def configure_primary(self, resource: Resource, settings: PrimarySettings) -> None:
         with self._using(resource):
             self._primaries[resource.key["Name"]].configure_primary(settings)

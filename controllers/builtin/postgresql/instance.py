@@ -10,18 +10,13 @@ from contextlib import closing
 
 from ....errors import Diverged, Failed
 from ...api.replication import TIMEOUT_SECONDS, Primary
+from .access import ROLE
 from .directory import CLONE, SHUT_DOWN_STATES, DataDirectory
-from .monitor import (
-    IDLE,
-    NOBODY,
-    PAUSED,
-    ROLE,
-    STATE_QUERY,
-    Monitor,
-)
+from .monitor import NOBODY, Monitor
 from .options import InstanceOptions
 from .server import Server
-from .session import Session, connection_string, poll
+from .session import connection_string, poll
+from .sessionless import IDLE, PAUSED, read_standby_state
 from .source import Source, create_slot, drop_slot, release_slot, replication_target
 from .wal import UNENDED, Log, fork_offset, parse_lsn
 
@@ -37,6 +32,9 @@ DETACHED = {
     "wal_retrieve_retry_interval": "200ms",
 }
 """The parameters of a replica that follows nobody. If somebody promotes it by hand, it acknowledges no commit."""
+
+QUIET = {"wal_retrieve_retry_interval": "1h"}
+"""For a replica that stays detached. It logs each look for more WAL, and a reload or a promotion makes it look."""
 
 _PASSFILE = "covey.pgpass"
 _SENDER_OPTIONS = "-c tcp_user_timeout=10s"
@@ -58,24 +56,29 @@ class Instance:
             raise Failed(f"{self._data.path} holds no database")
         self.server.disk.require()
         if self.server.role() == "replica" and self.server.postmaster() and self.server.is_ready():
-            session = self.server.reload(DETACHED)
+            self.server.apply(DETACHED)
+            self._await_detached()
         else:
             self.server.stop()
-            self.server.start(DETACHED)
-            session = self.server.connect()
-        with session:
-            self._await_detached(session)
+            self._start_detached()
+        self.server.signal(QUIET)
 
-    def _await_detached(self, session: Session) -> dict[str, str]:
+    def _start_detached(self) -> None:
+        """Start the stopped server, and wait until it has replayed its WAL, whether or not it admits sessions."""
+        self.server.start(DETACHED, lambda: read_standby_state(self.server))
+        self._await_detached()
+
+    def _await_detached(self) -> dict[str, str]:
         """Return the state of a replica once its position is known and can no longer grow."""
         pid = self.server.postmaster()
         attempts = poll()
         while True:
             next(attempts)
             self.server.disk.check()
-            state = session.rows(STATE_QUERY)[0]
+            state = self.monitor.await_state()
             if state["startup"] == PAUSED:  # A paused replica neither drops a stream nor opens one.
-                session.rows("SELECT pg_wal_replay_resume()")
+                with self.server.connect() as session:
+                    session.rows("SELECT pg_wal_replay_resume()")
             elif state["receiver"] == "waiting":  # Between two timelines, it ignores a change of primary_conninfo.
                 self.server.terminate("walreceiver")
             elif not state["receiver"] and self.monitor.has_replayed(pid, state):
@@ -84,24 +87,24 @@ class Instance:
     def follow(self, primary: Primary) -> None:
         identity = self._data.identity()
         stream = self._stream(replication_target(primary, self._options), identity.data_id)
-        with self.server.connect() as session:
-            state = session.rows(STATE_QUERY)[0]
+        state = self.monitor.await_state()
         if state["recovering"] != "t":
             raise Failed(f"the server in {self._data.path} is a primary")
         if state["source"] == stream and state["receiver"] == "streaming":
             self._data.store_term(primary.term)
             return
-        with self.server.reload(DETACHED) as session, closing(Source(primary, self._options, self._node)) as source:
+        self.server.apply(DETACHED)
+        with closing(Source(primary, self._options, self._node)) as source:
             if source.origin != identity.origin:
                 raise Failed(f"{primary.node} has another database than {self._data.path}")
-            self._check_can_follow(session, source)
+            self._check_can_follow(source)
             self._data.store_term(primary.term)
             release_slot(source.session, source.slot)
             create_slot(source.session, source.slot)
             self._write_passfile()
-            self.server.reload({"primary_conninfo": stream, "primary_slot_name": source.slot}).close()
+            self.server.apply({"primary_conninfo": stream, "primary_slot_name": source.slot})
             if not ipaddress.ip_address(source.client_address).is_loopback:
-                self.monitor.address = source.client_address
+                self.monitor.inspector.address = source.client_address
 
     def _stream(self, target: str, name: str) -> str:
         """Return primary_conninfo. A WAL sender that is blocked on a lost replica would hold up checkpoints."""
@@ -113,14 +116,14 @@ class Instance:
         escaped = self._password.replace("\\", "\\\\").replace(":", "\\:")
         self._data.write(self._data.path / _PASSFILE, f"*:*:*:{ROLE}:{escaped}\n", mode=0o600)
 
-    def _check_can_follow(self, session: Session, source: Source) -> None:
+    def _check_can_follow(self, source: Source) -> None:
         """Raise Diverged unless the replica's log is a prefix of the primary's, and the primary has the rest."""
-        state = self._await_detached(session)
+        state = self._await_detached()
         stored = max(parse_lsn(state["received"]), parse_lsn(state["replayed"]))
         ours, theirs = Log.local(self._data.wal, source.segment_bytes), source.log()
         fork = fork_offset(ours.history(ours.timeline(stored)), theirs.history(source.timeline))
         common = min(stored, fork, source.offset())
-        if stored > common and self._replays_beyond(session, common):
+        if stored > common and self._replays_beyond(common):
             raise Diverged("this copy has writes that the primary lacks")
         if source.has_lost_slot() or not theirs.reaches_back_to(common):
             raise Diverged("the primary no longer has the WAL that this copy needs")
@@ -128,11 +131,11 @@ class Instance:
         if our_bytes and their_bytes and our_bytes != their_bytes:
             raise Diverged("this copy has other writes than the primary, on a timeline of the same number")
 
-    def _replays_beyond(self, session: Session, offset: int) -> bool:
+    def _replays_beyond(self, offset: int) -> bool:
         """Return whether there is a whole record after an offset. A stream often ends with a part of one."""
         replayed, busy_at = 0, time.monotonic()
         for _ in poll():
-            state = session.rows(STATE_QUERY)[0]
+            state = self.monitor.await_state()
             previous, replayed = replayed, parse_lsn(state["replayed"])
             if replayed != previous:
                 busy_at = time.monotonic()
@@ -192,9 +195,7 @@ class Instance:
         if fork == UNENDED or not ours.bytes_before(fork) or ours.bytes_before(fork) != theirs.bytes_before(fork):
             raise Failed("the two logs have no known point of divergence")
         if self._data.state() not in SHUT_DOWN_STATES:
-            self.server.start(DETACHED)
-            with self.server.connect() as session:
-                self._await_detached(session)
+            self._start_detached()
             self.server.stop()
         # pg_rewind reads the primary's timeline from its last checkpoint.
         source.session.rows("CHECKPOINT", TIMEOUT_SECONDS["rejoin"])

@@ -2,33 +2,36 @@
 
 from __future__ import annotations
 
-import ipaddress
+import errno
 import json
 import re
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
 import psutil
+from psycopg import pq
 
 from ....errors import Failed
 from ...api.replication import InstanceStatus
+from .access import ROLE
+from .inspection import Findings, Inspector
 from .server import Server
-from .session import NoResponse, Session
+from .session import NoResponse, Refused, Session, poll
+from .sessionless import IDLE, PAUSED, read_standby_state
 from .wal import Log, parse_lsn
-
-ROLE = "covey_replication"
 
 NOBODY = 'FIRST 1 ("covey-nobody")'
 """The value of synchronous_standby_names with which no commit is acknowledged."""
 
-DURABLE_COMMIT_LEVELS = ("on", "remote_apply")
+DURABLE_COMMIT_LEVELS = ("on", "true", "yes", "1", "remote_apply")
 
-IDLE = "RecoveryRetrieveRetryInterval"
-PAUSED = "RecoveryPause"
-"""What a replica's startup process waits for when it has no WAL to replay, and when it may not replay any."""
+RENEWAL_SECONDS = 10.0
+RENEWAL_RETRY_SECONDS = 2.0
+"""When the session is replaced, which shows whether new ones are admitted: after a success, and after a refusal."""
 
 UNIT_LINKS = Path("/etc/systemd/system/multi-user.target.wants")
 
@@ -38,14 +41,13 @@ SELECT pg_is_in_recovery() AS recovering,
     CASE WHEN NOT pg_is_in_recovery() THEN pg_walfile_name(pg_current_wal_flush_lsn()) END AS segment,
     pg_last_wal_receive_lsn() AS received, pg_last_wal_replay_lsn() AS replayed,
     (SELECT status FROM pg_stat_get_wal_receiver()) AS receiver,
+    (SELECT pid FROM pg_stat_get_wal_receiver()) AS receiver_pid,
     CASE WHEN pg_is_in_recovery() THEN (SELECT wait_event FROM pg_stat_get_activity(NULL)
         WHERE backend_type = 'startup' LIMIT 1) END AS startup,
     (SELECT json_object_agg(application_name, flush_lsn) FROM pg_stat_replication WHERE usename = '{ROLE}'
         AND state IN ('catchup', 'streaming') AND application_name ~ '^[a-z0-9]+$' AND flush_lsn > '0/0') AS streams,
-    EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) AS entry
-        WHERE entry ~* '^synchronous_commit=(?!on|true|yes|1|remote_apply)') AS exempted,
     pg_size_bytes(current_setting('wal_segment_size')) AS segment_bytes,
-    current_setting('synchronous_standby_names') AS names, current_setting('synchronous_commit') AS commit_level,
+    current_setting('synchronous_standby_names') AS names, current_setting('hba_file') AS hba,
     current_setting('listen_addresses') AS listen, current_setting('port') AS port, current_setting('fsync') AS fsync,
     current_setting('max_wal_senders') AS senders, current_setting('primary_conninfo') AS source
 """
@@ -68,34 +70,73 @@ def is_set_by_hand(names: str) -> bool:
 
 
 class Monitor:
-    """Reports the status of one server. `address` is this node's, once a call has revealed it."""
+    """Reports the status of one server."""
 
     def __init__(self, server: Server) -> None:
-        self.address = ""
+        self.inspector = Inspector(server)
         self._server = server
         self._data = server.data
         self._lock = threading.Lock()
         self._session: Session | None = None
+        self._renew_at = 0.0
+        self._refusal = ""  # Why the last renewal has failed.
         self._replayed_by = 0
         """The postmaster that is known to have replayed all the WAL that it found at its start."""
 
     def status(self) -> InstanceStatus:
         """Return the status. Raises Failed if the server or its disk hangs."""
-        identity = self._data.identity()
+        try:
+            identity = self._data.identity()
+        except OSError as error:
+            if error.errno != errno.EIO or self._server.processes():
+                raise
+            return InstanceStatus(role="stopped", unfit=f"{self._data.path} cannot be read: {error.strerror}")
         warnings = (*self._unit_warnings(), *self._server.disk.warnings())
         status = InstanceStatus(role="stopped", warnings=warnings, **asdict(identity))
         pid = self._server.postmaster()
-        state = self._query(pid) if pid and identity.data_id else None
-        if state is None:
+        if not pid or not identity.data_id:
             if not self._server.processes():
                 return status
-            return replace(status, role=self._server.role(), pid=self._server.postmaster())
+            reason = "" if self._data.is_rejoining() else "its main process or its data is gone"
+            return replace(status, role=self._server.role(), pid=self._server.postmaster(), recovering=reason)
+        status = replace(status, role=self._server.role(), pid=pid)
+        try:
+            with self._lock:
+                session, state = self._query(pid)
+                findings = self.inspector.inspect(pid, session, state)
+        except Refused as error:
+            return self._add_refusal(status, error)
         self._server.disk.check()
-        status = replace(status, pid=pid, warnings=(*status.warnings, *self._setting_warnings(state)))
+        return self._add_state(self._add_findings(status, findings, state), state)
+
+    def _add_refusal(self, status: InstanceStatus, error: Refused) -> InstanceStatus:
+        """Complete the status of a server that admits no session."""
+        if not self._server.processes():
+            return replace(status, role="stopped", pid=0)
+        response = self._server.ping() if self._server.is_ready() else pq.Ping.REJECT
+        if response == pq.Ping.NO_RESPONSE and self._server.postmaster() == status.pid:
+            raise error
+        if status.role == "primary" and response == pq.Ping.OK:
+            return replace(status, refusing=error.message)
+        status = replace(status, recovering=error.message)
+        state = read_standby_state(self._server)
+        return self._add_state(status, state) if state else status
+
+    def _add_findings(self, status: InstanceStatus, findings: Findings, state: dict[str, str]) -> InstanceStatus:
+        refusals = findings.refusing or ([self._refusal] if self._refusal and status.role == "primary" else [])
+        return replace(
+            status,
+            refusing="; ".join(refusals),
+            unfit="; ".join(findings.unfit),
+            alerts=(*status.alerts, *findings.alerts),
+            warnings=(*status.warnings, *self._setting_warnings(state), *findings.warnings),
+        )
+
+    def _add_state(self, status: InstanceStatus, state: dict[str, str]) -> InstanceStatus:
         if state["recovering"] == "t":
-            position = self._replica_position(pid, state)
-            streaming = state["receiver"] == "streaming"
-            return replace(status, role=self._server.role(), position=position, streaming=streaming)
+            position = self._replica_position(status.pid, state)
+            replayed = parse_lsn(state["replayed"]) if position else None
+            return replace(status, position=position, replayed=replayed, streaming=state["receiver"] == "streaming")
         if not state["segment"]:  # The promotion ended during the query.
             return replace(status, role="primary")
         is_durable = state["commit_level"] in DURABLE_COMMIT_LEVELS
@@ -107,31 +148,60 @@ class Monitor:
             wait_for=_parse_standby_names(state["names"]) if is_durable else (),
         )
 
-    def _query(self, pid: int) -> dict[str, str] | None:
-        """Return the server's state, or None while it starts, recovers from a crash or stops."""
-        with suppress(psutil.NoSuchProcess):
-            if psutil.Process(pid).status() == psutil.STATUS_STOPPED:
-                raise NoResponse(f"the main process of PostgreSQL, {pid}, is stopped")
-        with self._lock:
-            for is_last_attempt in (False, True):
-                if not self._server.is_ready():
-                    break
-                try:
-                    if self._session is None:
-                        self._session = self._server.connect()
-                        self._session.rows(f"PREPARE state AS {STATE_QUERY}")
-                    return self._session.rows("EXECUTE state")[0]
-                except BaseException as error:
-                    self.disconnect()
-                    if isinstance(error, NoResponse) or not isinstance(error, Failed):
-                        raise
-                    if self._server.postmaster() != pid or not self._server.is_ready():
-                        break
-                    if self._server.rejects_connections():
-                        break
-                    if is_last_attempt:
-                        raise
-        return None
+    def await_state(self) -> dict[str, str]:
+        """Return the row of the state query. A standby that admits no session has those columns that it needs."""
+        attempts = poll(interval=0.05)
+        while True:
+            next(attempts)
+            if not (pid := self._server.postmaster()):
+                raise Failed(f"the server in {self._data.path} is not running")
+            try:
+                with self._lock:
+                    return self._query(pid)[1]
+            except Refused:
+                if self._server.role() == "primary":
+                    raise
+            if state := read_standby_state(self._server):
+                return state
+            self._server.disk.check()
+
+    def _query(self, pid: int) -> tuple[Session, dict[str, str]]:
+        """Return the session and the server's state. Raises Refused if there is no session."""
+        _require_unfrozen(pid, "main process")
+        for is_retry in (False, True):
+            if not self._server.is_ready():
+                self.disconnect()  # A smart shutdown would wait for this session.
+                raise Refused(self._server.explain_unready())
+            try:
+                session = self._renew_session()
+                state = session.rows("EXECUTE state")[0]
+                break
+            except BaseException as error:
+                self.disconnect()
+                if isinstance(error, NoResponse | Refused) or not isinstance(error, Failed):
+                    raise
+                if is_retry:
+                    raise Refused(error.message) from None
+        if state["receiver_pid"]:
+            _require_unfrozen(int(state["receiver_pid"]), "WAL receiver")
+        return session, state
+
+    def _renew_session(self) -> Session:
+        """Return the session, which is replaced when that is due. If no new one is admitted, the old one stays."""
+        if self._session is not None and time.monotonic() < self._renew_at:
+            return self._session
+        try:
+            session = self._server.connect()
+        except Refused as error:
+            if self._session is None:
+                raise
+            self._refusal, self._renew_at = error.message, time.monotonic() + RENEWAL_RETRY_SECONDS
+            return self._session
+        self.disconnect()
+        self._session, self._refusal, self._renew_at = session, "", time.monotonic() + RENEWAL_SECONDS
+        commit_level = session.commit_level_expression()
+        session.rows(f"PREPARE state AS SELECT *, {commit_level} AS commit_level FROM ({STATE_QUERY}) AS state")
+        return session
 
     def disconnect(self) -> None:
         """Close the connection."""
@@ -166,31 +236,14 @@ class Monitor:
             yield f"synchronous_standby_names was set by hand to {state['names']}: leave it to covey"
         if state["commit_level"] not in DURABLE_COMMIT_LEVELS:
             yield f"synchronous_commit is {state['commit_level']}, so a failover can lose commits: set it to on"
-        if state["exempted"] == "t":
-            yield "a role or database lowers synchronous_commit, so a failover can lose its commits: see \\drds in psql"
         if state["startup"] == PAUSED:
             yield "replay is paused, which would delay a takeover: see its log, and run `SELECT pg_wal_replay_resume()`"
         if state["fsync"] != "on":
             yield "fsync is off, so a power loss can destroy this copy: set it to on"
-        if state["senders"] == "0":
-            yield "max_wal_senders is 0, so replicas cannot connect: raise it and restart PostgreSQL"
-        if int(state["port"]) != self._server.options.port:
-            yield f"the server has port {state['port']}, not {self._server.options.port}: correct the option `port`"
-        if self.address and not _listens_on(state["listen"], self.address):
-            yield (
-                f"listen_addresses is '{state['listen']}', so replicas cannot reach {self.address}: "
-                "add that address and restart PostgreSQL"
-            )
 
 
-def _listens_on(setting: str, address: str) -> bool:
-    """Return whether listen_addresses may include an address. Host names other than localhost are not resolved."""
-    wanted = ipaddress.ip_address(address)
-    for entry in filter(None, re.split(r"[\s,]+", setting.replace("localhost", "127.0.0.1,::1"))):
-        try:
-            listed = ipaddress.ip_address(entry)
-        except ValueError:
-            return True
-        if listed == wanted or (listed.is_unspecified and listed.version == wanted.version):
-            return True
-    return False
+def _require_unfrozen(pid: int, description: str) -> None:
+    """Raise NoResponse if a process is stopped by a signal. The others may still respond as if it worked."""
+    with suppress(psutil.NoSuchProcess):
+        if psutil.Process(pid).status() == psutil.STATUS_STOPPED:
+            raise NoResponse(f"the {description} of PostgreSQL, {pid}, is stopped")

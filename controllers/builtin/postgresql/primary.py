@@ -2,43 +2,35 @@
 
 from __future__ import annotations
 
-import ipaddress
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
-from ....errors import Failed
+from ....errors import Failed, Unsupported
 from ...api.replication import PrimarySettings
+from .access import GRANTS, ROLE, ROLE_ATTRIBUTES, ROLE_IS_INTACT, with_replica_rules
 from .instance import DETACHED, Instance
-from .monitor import (
-    DURABLE_COMMIT_LEVELS,
-    NOBODY,
-    ROLE,
-    STATE_QUERY,
-    format_standby_names,
-    is_set_by_hand,
-)
+from .monitor import DURABLE_COMMIT_LEVELS, NOBODY, format_standby_names, is_set_by_hand
 from .server import LIMITS
-from .session import Session, literal, poll
+from .session import Refused, Session, literal, poll
 from .source import TIMELINE, create_slot, drop_slot, slot_name
 
 log = logging.getLogger(__name__)
 
-_RETENTION = {"max_slot_wal_keep_size": ("-1", "4GB"), "wal_keep_size": ("0", "128MB")}
-"""PostgreSQL's default of each parameter, and the value that replaces it."""
+_RETENTION = {"max_slot_wal_keep_size": "4GB", "wal_keep_size": "128MB"}
+"""The value of each parameter that nobody has set."""
 
-_HBA_COMMENT = "# managed by covey"
+_SHUT_DOWN_AS_PRIMARY_STATE = 1
+_PRODUCTION_STATE = 6
+"""Values of `DBState` in pg_control."""
 
 _EMPTY_COMMIT = "SELECT pg_logical_emit_message(true, 'covey', '')"
+
+_HAS_USER_SLOTS = "EXISTS (SELECT FROM pg_replication_slots WHERE NOT temporary AND slot_name !~ '^covey_')"
 
 _HAS_RAISED_LIMITS = (
     f"EXISTS (SELECT FROM pg_settings WHERE source = 'command line' AND name IN ({', '.join(map(literal, LIMITS))}))"
 )
-
-_GRANTS = f"""
-GRANT pg_checkpoint TO {ROLE};
-GRANT CONNECT ON DATABASE postgres TO {ROLE};
-GRANT EXECUTE ON FUNCTION pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), pg_read_binary_file(text),
-    pg_read_binary_file(text, bigint, bigint, boolean) TO {ROLE}
-"""
 
 
 class PrimaryRole:
@@ -51,108 +43,157 @@ class PrimaryRole:
         self.monitor = instance.monitor
         self._data = instance.server.data
         self._password = instance.server.options.replication_password.get_secret_value()
-        self._role_set_by = 0
-        """The postmaster in which this process has set up the replication role."""
+        self._verifier = ""
+        """The hash of the password that this process has given the replication role."""
 
     def promote(self, settings: PrimarySettings) -> None:
         """Every server starts as a standby, which cannot lower a limit. That takes a run as a primary in between."""
         self._promote(settings)
-        with self.server.connect() as session:
-            has_raised_limits = session.value(_HAS_RAISED_LIMITS) == "t"
-        if has_raised_limits:
+        if self._has_raised_limits() and not self.monitor.status().unfit:
             self.server.stop()
             self.server.record_limits()
             self._instance.start()
             self._promote(settings)
 
+    def _has_raised_limits(self) -> bool:
+        with suppress(Refused), self.server.connect() as session:
+            return session.value(_HAS_RAISED_LIMITS) == "t"
+        return False
+
     def _promote(self, settings: PrimarySettings) -> None:
         self.server.disk.require()
-        with self.server.connect() as session:
-            state = session.rows(STATE_QUERY)[0]
-        if state["recovering"] == "t":
-            if not state["names"]:  # Only a restart proves that a replica which covey did not start will wait.
-                self.server.stop()
-                self._instance.start()
-            self._data.store_term(settings.term)
-            with self.server.connect() as session:
-                parameters = self._prepare_primary(session, settings)
-            with self.server.reload(parameters) as session:
-                session.rows("SELECT pg_promote(false) WHERE pg_is_in_recovery()")
-                for _ in poll():
-                    self.server.disk.check()
-                    if session.value("pg_is_in_recovery()") == "f":
-                        break
-                self._admit_replicas(session, settings)
-        else:
+        state = self.monitor.await_state()
+        if state["recovering"] == "f":
             self.configure_primary(settings)
+            return
+        if not state["names"]:  # Only a restart proves that a replica which covey did not start will wait.
+            self.server.stop()
+            self._instance.start()
+        self._data.store_term(settings.term)
+        with self.monitor.inspector.changing() as errors:
+            self._write_rules(state["hba"], settings, errors)
+            self.server.apply(_format_parameters(settings))
+            if self.monitor.await_state()["commit_level"] not in DURABLE_COMMIT_LEVELS:
+                self.server.apply({"synchronous_commit": "on"})
+            self.server.begin_promotion()
+            self._await_promotion()
+            with _optional("the primary cannot be set up for replicas", errors), self.server.connect() as session:
+                self._serve_replicas(session, settings, errors)
+
+    def _await_promotion(self) -> None:
+        for _ in poll():
+            if not self.server.postmaster():
+                raise Failed(f"the server in {self._data.path} has stopped during its promotion", "see its log")
+            if self._data.state() == _PRODUCTION_STATE and self.server.is_ready():
+                return
+            self.server.disk.check()
+
+    def restart_primary(self, settings: PrimarySettings) -> None:
+        if not self.server.processes():
+            is_recovery_requested = self.server.role() == "replica" or (self._data.path / "recovery.signal").exists()
+            if is_recovery_requested or self._data.state() != _SHUT_DOWN_AS_PRIMARY_STATE:
+                raise Unsupported(f"the server in {self._data.path} was not shut down cleanly as a primary")
+            self._data.store_term(settings.term)
+            parameters = _format_parameters(settings)
+            if self.server.configured("synchronous_commit") not in DURABLE_COMMIT_LEVELS:
+                parameters["synchronous_commit"] = "on"
+            self.server.start_as_primary(parameters)
+        self.configure_primary(settings)
 
     def configure_primary(self, settings: PrimarySettings) -> None:
-        with self.server.connect() as session:
-            if session.value("pg_is_in_recovery()") == "t":
-                raise Failed(f"the server in {self._data.path} is not a primary")
-            self._data.store_term(settings.term)
-            names = session.setting("synchronous_standby_names")
-            if is_set_by_hand(names):
-                log.warning("synchronous_standby_names was set by hand to %s, and is replaced", names)
-            if settings.wait_for and names in ("", NOBODY):
-                self._make_commits_wait()
-            parameters = self._prepare_primary(session, settings)
-        with self.server.reload(parameters) as session:
-            # Commits that wait for a removed replica are released only when another one confirms something.
-            session.rows(f"SET synchronous_commit = local; {_EMPTY_COMMIT}")
-            self._admit_replicas(session, settings)
+        state = self.monitor.await_state() if self.server.role() == "primary" else None
+        if state is None or state["recovering"] == "t":
+            raise Failed(f"the server in {self._data.path} is not a primary")
+        self._data.store_term(settings.term)
+        if is_set_by_hand(state["names"]):
+            log.warning("synchronous_standby_names was set by hand to %s, and is replaced", state["names"])
+        with self.monitor.inspector.changing() as errors:
+            self._write_rules(state["hba"], settings, errors)
+            if settings.wait_for and state["names"] in ("", NOBODY):
+                self._make_commits_wait(state["names"])
+            # Waiting commits may have used up the connections. They are released before this needs a new one.
+            with self.server.reload(_format_parameters(settings)) as session:
+                # Commits that wait for a removed replica are released only when another one confirms something.
+                session.rows(f"SET LOCAL synchronous_commit = local; {_EMPTY_COMMIT}")
+                if session.setting("synchronous_commit") not in DURABLE_COMMIT_LEVELS:
+                    self.server.reload({"synchronous_commit": "on"}).close()
+                self._serve_replicas(session, settings, errors)
 
-    def _make_commits_wait(self) -> None:
+    def _make_commits_wait(self, names: str) -> None:
         """Commits begin to wait only when the checkpointer has read the setting, and only a waiting one shows that."""
         commit = f"SET synchronous_commit = on; {_EMPTY_COMMIT}"
-        with self.server.reload({"synchronous_standby_names": NOBODY}) as session, self.server.connect() as probe:
-            for _ in poll(5.0, "commits do not wait for replicas: max_wal_senders is 0, or a checkpoint is slow"):
-                if session.value(f"SELECT wait_event FROM pg_stat_activity WHERE pid = {probe.pid}") == "SyncRep":
-                    session.value(f"pg_terminate_backend({probe.pid})")
-                    return
-                if probe.is_idle():
-                    probe.send(commit)
+        try:
+            with self.server.reload({"synchronous_standby_names": NOBODY}) as session, self.server.connect() as probe:
+                for _ in poll(5.0, "commits do not wait for replicas: max_wal_senders is 0, or a checkpoint is slow"):
+                    if session.value(f"SELECT wait_event FROM pg_stat_activity WHERE pid = {probe.pid}") == "SyncRep":
+                        session.value(f"pg_terminate_backend({probe.pid})")
+                        return
+                    if probe.is_idle():
+                        probe.send(commit)
+        except BaseException:
+            self.server.signal({"synchronous_standby_names": names})
+            raise
 
-    def _prepare_primary(self, session: Session, settings: PrimarySettings) -> dict[str, str]:
-        """Let the peers in through pg_hba.conf, and return the parameters of a primary."""
-        self.monitor.address = settings.peers.get(self._node, "")
-        addresses = {ipaddress.ip_address(address.partition("%")[0]) for address in settings.peers.values()}
-        if any(address.is_loopback for address in addresses):  # Connections to all of those come from this one.
-            addresses.add(ipaddress.ip_address("127.0.0.1"))
-        networks = sorted(str(ipaddress.ip_network(address)) for address in addresses)
-        rules = [f"host replication,postgres {ROLE} {network} scram-sha-256 {_HBA_COMMENT}\n" for network in networks]
-        hba = self._data.path / session.setting("hba_file")
-        rules += [line for line in self._data.read(hba).splitlines(keepends=True) if _HBA_COMMENT not in line]
-        self._data.write(hba, "".join(rules))
+    def _write_rules(self, hba_file: str, settings: PrimarySettings, errors: list[str]) -> None:
+        """Let the peers in through pg_hba.conf. That takes effect at the next reload."""
+        self.monitor.inspector.address = settings.peers.get(self._node, "")
+        path = self._data.path / hba_file
+        with _optional(f"{path} cannot be changed", errors):
+            self._data.write(path, with_replica_rules(self._data.read(path), settings.peers.values()))
 
-        parameters = DETACHED | {"synchronous_standby_names": format_standby_names(settings.wait_for)}
-        if session.setting("synchronous_commit") not in DURABLE_COMMIT_LEVELS:
-            parameters["synchronous_commit"] = "on"
-        for name, (default, value) in _RETENTION.items():
-            if session.setting(name) == default:
-                parameters[name] = value
-        return parameters
+    def _serve_replicas(self, session: Session, settings: PrimarySettings, errors: list[str]) -> None:
+        """Set up what replicas need. They may have it already, so a failure is no reason to give up the primary."""
+        with _optional(f"the role {ROLE} cannot be set up", errors):
+            self._set_up_role(session)
+        with _optional("the replicas' slots cannot be set up", errors):
+            self._set_up_slots(session, settings)
+        with _optional("the retention of WAL cannot be set", errors):
+            self._set_retention(session)
 
-    def _admit_replicas(self, session: Session, settings: PrimarySettings) -> None:
-        """Set up the replication role, and a slot for each other peer and nobody else."""
-        pid = self.server.postmaster()
-        exists = session.value(f"to_regrole('{ROLE}')")
-        if pid != self._role_set_by or not exists:
+    def _set_up_role(self, session: Session) -> None:
+        """The password has a transaction of its own, because an extension may reject its hash."""
+        stored = session.value(f"SELECT rolpassword FROM pg_authid WHERE rolname = '{ROLE}'")
+        if session.value(ROLE_IS_INTACT) == "f":
+            verb = "ALTER" if session.value(f"to_regrole('{ROLE}')") else "CREATE"
+            session.rows(f"SET LOCAL synchronous_commit = local; {verb} ROLE {ROLE} {ROLE_ATTRIBUTES}; {GRANTS}")
+        if not stored or stored != self._verifier:
             self._data.prepare()
-            verifier = literal(session.password_verifier(ROLE, self._password))
-            session.rows(
-                "SET synchronous_commit = local; SET log_statement = none; SET log_min_error_statement = panic;"
-                "SET log_min_duration_statement = -1"
-            )
-            session.rows(
-                f"{'ALTER' if exists else 'CREATE'} ROLE {ROLE} LOGIN REPLICATION PASSWORD {verifier};{_GRANTS}"
-            )
-            self._role_set_by = pid
+            verifier = session.password_verifier(ROLE, self._password)
+            session.rows(f"SET LOCAL synchronous_commit = local; ALTER ROLE {ROLE} PASSWORD {literal(verifier)}")
+            self._verifier = verifier
+
+    def _set_up_slots(self, session: Session, settings: PrimarySettings) -> None:
+        """Keep a slot for each other peer and nobody else."""
         timeline = int(session.value(TIMELINE))
         wanted = {slot_name(node, timeline) for node in settings.peers if node != self._node}
         rows = session.rows("SELECT slot_name FROM pg_replication_slots WHERE starts_with(slot_name, 'covey_')")
         present = {row["slot_name"] for row in rows}
-        for name in wanted - present:
-            create_slot(session, name)
         for name in present - wanted:
             drop_slot(session, name)
+        for name in sorted(wanted - present):
+            create_slot(session, name)
+
+    def _set_retention(self, session: Session) -> None:
+        """The limit applies to all slots, so it is not introduced while the user has slots that may rely on none."""
+        names = ", ".join(map(literal, _RETENTION))
+        rows = session.rows(f"SELECT name FROM pg_settings WHERE name IN ({names}) AND source = 'default'")
+        parameters = {row["name"]: _RETENTION[row["name"]] for row in rows}
+        if session.value(_HAS_USER_SLOTS) == "t":
+            parameters.pop("max_slot_wal_keep_size", None)
+        if parameters:
+            self.server.reload(parameters).close()
+
+
+def _format_parameters(settings: PrimarySettings) -> dict[str, str]:
+    return DETACHED | {"synchronous_standby_names": format_standby_names(settings.wait_for)}
+
+
+@contextmanager
+def _optional(failure: str, errors: list[str]) -> Iterator[None]:
+    """Add an error to a list instead of raising it."""
+    try:
+        yield
+    except Failed as error:
+        errors.append(f"{failure}: {error.message}")
+    except OSError as error:
+        errors.append(f"{failure}: {error.strerror}")

@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import subprocess
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -19,11 +20,20 @@ from psycopg import pq
 
 from ....errors import Failed
 from ...api.replication import TIMEOUT_SECONDS
-from ...commands.subprocesses import DEFAULT_PATH, run_command
+from ...commands.subprocesses import DEFAULT_PATH, CommandResult, run_command
+from .access import find_owner_method, with_owner_rule
 from .directory import SHUTTING_DOWN_STATE, DataDirectory
 from .disk import Disk
 from .options import InstanceOptions
-from .session import Session, connection_string, poll
+from .session import (
+    RESPONSE_TIMEOUT_SECONDS,
+    SUPERUSER_SETTINGS,
+    SUPERUSER_SETTINGS_SINCE_17,
+    Refused,
+    Session,
+    connection_string,
+    poll,
+)
 
 DEBIAN_CONFIG = Path("/etc/postgresql")
 MIN_VERSION = 15
@@ -33,6 +43,12 @@ REPLICA_WAIT_SECONDS = 1.0
 
 FAST_SHUTDOWN_SECONDS = 20.0
 """After this time, a shutdown gives up its checkpoint and kills the processes."""
+
+START_CHECK_SECONDS = 0.5
+"""The time between other checks while a start waits for the server to be ready. Most starts end before the first."""
+
+RELOAD_SECONDS = 2.0
+"""How long the server is given to apply changed parameters."""
 
 EXIT_SECONDS = 5.0
 """How long a start waits for the killed processes of the previous run."""
@@ -45,6 +61,14 @@ LIMITS = {
     "max_locks_per_transaction": "max_locks_per_xact",
 }
 """The parameters that must be at least as high on a standby as on its last primary, and their names in pg_control."""
+
+RECOVERY_OVERRIDES = {
+    "hot_standby": "on",
+    "recovery_min_apply_delay": "0",
+    "recovery_target_timeline": "latest",
+    **{f"recovery_target{kind}": "" for kind in ("", "_lsn", "_name", "_time", "_xid")},
+}
+"""With other values, a standby would not replay everything at once, or would promote itself."""
 
 _DATA_DIRECTORY = re.compile(r"^\s*data_directory\s*=?\s*'([^']*)'", re.MULTILINE)
 
@@ -102,13 +126,17 @@ class Server:
         return titles
 
     def _runs_here(self, pid: int) -> bool:
-        """Every process of a server has the data directory as its working directory."""
+        """Every process of a server has the data directory as its working directory.
+
+        The path is compared first, since the directory may have been removed, hidden by a mount, or lost with its disk.
+        """
         process = Path(f"/proc/{pid}")
         try:
             if (process / "comm").read_bytes() not in (b"postgres\n", b"postmaster\n"):
                 return False
-            if str((process / "cwd").readlink()) == f"{self.data.path.resolve()} (deleted)":
-                return (process / "root").samefile("/")
+            directory = str((process / "cwd").readlink()).removesuffix(" (deleted)")
+            if directory == os.path.realpath(self.data.path) and (process / "root").samefile("/"):
+                return True
             return (process / "cwd").samefile(self.data.path)
         except PermissionError:
             # Without the right to inspect a process, trust the file rather than start a second server.
@@ -117,12 +145,24 @@ class Server:
             return False
 
     def _pid_file(self) -> list[str]:
-        lines = self.data.read(self.data.path / "postmaster.pid").splitlines()
+        """Return the lines of postmaster.pid, or empty ones. A server must be stoppable after its disk has failed."""
+        lines = []
+        with suppress(OSError):
+            lines = self.data.read(self.data.path / "postmaster.pid").splitlines()
         return [line.strip() for line in lines] + [""] * 8
 
     def is_ready(self) -> bool:
         """Return whether the server has finished starting, and has not begun to stop."""
         return self._pid_file()[7] == "ready"
+
+    def explain_unready(self) -> str:
+        """Return why a running server is not ready."""
+        reasons = {
+            "starting": "it is starting, and has not replayed enough WAL to admit sessions",
+            "stopping": "it is shutting down, and waits for its sessions or its checkpoint",
+            "standby": "it was started with hot_standby off",
+        }
+        return reasons.get(self._pid_file()[7], "its postmaster.pid is missing or incomplete")
 
     def _socket(self) -> str:
         port, directory = self._pid_file()[3:5]
@@ -131,14 +171,43 @@ class Server:
         return connection_string(host=self.data.path / directory, port=port, user=self.data.owner().pw_name)
 
     def connect(self) -> Session:
-        """Connect as the superuser, by peer authentication."""
-        return Session(self._socket(), self.data.as_owner())
+        """Connect as the superuser, by peer authentication. If pg_hba.conf has lost the rule for that, add it."""
+        settings = SUPERUSER_SETTINGS
+        if self._version() not in ("15", "16"):
+            settings = settings | SUPERUSER_SETTINGS_SINCE_17
+        try:
+            return Session(self._socket(), self.data.as_owner(), settings)
+        except Refused:
+            if self.ping() != pq.Ping.OK or not self._restore_owner_rule():
+                raise
+        return Session(self._socket(), self.data.as_owner(), settings)
 
-    def rejects_connections(self) -> bool:
-        """Return whether the server says that it is starting, recovering from a crash or stopping."""
-        target = f"{self._socket()} dbname=postgres connect_timeout=2"
+    def _restore_owner_rule(self) -> bool:
+        """Return whether the rule was missing, and has been added."""
+        with suppress(Failed, OSError):
+            path, owner = self.data.path / self.configured("hba_file"), self.data.owner().pw_name
+            rules = self.data.read(path)
+            if rules and not find_owner_method(rules, owner):
+                self.data.write(path, with_owner_rule(rules, owner))
+                self.signal({})
+                return True
+        return False
+
+    def ping(self) -> int:
+        """Return a `pq.Ping`: REJECT while the server starts, recovers or stops, and OK for any other response."""
+        target = f"{self._socket()} dbname=postgres connect_timeout=2 options='-c lock_timeout=1'"
         with self.data.as_owner():
-            return pq.PGconn.ping(target.encode()) == pq.Ping.REJECT
+            return pq.PGconn.ping(target.encode())
+
+    def signal(self, parameters: Mapping[str, str]) -> None:
+        """Set parameters, and tell the server to read its files, without waiting for that."""
+        self.data.set_parameters(parameters)
+        _send_signal(self.postmaster(), signal.SIGHUP)
+
+    def apply(self, parameters: Mapping[str, str]) -> None:
+        """Set parameters of a standby, and wait until it has them, if it admits a session that can show that."""
+        with suppress(Refused):
+            self.reload(parameters).close()
 
     def reload(self, parameters: Mapping[str, str]) -> Session:
         """Set parameters, and return a new session that has them.
@@ -146,18 +215,29 @@ class Server:
         The postmaster signals all of its processes before it accepts that session. A WAL sender then reads the files
         before it handles the acknowledgement of any later commit.
         """
-        self.data.set_parameters(parameters)
-        _send_signal(self.postmaster(), signal.SIGHUP)
-        attempts = poll(2.0, f"PostgreSQL has not applied {', '.join(parameters)}; see {self._log()}")
+        self.signal(parameters)
+        deadline = time.monotonic() + RELOAD_SECONDS
+        attempts = poll()
         while True:
             next(attempts)
             session = self.connect()
-            if all(session.setting(name) == value for name, value in parameters.items()):
+            ignored = [name for name, value in parameters.items() if session.setting(name) != value]
+            if not ignored:
                 return session
             session.close()
+            if time.monotonic() > deadline:
+                reason = self.try_configuration() or "the server's command line may override it"
+                raise Failed(f"PostgreSQL has not applied {', '.join(ignored)}: {reason}", f"see {self._log()}")
+
+    def start_as_primary(self, parameters: Mapping[str, str]) -> None:
+        """Start a primary that was shut down cleanly, with its slots, and wait until it accepts connections."""
+        self.find_config()
+        self.await_exit()
+        self.data.set_parameters(parameters)
+        self._launch({}, lambda: None)
 
     def start(self, parameters: Mapping[str, str], check: Callable[[], object] = lambda: None) -> None:
-        """Start the stopped server as a standby, and wait until it accepts connections or `check` raises.
+        """Start the stopped server as a standby, and wait until it accepts connections or `check` raises or is true.
 
         A limit that is configured too low for a standby is raised for this run.
         """
@@ -167,6 +247,7 @@ class Server:
         self.await_exit()
         self.data.write(self.data.path / "standby.signal", "")
         self.data.set_parameters(parameters)
+        self.data.remove(*self.data.path.glob("pg_replslot/covey_*"))
         try:
             self._launch({}, check)
         except Failed:
@@ -181,12 +262,51 @@ class Server:
             control = self.run("pg_controldata", self._version(), str(self.data.path))
             recorded = dict(re.findall(r"^(\w+) setting: +(\d+)$", control, re.MULTILINE))
             required = {name: int(recorded.get(label, 0)) for name, label in LIMITS.items()}
-            return {name: value for name, value in required.items() if value > self._configured_limit(name)}
+            return {name: value for name, value in required.items() if value > int(self.configured(name))}
         except Failed:
             return {}
 
-    def _configured_limit(self, name: str) -> int:
-        return int(self.run("postgres", self._version(), "-C", name, *self._arguments()))
+    def configured(self, name: str) -> str:
+        """Return the value that a parameter would have after a start."""
+        return self.run("postgres", self._version(), "-C", name, *self._arguments()).removesuffix("\n")
+
+    def try_configuration(self) -> str:
+        """Return why PostgreSQL would not start with its present files, in its own words, or "".
+
+        To compute the size of its shared memory, it checks all settings, and loads its libraries and its TLS key. That
+        needs a data directory that is not locked, so it gets one that has links to everything but the lock file.
+        """
+        with self.data.as_owner():
+            scratch = tempfile.mkdtemp(prefix="covey-trial-")
+        try:
+            with self.data.as_owner():
+                for entry in self.data.path.iterdir():
+                    if entry.name != "postmaster.pid":
+                        Path(scratch, entry.name).symlink_to(entry)
+            arguments = (f"--data_directory={scratch}", "--lc_messages=C")
+            result = self.inspect("postgres", "-C", "shared_memory_size", *self._arguments(), *arguments)
+        finally:
+            self.data.remove(Path(scratch))
+        if result.code == 0:
+            return ""
+        messages = re.findall(r"(?:LOG|FATAL):  (.*)", result.errors) or result.errors.splitlines()
+        return "; ".join(messages[:3]).replace(scratch, str(self.data.path)) or "it gives no reason"
+
+    def inspect(self, program: str, *arguments: str) -> CommandResult:
+        """Run a program that only reads, for a status. Any exit code is a result."""
+        command = self._command(program, self._version(), *arguments)
+        return run_command(command, timeout=RESPONSE_TIMEOUT_SECONDS, env=self._environment())
+
+    def _environment(self) -> dict[str, str]:
+        return {"PATH": DEFAULT_PATH, "HOME": self.data.owner().pw_dir, "LANG": "C.UTF-8"}
+
+    def begin_promotion(self) -> None:
+        """Tell the standby to end its recovery."""
+        try:
+            with self.connect() as session:
+                session.rows("SELECT pg_promote(false) WHERE pg_is_in_recovery()")
+        except Refused:
+            self.run("pg_ctl", self._version(), "promote", "--no-wait", f"--pgdata={self.data.path}")
 
     def record_limits(self) -> None:
         """Make a stopped primary write its configured limits to its log and to pg_control. No client can connect."""
@@ -199,7 +319,7 @@ class Server:
     def _launch(self, limits: Mapping[str, int], check: Callable[[], object]) -> None:
         self._remove_stale_files()
         arguments = [*self._arguments(), *(f"--{name}={value}" for name, value in limits.items())]
-        owner = self.data.owner()
+        self._create_directories()
         with self.data.as_owner():
             log = os.open(self._log(), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640)
         with os.fdopen(log, "ab") as output:
@@ -210,17 +330,29 @@ class Server:
                 stdout=output,
                 stderr=output,
                 cwd=self.data.path,
-                env={"PATH": DEFAULT_PATH, "HOME": owner.pw_dir, "LANG": "C.UTF-8"},
+                env=self._environment(),
                 start_new_session=True,
             )
         threading.Thread(target=process.wait, name="postgres", daemon=True).start()
+        checked_at = time.monotonic()
         for _ in poll():
             if self.is_ready():
                 return
             if process.returncode is not None:
                 raise Failed(f"PostgreSQL did not start: {self._logged_error(start)}", f"see {self._log()}")
             self.disk.check()
-            check()
+            if time.monotonic() - checked_at > START_CHECK_SECONDS:
+                checked_at = time.monotonic()
+                if check():
+                    return
+
+    def _create_directories(self) -> None:
+        """Create those that a reboot may have removed. Root must not create one that only the owner's files name."""
+        owner = self.data.owner()
+        for directory in (self.options.socket_directory, self._log().parent):
+            if directory is not None and not directory.exists():
+                directory.mkdir(mode=0o755)
+                os.chown(directory, owner.pw_uid, owner.pw_gid, follow_symlinks=False)
 
     def await_exit(self) -> None:
         """Wait until the stopped server's data can be changed: its disk works, and no killed process is left."""
@@ -229,27 +361,33 @@ class Server:
             if not any(map(self._runs_here, psutil.pids())):
                 return
 
-    def _arguments(self) -> list[str]:
+    def overrides(self) -> dict[str, object]:
+        """Return the parameters that covey gives on the command line.
+
+        A standby must not read the archive, whose timelines it would follow before covey has compared the histories.
+        """
         settings = {
             "data_directory": self.data.path,
             "port": self.options.port,
             "listen_addresses": self.options.listen_addresses,
             "unix_socket_directories": self.options.socket_directory,
-            "hot_standby": "on",
             "wal_log_hints": "on",
-            "recovery_min_apply_delay": 0,
-            "recovery_target_timeline": "latest",
+            "restore_command": "",
+            **RECOVERY_OVERRIDES,
         }
-        return ["-D", str(self.config), *(f"--{name}={value}" for name, value in settings.items() if value is not None)]
+        return {name: value for name, value in settings.items() if value is not None}
+
+    def _arguments(self) -> list[str]:
+        return ["-D", str(self.config), *(f"--{name}={value}" for name, value in self.overrides().items())]
 
     def _remove_stale_files(self) -> None:
-        """Remove replication slots, and lock files whose process id may now be that of another process."""
+        """Remove lock files whose process id may now be that of another process."""
         port, directory = self._pid_file()[3:5]
         socket_lock = self.data.path / directory / f".s.PGSQL.{port}.lock"
         with suppress(PermissionError):
             if self.data.read(socket_lock).splitlines()[1:2] == [str(self.data.path)]:
                 self.data.remove(socket_lock)
-        self.data.remove(self.data.path / "postmaster.pid", *self.data.path.glob("pg_replslot/covey_*"))
+        self.data.remove(self.data.path / "postmaster.pid")
 
     def _log(self) -> Path:
         if name := self.debian_name():
@@ -270,7 +408,8 @@ class Server:
             _send_signal(postmaster, signal.SIGINT)
             for pid in self.processes():
                 _send_signal(pid, signal.SIGCONT)
-            self._await_shutdown(postmaster)
+            with suppress(OSError):  # Without its disk, the server cannot shut down cleanly.
+                self._await_shutdown(postmaster)
         for _ in poll():
             if not (remaining := self.processes()):
                 return

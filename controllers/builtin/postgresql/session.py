@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import select
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Self
 
@@ -20,13 +20,49 @@ from .directory import quote_parameter
 RESPONSE_TIMEOUT_SECONDS = 3.0
 POLL_SECONDS = 0.01
 
-_OPTIONS = (
-    "-c statement_timeout=0 -c idle_session_timeout=0 -c default_transaction_read_only=off -c search_path=pg_catalog"
-)
+_SETTINGS = {
+    "statement_timeout": "0",
+    "idle_session_timeout": "0",
+    "default_transaction_read_only": "off",
+    "default_transaction_isolation": "read\\ committed",
+    "search_path": "pg_catalog",
+    "client_encoding": "UTF8",
+    "role": "none",
+    "jit": "off",
+    "exit_on_error": "off",
+}
+"""What every session depends on. Settings that are given with the connection override a role's and a database's."""
+
+SUPERUSER_SETTINGS = {
+    "lock_timeout": "200ms",
+    "session_replication_role": "replica",
+    "log_statement": "none",
+    "log_min_error_statement": "panic",
+    "log_min_duration_statement": "-1",
+    "log_min_duration_sample": "-1",
+    "log_transaction_sample_rate": "0",
+    "log_duration": "off",
+    "log_disconnections": "off",
+    "pg_stat_statements.track": "none",
+    "pgaudit.log": "none",
+}
+"""With these, a session does not queue for locks, fires no ordinary event trigger, and records no password's hash."""
+
+SUPERUSER_SETTINGS_SINCE_17 = {"event_triggers": "off", "transaction_timeout": "0"}
+
+_COMMIT_LEVEL_WITHOUT_ROLE = r"""lower(coalesce(
+    substring(pg_read_file('postmaster.opts') FROM 'synchronous.commit=(\w+)'),
+    (SELECT CASE WHEN applied THEN setting ELSE 'unknown' END FROM pg_file_settings
+        WHERE lower(name) = 'synchronous_commit' ORDER BY seqno DESC LIMIT 1),
+    'on'))"""
 
 
 class NoResponse(Failed):
     """The server did not respond in time."""
+
+
+class Refused(Failed):
+    """The server admits no session."""
 
 
 def poll(timeout: float = float("inf"), failure: str = "", interval: float = POLL_SECONDS) -> Iterator[None]:
@@ -53,15 +89,21 @@ def literal(text: str) -> str:
 class Session:
     """One connection to the database `postgres`. Its socket is opened within the context `identity`."""
 
-    def __init__(self, target: str, identity: AbstractContextManager[None] | None = None) -> None:
-        common = connection_string(dbname="postgres", application_name="covey", options=_OPTIONS)
+    def __init__(
+        self,
+        target: str,
+        identity: AbstractContextManager[None] | None = None,
+        settings: Mapping[str, str] | None = None,
+    ) -> None:
+        options = " ".join(f"-c {name}={value}" for name, value in {**_SETTINGS, **(settings or {})}.items())
+        common = connection_string(dbname="postgres", application_name="covey", options=options)
         with identity or nullcontext():
             self._connection = pq.PGconn.connect_start(f"{target} {common}".encode())
         deadline = time.monotonic() + RESPONSE_TIMEOUT_SECONDS
         state: int = pq.PollingStatus.WRITING
         while state != pq.PollingStatus.OK:
             if self._connection.status == pq.ConnStatus.BAD:
-                raise self._broken()
+                raise Refused(self._broken().message)
             self._wait(select.POLLIN if state == pq.PollingStatus.READING else select.POLLOUT, deadline)
             state = self._connection.connect_poll()
         self.pid = self._connection.backend_pid
@@ -124,8 +166,16 @@ class Session:
         return self.rows(f"SELECT ({expression}) AS value")[0]["value"]
 
     def setting(self, name: str) -> str:
-        """Return the value of a parameter in this session."""
+        """Return the server's value of a parameter that is not one of this session's settings."""
+        if name == "synchronous_commit":
+            return self.value(self.commit_level_expression())
         return self.value(f"current_setting({literal(name)})")
+
+    def commit_level_expression(self) -> str:
+        """Return SQL for the server's synchronous_commit, which a setting of this session's role or database hides."""
+        source = self.value("SELECT source FROM pg_settings WHERE name = 'synchronous_commit'")
+        is_hidden = source not in ("default", "configuration file", "command line")
+        return _COMMIT_LEVEL_WITHOUT_ROLE if is_hidden else "current_setting('synchronous_commit')"
 
     def password_verifier(self, user: str, password: str) -> str:
         """Return what the server stores of a password, so that no statement contains the password itself."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ....errors import Failed, Retry
 from ...api.replication import Primary
-from .monitor import ROLE
+from .access import ROLE
 from .options import InstanceOptions
 from .session import Session, connection_string, literal, poll
 from .wal import Log, parse_lsn

@@ -1,0 +1,185 @@
+"""Finds what is wrong with a running server's settings, files and catalogs, before a restart or a takeover shows it.
+
+These queries cost more than the state query, and can wait for locks, so they run less often and may fail.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from ....errors import Failed
+from .access import ROLE, ROLE_IS_INTACT, admits_replicas, find_owner_method
+from .server import LIMITS, RECOVERY_OVERRIDES, Server
+from .session import NoResponse, Session
+
+INTERVAL_SECONDS = 1.0
+
+TRIAL_INTERVAL_SECONDS = 10.0
+"""How often a start is tried while the files differ from the running settings, since a library or key may appear."""
+
+_FILES_QUERY = """
+SELECT lower(name) AS name, setting, error FROM pg_file_settings ORDER BY seqno
+"""
+
+_SETTINGS_QUERY = """
+SELECT name, setting, source FROM pg_settings WHERE source = 'command line' OR pending_restart AND source <> 'override'
+"""
+
+_FACTS_QUERY = f"""
+SELECT {ROLE_IS_INTACT} AS role_is_intact,
+    (SELECT concat('line ', line_number, ': ', error) FROM pg_hba_file_rules WHERE error IS NOT NULL LIMIT 1) AS hba,
+    EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) AS entry
+        WHERE entry ~* '^synchronous_commit=(?!on|true|yes|1|remote_apply)') AS exempted,
+    count(*) >= current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+        - coalesce(current_setting('reserved_connections', true), '0')::int AS is_full,
+    bool_or(wait_event = 'SyncRep' AND state_change < now() - interval '5 s') AS commits_wait
+FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'
+"""
+
+
+@dataclass
+class Findings:
+    """Texts for the fields of `InstanceStatus` that have these names."""
+
+    refusing: list[str] = field(default_factory=list)
+    unfit: list[str] = field(default_factory=list)
+    alerts: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+class Inspector:
+    """Inspects one server. `address` is this node's, once a call has revealed it."""
+
+    def __init__(self, server: Server) -> None:
+        self.address = ""
+        self._server = server
+        self._data = server.data
+        self._findings = Findings()
+        self._subject = (0, "")  # The postmaster that the findings describe, and whether it was in recovery.
+        self._due_at = 0.0
+        self._is_changing = False
+        self._setup_errors: list[str] = []
+        self._trial: tuple[list[dict[str, str]], float, str] = ([], 0.0, "")  # The files, the time and the error.
+
+    @contextmanager
+    def changing(self) -> Iterator[list[str]]:
+        """Inspect nothing while a primary is being set up. The errors that are added to the list become alerts."""
+        errors: list[str] = []
+        self._is_changing = True
+        try:
+            yield errors
+        finally:
+            self._setup_errors, self._due_at, self._is_changing = errors, 0.0, False
+
+    def inspect(self, pid: int, session: Session, state: dict[str, str]) -> Findings:
+        """Return recent findings. If a query fails, the earlier ones stay, and its error is an alert."""
+        if self._subject != (pid, state["recovering"]):
+            self._subject, self._findings, self._due_at = (pid, state["recovering"]), Findings(), 0.0
+        if self._is_changing or time.monotonic() < self._due_at:
+            return self._findings
+        self._due_at = time.monotonic() + INTERVAL_SECONDS
+        try:
+            self._findings = self._inspect(session, state)
+        except NoResponse:
+            raise
+        except (Failed, OSError) as error:
+            alert = f"its settings cannot be checked: {error.message if isinstance(error, Failed) else error}"
+            if alert not in self._findings.alerts:
+                self._findings.alerts.append(alert)
+        return self._findings
+
+    def _inspect(self, session: Session, state: dict[str, str]) -> Findings:
+        findings = Findings()
+        is_primary = state["recovering"] == "f"
+        facts = session.rows(_FACTS_QUERY)[0]
+        rules = self._data.read(self._data.path / state["hba"])
+        self._check_parameters(session, findings, is_primary)
+        findings.unfit += self._find_rule_errors(state["hba"], rules, facts["hba"])
+        # A restart of the primary may be the cure, and failover does not restart an instance that is unfit.
+        (findings.alerts if is_primary else findings.unfit).extend(self._find_obstacles_to_replicas(state))
+        if facts["exempted"] == "t":
+            findings.warnings.append(
+                "a role or database lowers synchronous_commit, so a failover can lose its commits: see \\drds in psql"
+            )
+        if not is_primary:
+            return findings
+        if facts["is_full"] == "t":
+            findings.refusing.append("all of max_connections are in use: end some sessions, or raise it")
+        if facts["commits_wait"] == "t" and not state["names"]:
+            findings.refusing.append("commits wait for a removed replica until the checkpointer is no longer busy")
+        findings.alerts += self._setup_errors
+        is_managed = self._data.identity().term > 0
+        if is_managed and not admits_replicas(rules):
+            findings.alerts.append(f"{state['hba']} does not begin with covey's rules, so replicas cannot reconnect")
+        if is_managed and facts["role_is_intact"] == "f":
+            findings.alerts.append(f"the role {ROLE} has lost rights, so replicas cannot reconnect: leave it to covey")
+        return findings
+
+    def _check_parameters(self, session: Session, findings: Findings, is_primary: bool) -> None:
+        """Compare the files, the command line and the running values."""
+        entries = session.rows(_FILES_QUERY)
+        if error := self._find_start_error(entries):
+            findings.unfit.append(f"PostgreSQL would not start with its present files: {error}")
+        in_files = {entry["name"]: entry["setting"] for entry in entries}
+        rows = session.rows(_SETTINGS_QUERY)
+        if pending := [row["name"] for row in rows if row["source"] != "command line"]:
+            findings.warnings.append(f"a restart is pending for {', '.join(pending)}")
+        repeated = {*in_files, *self._server.overrides(), *(() if is_primary else LIMITS)}
+        if lost := [row["name"] for row in rows if row["source"] == "command line" and row["name"] not in repeated]:
+            findings.alerts.append(
+                f"the next start will lack the command line's {', '.join(lost)}: set that in postgresql.conf"
+            )
+        overridden = [name for name, value in RECOVERY_OVERRIDES.items() if in_files.get(name, value) != value]
+        if overridden:
+            findings.warnings.append(f"covey starts the server without its {', '.join(overridden)}: remove that")
+
+    def _find_start_error(self, entries: list[dict[str, str]]) -> str:
+        """A setting that needs a restart has the same error as an invalid one, so only a trial tells them apart."""
+        if not any(entry["error"] for entry in entries):
+            return ""
+        tried, tried_at, error = self._trial
+        if entries != tried or time.monotonic() > tried_at + TRIAL_INTERVAL_SECONDS:
+            error = self._server.try_configuration()
+            self._trial = entries, time.monotonic(), error
+        return error
+
+    def _find_rule_errors(self, path: str, rules: str, syntax_error: str) -> Iterator[str]:
+        if syntax_error:
+            yield f"PostgreSQL cannot load {path}: {syntax_error}"
+        owner = self._data.owner().pw_name
+        if find_owner_method(rules, owner) not in ("", "peer", "ident", "trust"):
+            yield f"{path} would lock covey out: begin its local rules with `local postgres {owner} peer`"
+        with self._data.as_owner():
+            is_writable = os.access((self._data.path / path).resolve().parent, os.W_OK, effective_ids=True)
+        if not is_writable and not admits_replicas(rules):
+            yield f"covey cannot add its rules to {path}: give its directory to {owner}"
+
+    def _find_obstacles_to_replicas(self, state: dict[str, str]) -> Iterator[str]:
+        if state["senders"] == "0":
+            yield "max_wal_senders is 0, so replicas cannot connect: raise it and restart PostgreSQL"
+        if int(state["port"]) != self._server.options.port:
+            yield f"the server has port {state['port']}, not {self._server.options.port}: correct the option `port`"
+        if self.address and not _listens_on(state["listen"], self.address):
+            yield (
+                f"listen_addresses is '{state['listen']}', so replicas cannot reach {self.address}: "
+                "add that address and restart PostgreSQL"
+            )
+
+
+def _listens_on(setting: str, address: str) -> bool:
+    """Return whether listen_addresses may include an address. Host names other than localhost are not resolved."""
+    wanted = ipaddress.ip_address(address)
+    for entry in filter(None, re.split(r"[\s,]+", setting.replace("localhost", "127.0.0.1,::1"))):
+        try:
+            listed = ipaddress.ip_address(entry)
+        except ValueError:
+            return True
+        if listed == wanted or (listed.is_unspecified and listed.version == wanted.version):
+            return True
+    return False
