@@ -7,7 +7,7 @@ unexport PYTHONDONTWRITEBYTECODE
 INSTALLED := $(VENV)/.installed
 DOCS_TOOLS := $(VENV)/.docs-tools
 SITE := $(VENV)/site
-RELEASES := 52fbf17 6645589 60d644b
+RELEASES := 52fbf17 6645589 60d644b 60786a9
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 
@@ -100,15 +100,15 @@ test-quick: $(INSTALLED)
 	$(BIN)/pytest -q -n auto --dist=worksteal --suite=fast -m 'not slow and not hypothesis' \
 		--durations=5 --durations-min=2 tests/unit
 
-# For a release without the extra `etcd`, pip only warns.
+# For a release without one of the extras, pip only warns.
 $(VENV)/release-%/.installed: | $(INSTALLED)
 	$(PYTHON) -m venv $(@D)
 	git archive --prefix=covey/ --output=$(@D)/covey.tar.gz $*
-	$(@D)/bin/pip install --quiet --disable-pip-version-check '$(@D)/covey.tar.gz[etcd]'
+	$(@D)/bin/pip install --quiet --disable-pip-version-check '$(@D)/covey.tar.gz[etcd,postgresql]'
 	@touch $@
 
 upgrade-test: $(INSTALLED) $(RELEASES:%=$(VENV)/release-%/.installed)
-	$(BIN)/pytest -v tests/upgrade/released_results.py tests/upgrade/rolling_upgrade.py
+	$(BIN)/pytest -v $(sort $(wildcard tests/upgrade/released_*.py tests/upgrade/rolling_*.py))
 
 # textual needs a newer rich than covey does, so the `top` extra is installed and tested last.
 # Two etcd tests use gRPC from two event loops, for which old grpcio logs a harmless error that fails a test.

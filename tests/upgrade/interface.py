@@ -28,7 +28,7 @@ from covey.plugins import hookspecs
 Interface = Mapping[str, Iterable[str]]
 Entries = Iterator[tuple[str, Iterable[str]]]
 
-COMPONENTS = ("dcm", "failover", "groups", "liveness", "registry", "resources")
+COMPONENTS = ("backups", "dcm", "failover", "groups", "liveness", "registry", "resources")
 SERVICES = {"bus": "covey.bus", **{name: f"covey.components.{name}" for name in COMPONENTS}}
 GLOBAL_OPTIONS = {"output", "state", "timeout", "cluster"}
 ENVELOPE = {"schema", "generated_at", "cluster", "node", "warnings"}

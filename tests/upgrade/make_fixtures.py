@@ -1,9 +1,9 @@
-"""Write the files that test_released_files.py opens. Run it with the interpreter of a release:
+"""Write the files that the files test_released_*.py open. Run it with the interpreter of a release:
 
-    PYTHONPATH=tests .venv/release-60d644b/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/60d644b
+    PYTHONPATH=tests .venv/release-60786a9/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/60786a9
 
-It needs etcd, and pytest in that environment. The nodes have generated identities and no controllers for hardware, so
-that no host data is stored. Their keys and the cluster secret are throwaway values that protect nothing.
+It needs etcd, PostgreSQL, and pytest in that environment. The nodes have generated identities and no controllers for
+hardware, so that no host data is stored. Their keys, passwords and secrets are throwaway values that protect nothing.
 """
 
 from __future__ import annotations
@@ -14,12 +14,8 @@ import json
 import os
 import shutil
 import socket
-import subprocess
 import sys
-import tarfile
-import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -28,40 +24,24 @@ from covey.cli.node.systemd_unit import render_packaged_unit
 from covey.components.dcm.enrolment.messages import make_hello
 from covey.config.cluster_secret import read_secrets
 from covey.testing import Cluster, Node
-from support.nodes.backup_package import KEY, SECOND, put_backup
+from support.nodes.backup_package import KEY, SECOND
 from support.registry.etcd import running_etcd
+from upgrade.make_declared_fixtures import record_declared_state
+from upgrade.make_replicated_fixtures import record_replicated_service
+from upgrade.recording import (
+    archive_stopped_node,
+    check_anonymous,
+    record_keys,
+    record_output,
+    recording_guard_protocol,
+    run,
+    write_node_file,
+)
 
-HARDWARE_CONTROLLERS = ("adapter", "filesystem", "host", "network", "process", "service")
 VALUES = {"text": "grüße, 世界", "word": "no", "nested": {"list": [1, 2.5, None, True]}, "deleted": 0}
 
 SCHEDULE_DIRECTORY = Path("/var/tmp/covey-backups")
 """A backup contains the path of its schedule, which must therefore say nothing about this host."""
-
-FLAG_DESCRIPTION = """\
-covey: 3
-controller: exec
-classes:
-  Flag:
-    version: 1
-    summary: A file in the state directory.
-    key: [Name]
-    attributes:
-      Name: {type: string, kind: persistent, summary: Its name.}
-      Running: {type: bool, kind: dynamic, summary: Whether it exists.}
-      Starts: {type: uint64, kind: dynamic, counter: true, summary: How often it was created.}
-    actions:
-      Start: {summary: Create it.}
-      Stop: {summary: Remove it.}
-    exec:
-      resources: [{Name: web}, {Name: db}, {Name: batch}, {Name: link}, {Name: query}]
-      command:
-        - sh
-        - -c
-        - echo Starts=7; test -e "$COVEY_STATE/$COVEY_KEY_Name.flag" && echo Running=1 || echo Running=0
-      actions:
-        Start: [sh, -c, 'touch "$COVEY_STATE/$COVEY_KEY_Name.flag"']
-        Stop: [sh, -c, 'rm -f "$COVEY_STATE/$COVEY_KEY_Name.flag"']
-"""
 
 # Nobody can create a directory in /proc, so a node that starts from these files writes no backup outside its test.
 # The response `deliver` fails, and so stays pending, until the state directory has an `outbox`.
@@ -115,28 +95,6 @@ failover:
 """
 
 
-def run(node: Node, *words: object) -> str:
-    """Run a command in the directory of the node file, so that the audit log has no absolute paths."""
-    command = [sys.executable, "-Pm", "covey.cli", *map(str, words)]
-    return subprocess.check_output(command, cwd=node.file.parent, env=node.environment, text=True)
-
-
-def write_node_file(node: Node) -> None:
-    """Write a node file that bootstraps the cluster `lab` from a secret."""
-    node.key.unlink()
-    node.file.unlink()
-    run(node, "node", "init", node.file, "--name", "n1", "--adapter", node.adapters[0], "--port", node.port,
-        "--state", node.state)  # fmt: skip
-    run(node, "cluster", "secret", "new", node.file.with_name("cluster.secret"))
-    text = node.file.read_text().replace("identity: machine-id", "identity: generated ")
-    text += f"cluster: {{name: lab, servers: ['{node.address}'], secret: {{file: cluster.secret}}}}\n"
-    text += "controllers:\n" + "".join(f"  {name}: {{enabled: false}}\n" for name in HARDWARE_CONTROLLERS)
-    node.file.write_text(text.replace(str(node.state), "./n1"))
-    node.file.with_name("flag.yaml").write_text(FLAG_DESCRIPTION)
-    put_backup(node.file.with_name("site"), SECOND)
-    node.environment["PYTHONPATH"] = str(node.file.with_name("site"))
-
-
 def has_failed_delivery(condition: Any) -> bool:
     return any(record["failures"] for record in condition["records"])
 
@@ -170,10 +128,6 @@ def record_pending_responses(node: Node, file: Path) -> None:
         shown = node.wait(f"the alert {name}", has_failed_delivery, ask=("resources", "condition_show"), name=name)
         times[name] = shown["records"][0]["last"][0]["at"]
     file.write_text(json.dumps(times, indent=2) + "\n")
-
-
-def record_output(node: Node, file: Path, *words: str) -> None:
-    file.write_text(json.dumps(json.loads(run(node, *words, "-o", "json"))["data"], indent=2) + "\n")
 
 
 def record_guard_file(node: Node, file: Path) -> None:
@@ -210,64 +164,6 @@ def record_enrolment(node: Node, file: Path) -> None:
         file.write_text(json.dumps({"hello": request.hex(), "greeting": udp.recv(4096).hex()}, indent=2) + "\n")
 
 
-@contextmanager
-def recording_guard_protocol(node: Node, target: Path) -> Iterator[None]:
-    """Run the node's guard in another directory, and save the distinct lines that are relayed to and from it."""
-    guard_directory = node.file.with_name("guard")
-    guard_directory.mkdir()
-    (node.state / "failover").mkdir(parents=True, mode=0o700)
-    node.state.chmod(0o755)
-    lines: dict[str, list[bytes]] = {"guard-commands.jsonl": [], "guard-reports.jsonl": []}
-
-    async def copy_lines(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str) -> None:
-        with closing(writer), suppress(ConnectionError):
-            async for line in reader:
-                lines[name].append(line)
-                writer.write(line)
-
-    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        command = (sys.executable, "-P", "-m", "covey.components.failover.guard", guard_directory)
-        await (await asyncio.create_subprocess_exec(*command, env=node.environment)).wait()
-        while not (guard_directory / "sock").exists():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-        guard_reader, guard_writer = await asyncio.open_unix_connection(guard_directory / "sock")
-        await asyncio.gather(
-            copy_lines(reader, guard_writer, "guard-commands.jsonl"),
-            copy_lines(guard_reader, writer, "guard-reports.jsonl"),
-        )
-
-    loop = asyncio.new_event_loop()
-    loop.run_until_complete(asyncio.start_unix_server(relay, node.state / "failover" / "sock"))
-    threading.Thread(target=loop.run_forever, daemon=True).start()
-    yield
-    for name, relayed in lines.items():
-        (target / name).write_bytes(b"".join(dict.fromkeys(relayed)).replace(bytes(node.file.parent), b"/etc/covey"))
-
-
-def check_anonymous(node: Node, *paths: Path) -> None:
-    for path in paths:
-        for private in (node.file.parent.name, sys.prefix, os.path.realpath(sys.prefix), str(Path.cwd())):
-            assert path.is_dir() or private.encode() not in path.read_bytes(), f"{path} contains {private}"
-
-
-def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    member.uid = member.gid = member.mtime = 0
-    member.uname = member.gname = ""
-    return member
-
-
-def archive_stopped_node(node: Node, file: Path) -> None:
-    """Archive the state directory, and the files that the node file names."""
-    for name in ("run", "failover"):
-        shutil.rmtree(node.state / name)
-    for name in ("node.log", "boot.log"):
-        (node.state / "dcm" / "logs" / name).unlink()
-    check_anonymous(node, *node.state.rglob("*"))
-    with tarfile.open(file, "w:gz") as archive:
-        for name in (node.state.name, node.key.name, "cluster.secret", "flag.yaml"):
-            archive.add(node.file.with_name(name), name, filter=without_owner)
-
-
 def record_embedded_engine(target: Path) -> None:
     with closing(Cluster(1)) as cluster:
         node = cluster[1]
@@ -287,9 +183,7 @@ def record_embedded_engine(target: Path) -> None:
             record_output(node, target / "history-diff.json", "cluster", "diff", "1", "2")
             record_guard_file(node, target / "guard-record.json")
             (target / "cluster.yaml").write_text(run(node, "cluster", "dump"))
-            failover_items = node.call("registry", "ls", prefix="/failover/")["items"]
-            failover_values = {item["key"]: item["value"] for item in failover_items}
-            (target / "failover.json").write_text(json.dumps(failover_values, indent=2) + "\n")
+            record_keys(node, target / "failover.json", "/failover/")
             (target / "description.yaml").write_text(SECOND)
             record_output(node, target / "class.json", "resource", "class", "Job")
             record_output(node, target / "class-3.json", "resource", "class", "Flag")
@@ -348,4 +242,6 @@ if __name__ == "__main__":
     record_embedded_engine(directory)
     record_backups_without_leases(directory)
     record_etcd_engine(directory)
+    record_declared_state(directory / "declared")
+    record_replicated_service(directory / "replicated")
     (directory / "covey.service").write_text(render_packaged_unit())

@@ -1,6 +1,6 @@
-"""Describe how structs are encoded. Run it in the checkout of a release to record that release:
+"""Describe how structs are encoded. Run it with the interpreter of a release to record that release:
 
-    .venv/bin/python tests/upgrade/structs.py >tests/upgrade/fixtures/COMMIT/structs.yaml
+    .venv/release-COMMIT/bin/python tests/upgrade/structs.py >tests/upgrade/fixtures/COMMIT/structs.yaml
 
 A struct is described by features, as in interface.py: its tag, its layout, and the encoded name or the position of each
 field with the field's type. Python names are not features, so a class, an attribute or a module can be renamed as
@@ -23,9 +23,11 @@ ENCODED = {
     "bus.capture.flight_recorder": "Entry",
     "bus.capture.record": "Record",
     "bus.capture.tap": "TapOptions",
-    "bus.messages": "Header NodeInfo Peer SubnetRoute WorkerOptions Hello Welcome ErrorBody Subscribe Resolve",
+    "bus.messages": "Header NodeInfo Peer SubnetRoute WorkerOptions Hello Welcome ErrorBody Subscribe Resolve"
+    " Subscribed",
     "bus.peers.session": "Counters",
     "bus.rpc.component_context": "Local",
+    "bus.server.grants": "Grant",
     "bus.server.json_gateway": "_Options",
     "bus.server.locator": "_Status",
     "bus.transport.trust": "Refusal",
@@ -39,6 +41,7 @@ ENCODED = {
     "components.dcm.enrolment.messages": "Hello Greeting Rejection Announcement Application Intent",
     "components.dcm.health.checks": "Finding Health",
     "components.dcm.identity.join_check": "Verdict",
+    "components.dcm.lifecycle.crash_records": "_Crash",
     "components.dcm.messages": "NodeReport Knock Admitted Prepare Prepared Commit Committed Abort Aborted"
     " Declined Resolve Resolved",
     "components.dcm.model.dependencies": "DependencyGraphs",
@@ -51,13 +54,15 @@ ENCODED = {
     "components.dcm.support.node_report": "NodeReport",
     "components.failover.guard.files": "StartRecord",
     "components.failover.interface": "Inspection",
-    "components.failover.model.messages": "Definition State Member Event Command Report",
+    "components.failover.model.messages": "Definition Device State Member Event Command Report",
     "components.failover.model.worker_messages": "Perform Interrupt Result Heartbeat LogLine",
     "components.groups.client": "GroupMember",
     "components.groups.messages": "Entry Takeover Propose Outdated Announce Heartbeat Fetch FastSend FastRefused Fast"
     " RecoverFast RecoverFastResponse FetchResponse CallVote Votes",
     "components.interfaces.cluster_file": "Origin VersionSummary",
+    "components.interfaces.conditions": "Silence",
     "components.interfaces.health": "ProbeResult",
+    "components.interfaces.hold": "Hold",
     "components.liveness.departures": "Departure",
     "components.liveness.messages": "ViewDelta RejoinDelay ViewChanged Heartbeat HeartbeatAck ProbeKey Alert Reprobe"
     " Join JoinRefused JoinDelayed Configured Leave Removed ViewsAnnounced",
@@ -79,11 +84,19 @@ ENCODED = {
     "components.registry.storage.wal_sync_mark": "SyncMark",
     "components.resources.conditions.dry_run": "Sample",
     "components.resources.conditions.local_alerts": "_File",
+    "components.resources.conditions.sent_alerts": "_Start",
     "components.resources.declared.declaration": "Declaration",
-    "components.resources.messages": "RequestVersions ClassVersions ChangeRequest",
+    "components.resources.declared.journal": "_File",
+    "components.resources.declared.mirror": "Applied",
+    "components.resources.declared.removals": "Removals",
+    "components.resources.declared.rollout": "Change Report Progress",
+    "components.resources.messages": "RequestVersions ClassVersions VersionsBroadcast ChangeRequest",
     "components.resources.model.condition_definitions": "Condition Response Record",
+    "components.resources.peers": "Undecided",
     "components.resources.rpc.condition_status": "Problem",
     "components.sections.plan": "ClusterFile Plan",
+    "controllers.builtin.file.changes": "_Owed",
+    "controllers.builtin.file.store": "_History",
     "controllers.schema.classes": "ClassDescription",
 }
 """The structs that reach the wire, the disk or JSON output, by their names in the release that was recorded last.

@@ -1,0 +1,72 @@
+"""A daemon takes up what a release left unfinished on declared resources. Part of `make upgrade-test`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from covey.testing import Cluster, Node
+from support.failover.flags import kill_guard
+from support.nodes.backup_package import put_backup
+from support.waiting import block_until
+from upgrade.releases import FIXTURES, V0_2, V0_4, since
+from upgrade.test_released_declarations import read_json
+from upgrade.test_released_files import check_cluster_file, check_output, unpack
+
+pytestmark = pytest.mark.parametrize("release", [FIXTURES / name / "declared" for name in since(V0_4)], ids=since(V0_4))
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
+    """A node that has never been started. Its daemon is not forked, and so inherits the working directory."""
+    with closing(Cluster(1, isolation="inline", fresh=True)) as cluster:
+        node = cluster[1]
+        monkeypatch.chdir(cluster.folder)
+        put_backup(cluster.folder / "site", (FIXTURES / V0_2 / "description.yaml").read_text())
+        node.environment["PYTHONPATH"] = str(cluster.folder / "site")
+        node.environment["PATH"] += f":{cluster.folder}"
+        yield node
+        cluster.show()
+        monkeypatch.undo()
+        kill_guard(node.state)
+
+
+def wait_for_text(file: Path, text: str) -> None:
+    block_until(lambda: file.exists() and file.read_text() == text, f"{file.name} to contain {text!r}")
+
+
+@pytest.mark.cluster
+def test_a_node_finishes_what_was_pending_and_keeps_the_rollout_halted(release: Path, node: Node) -> None:
+    unpack(node, release / "state.tar.gz", release / "n1.yaml")
+    directory = node.file.parent
+    (directory / "refuse").unlink()
+    (directory / "host/upstreams.conf").unlink()
+    pages = (directory / "pages").read_text()
+    node.start()
+    node.wait_online()
+    wait_for_text(directory / "published", "headline\n")
+    block_until(lambda: not (directory / "notes/old").exists(), "the pending removal")
+    wait_for_text(directory / "host/upstreams.conf", "n1:8080 throwaway\n")
+
+    check_output(node, release / "rollout.json", "cluster", "rollout", "status")
+    check_output(node, release / "class.json", "resource", "class", "Note")
+    check_cluster_file(node, release)
+    assert (directory / "notes/shopping").read_text() == "milk\n"
+    assert (directory / "pages").read_text().count("sent fired") == pages.count("sent fired") == 1
+
+
+@pytest.mark.cluster
+def test_a_held_cluster_changes_nothing_until_it_is_resumed(release: Path, node: Node) -> None:
+    unpack(node, release / "held-state.tar.gz", release / "n1.yaml")
+    motd = node.file.parent / "host/motd"
+    motd.write_text("edited\n")
+    node.start()
+    node.wait_ready()
+    plan = node.call("dcm", "cluster_resume", plan=True)
+    assert plan["hold"] == read_json(release / "hold.json")["/hold"]
+    assert "motd" in [change["name"] for change in plan["node_changes"]]
+    assert motd.read_text() == "edited\n"
+    node.call("dcm", "cluster_resume")
+    wait_for_text(motd, "second\n")

@@ -1,0 +1,120 @@
+"""What a release stored about declared resources and alerts still opens. make_declared_fixtures.py writes it."""
+
+from __future__ import annotations
+
+import base64
+import json
+import subprocess
+import zlib
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from covey.components.failover.model.messages import Device
+from covey.components.interfaces.hold import Hold
+from covey.components.resources.conditions import sent_alerts
+from covey.components.resources.declared.declaration import Declaration
+from covey.components.resources.declared.journal import Journal
+from covey.components.resources.declared.removals import Removals
+from covey.components.resources.declared.rollout import Progress, Report
+from covey.components.resources.declared.rollout_store import decode_changes
+from covey.components.resources.model.silences import SILENCES_PREFIX, active_silences
+from covey.controllers.api.base import Node as ControllerNode
+from covey.controllers.builtin.file.changes import Changer
+from covey.controllers.builtin.file.store import Store
+from covey.controllers.schema.description import load_description
+from upgrade.releases import FIXTURES, V0_4, since
+from upgrade.test_released_files import contains
+
+pytestmark = pytest.mark.parametrize("release", [FIXTURES / name / "declared" for name in since(V0_4)], ids=since(V0_4))
+
+MOTD = "/proc/self/cwd/host/motd"
+"""The declared path, which is in the working directory of the process that reads it."""
+
+VALUE_TYPES = {
+    "/declared/": Declaration,
+    "/declared-removals": Removals,
+    "/declared-rollout/progress": Progress,
+    "/declared-rollout/reports/": Report,
+    "/failover/devices/": Device,
+    "/hold": Hold,
+}
+
+
+def read_json(file: Path) -> Any:
+    return json.loads(file.read_bytes())
+
+
+def is_whole(decoded: Any, stored: Any) -> bool:
+    """Return whether today's types have kept everything in a stored JSON value."""
+    return contains(json.loads(msgspec.json.encode(decoded)), stored)
+
+
+@pytest.fixture
+def state(release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The release's state directory, without a daemon. The declared files are in the working directory."""
+    subprocess.run(["tar", "-xpf", release / "state.tar.gz", "-C", tmp_path], check=True)
+    monkeypatch.chdir(tmp_path)
+    return tmp_path / "n1"
+
+
+def test_a_description_keeps_its_meaning(release: Path) -> None:
+    assert is_whole(load_description(release / "file.yaml").classes, read_json(release / "file.json"))
+
+
+@pytest.mark.parametrize("prefix", VALUE_TYPES)
+def test_registry_values_keep_their_meaning(release: Path, prefix: str) -> None:
+    stored = read_json(release / "registry.json") | read_json(release / "hold.json")
+    values = [value for key, value in stored.items() if key.startswith(prefix)]
+    assert values
+    assert is_whole(msgspec.convert(values, list[VALUE_TYPES[prefix]]), values)
+
+
+def test_the_changes_of_a_rollout_keep_their_meaning(release: Path) -> None:
+    value = read_json(release / "registry.json")["/declared-rollout/changes"]
+    changes = decode_changes(value)
+    assert changes["shopping"].previous.values["Text"] == "milk"
+    assert is_whole(changes, json.loads(zlib.decompress(base64.b64decode(value))))
+
+
+def test_a_silence_lasts_until_its_end(release: Path) -> None:
+    """No silence lasts longer than 30 days, so a daemon would soon find the recorded one expired."""
+    (value,) = [value for key, value in read_json(release / "registry.json").items() if key.startswith(SILENCES_PREFIX)]
+    assert is_whole(active_silences([value], value["since"]), [value])
+    assert active_silences([value], value["until"]) == []
+
+
+def test_the_journal_of_a_change_in_progress_is_read_whole(release: Path) -> None:
+    journal = Journal(release)
+    journal.load()
+    (record,) = journal.records["Note"].values()
+    assert (record.name, record.phase, record.found) == ("shopping", "open", {"Text": "milk"})
+    assert is_whole(journal.records, msgspec.msgpack.decode((release / "declared.journal").read_bytes())["records"])
+
+
+def test_sent_alerts_are_read_whole(state: Path) -> None:
+    (file,) = (state / sent_alerts.DIRECTORY_NAME).iterdir()
+    starts = sent_alerts._read_file(file)
+    assert [start.record.condition for start in starts] == ["sent"]
+    assert is_whole(starts, read_json(file))
+
+
+def test_each_saved_copy_is_found_by_its_content(state: Path) -> None:
+    store = Store(state / "files")
+    for content, mode in ((b"original\n", 0o644), (b"edited\n", 0o664), (b"first\n", 0o664)):
+        copy = store.find_copy(MOTD, store.identify(MOTD, "file", content))
+        assert (copy.data, copy.mode) == (content, mode)
+    assert store.was_written(MOTD, store.identify(MOTD, "file", b"second\n"))
+
+
+def test_a_change_whose_validation_was_interrupted_is_undone(release: Path, state: Path) -> None:
+    (state / "files/owed.json").write_bytes((release / "owed.json").read_bytes())
+    store = Store(state / "files")
+    history = store.copies_directory(MOTD) / ".history.json"
+    # The copies belong to the user who recorded them, and only root could give a file to that user.
+    owner = history.stat()
+    history.write_text(history.read_text().replace('"uid":0,"gid":0', f'"uid":{owner.st_uid},"gid":{owner.st_gid}'))
+    assert Path(MOTD).read_text() == "second\n"
+    Changer(ControllerNode(1, "n1", state=str(state)), store).recover()
+    assert Path(MOTD).read_text() == "first\n"
