@@ -14,11 +14,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal, NamedTuple
 
 from ....config.atomic_files import sync_directory, write_atomic
 from ....errors import Failed
 
-SHUT_DOWN_STATES = (1, 2)
+SHUT_DOWN_AS_PRIMARY_STATE = 1
+SHUT_DOWN_STATES = (SHUT_DOWN_AS_PRIMARY_STATE, 2)
 SHUTTING_DOWN_STATE = 3
 """Values of `DBState` in pg_control."""
 
@@ -29,6 +31,9 @@ PROBE = "covey.probe"
 """The file that is written to test a disk."""
 
 _IDENTITY_FILE = "covey.json"
+_IDENTITY_VERSION = 2
+"""Version 1 has neither `version` nor `role`."""
+
 _REJOIN_MARKER = "covey.rejoining"
 _LOST_AND_FOUND = "lost+found"
 
@@ -36,6 +41,18 @@ _SETRESUID = {"x86_64": 117, "aarch64": 147, "riscv64": 147, "powerpc64le": 164,
 _AT_FDCWD = -100
 _STATX_INO_AND_BTIME = 0x900
 _libc = ctypes.CDLL(None, use_errno=True)
+
+_Role = Literal["primary", "replica", "promoted by hand"]
+"""What covey has last made of a copy, or found that somebody else has."""
+
+
+class _Control(NamedTuple):
+    """Fields of pg_control. `checkpoint` is the offset of the last checkpoint record, and `timeline` its timeline."""
+
+    system_identifier: int = 0
+    state: int = 0
+    checkpoint: int = 0
+    timeline: int = 0
 
 
 @dataclass(frozen=True)
@@ -45,6 +62,8 @@ class Identity:
     data_id: str = ""
     origin: str = ""
     term: int = 0
+    shutdown: tuple[int, int] | None = None
+    promoted_by_hand: bool = False
 
 
 class DataDirectory:
@@ -54,6 +73,7 @@ class DataDirectory:
         self.path = path
         self.wal = path / "pg_wal"
         self._control = path / "global/pg_control"
+        self._standby_signal = path / "standby.signal"
         self._tablespace_links = path / "pg_tblspc"
         self._node = node
 
@@ -84,43 +104,76 @@ class DataDirectory:
         """Return the identity. Data that covey has not marked in this very place has a derived id, and term 0."""
         if self.is_rejoining() or not self._entries():
             return Identity()
-        origin = self.origin()
+        control = self._read_control()
+        origin = str(control.system_identifier or "")
+        shutdown = (control.timeline, control.checkpoint) if control.state == SHUT_DOWN_AS_PRIMARY_STATE else None
         try:
             place = _file_identity(self._control)
         except FileNotFoundError:
             place = ""
+        # Another thread may be changing the role, so the signal must be absent both before and after the role is read.
+        was_standby = self._standby_signal.exists()
         text = self.read(self.path / _IDENTITY_FILE)
+        is_standby = was_standby or self._standby_signal.exists()
         with suppress(ValueError, KeyError):
             stored = json.loads(text)
             if (stored["place"], stored["origin"]) == (place, origin):
-                return Identity(stored["data_id"], origin, stored["term"])
+                role = stored.get("role")
+                by_hand = role == "promoted by hand" or (role == "replica" and not is_standby)
+                return Identity(stored["data_id"], origin, stored["term"], shutdown, by_hand)
         derived = hashlib.sha256(f"{self._node} {origin} {place} {text}".encode()).hexdigest()[:16]
-        return Identity() if self.is_rejoining() else Identity(derived, origin)
+        return Identity() if self.is_rejoining() else Identity(derived, origin, 0, shutdown)
 
-    def store_term(self, term: int) -> None:
-        """Raise the stored term."""
+    def store_term(self, term: int, role: _Role = "primary") -> None:
+        """Raise the stored term, and record the role that the copy has in it."""
         identity = self.identity()
-        if term > identity.term:
-            self._store_identity(identity.data_id, term)
+        self._store_identity(identity.data_id, max(term, identity.term), role)
 
-    def _store_identity(self, data_id: str, term: int) -> None:
+    def make_standby(self) -> None:
+        """Make the next start a standby's. PostgreSQL removes the signal at a promotion, which reveals one by hand."""
+        identity = self.identity()
+        if identity.promoted_by_hand:
+            self.store_term(identity.term, "promoted by hand")
+        self.write(self._standby_signal, "")
+        if identity.term and not identity.promoted_by_hand:
+            self.store_term(identity.term, "replica")
+
+    def _store_identity(self, data_id: str, term: int, role: _Role) -> None:
         # PostgreSQL updates pg_control in place, while a copy or a restore creates that file anew.
         stored = {"data_id": data_id, "term": term, "origin": self.origin(), "place": _file_identity(self._control)}
-        self.write(self.path / _IDENTITY_FILE, json.dumps(stored))
+        self.write(self.path / _IDENTITY_FILE, json.dumps({"version": _IDENTITY_VERSION, **stored, "role": role}))
+
+    @contextmanager
+    def open_handle(self) -> Iterator[int]:
+        """Yield a descriptor of the directory, for the server to inherit. See `private_path`."""
+        descriptor = os.open(self.path, os.O_PATH | os.O_DIRECTORY)
+        try:
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
+    def private_path(self, postmaster: int) -> Path:
+        """Return a path of the directory that works only in that server, or the usual one if it has no handle."""
+        with suppress(OSError):
+            for descriptor in Path(f"/proc/{postmaster}/fd").iterdir():
+                with suppress(OSError):
+                    if descriptor.samefile(self.path):
+                        return Path("/proc/self/fd", descriptor.name)
+        return self.path
 
     def origin(self) -> str:
         """Return the database's system identifier, or nothing if the directory has none."""
-        return str(self._read_control()[0] or "")
+        return str(self._read_control().system_identifier or "")
 
     def state(self) -> int:
         """Return the `DBState` in pg_control."""
-        return self._read_control()[1]
+        return self._read_control().state
 
-    def _read_control(self) -> tuple[int, int]:
+    def _read_control(self) -> _Control:
         try:
-            return struct.unpack_from("=Q8xi", self._control.read_bytes())
+            return _Control(*struct.unpack_from("@Q8xi0q8xQ8xI", self._control.read_bytes()))
         except (FileNotFoundError, NotADirectoryError, struct.error):
-            return 0, 0
+            return _Control()
 
     def is_rejoining(self) -> bool:
         """Return whether the directory holds only the work of an unfinished rejoin."""
@@ -149,8 +202,9 @@ class DataDirectory:
         sync_directory(self.path)
 
     def finish_rejoin(self, term: int) -> None:
-        """Give the data a new identity."""
-        self._store_identity(os.urandom(8).hex(), term)
+        """Give the data a new identity, as a standby."""
+        self.write(self._standby_signal, "")
+        self._store_identity(os.urandom(8).hex(), term, "replica")
         self.remove(self.path / _REJOIN_MARKER)
         sync_directory(self.path)
 

@@ -7,8 +7,9 @@ import logging
 import re
 import time
 from contextlib import closing
+from pathlib import Path
 
-from ....errors import Diverged, Failed
+from ....errors import CoveyError, Diverged, Failed
 from ...api.replication import TIMEOUT_SECONDS, Primary
 from .access import ROLE
 from .directory import CLONE, SHUT_DOWN_STATES, DataDirectory
@@ -17,8 +18,8 @@ from .options import InstanceOptions
 from .server import Server
 from .session import connection_string, poll
 from .sessionless import IDLE, PAUSED, read_standby_state
-from .source import Source, create_slot, drop_slot, release_slot, replication_target
-from .wal import UNENDED, Log, fork_offset, parse_lsn
+from .source import Source, release_slot, replication_target
+from .wal import UNENDED, Log, fork_offset, leads_to, parse_lsn
 
 log = logging.getLogger(__name__)
 
@@ -86,50 +87,71 @@ class Instance:
 
     def follow(self, primary: Primary) -> None:
         identity = self._data.identity()
-        stream = self._stream(replication_target(primary, self._options), identity.data_id)
+        target = f"{replication_target(primary, self._options)} {connection_string(application_name=identity.data_id)}"
         state = self.monitor.await_state()
         if state["recovering"] != "t":
             raise Failed(f"the server in {self._data.path} is a primary")
-        if state["source"] == stream and state["receiver"] == "streaming":
-            self._data.store_term(primary.term)
+        self._write_passfile()
+        has_target = state["source"].startswith(target)
+        if has_target and state["receiver"] == "streaming":
+            self._data.store_term(primary.term, "replica")
             return
-        self.server.apply(DETACHED)
+        # A replica that stays attached resumes by itself, even if the primary admits no session for the checks.
+        is_resuming = has_target and identity.term == primary.term and state["received"]
+        if not is_resuming:
+            self.server.apply(DETACHED)
+            state = self._await_detached()
+        try:
+            self._attach(primary, target, state)
+        except CoveyError as error:
+            if isinstance(error, Diverged) or not is_resuming:
+                self.server.signal(DETACHED | QUIET)
+            raise
+
+    def _attach(self, primary: Primary, target: str, state: dict[str, str]) -> None:
         with closing(Source(primary, self._options, self._node)) as source:
-            if source.origin != identity.origin:
+            if source.origin != self._data.origin():
                 raise Failed(f"{primary.node} has another database than {self._data.path}")
-            self._check_can_follow(source)
-            self._data.store_term(primary.term)
-            release_slot(source.session, source.slot)
-            create_slot(source.session, source.slot)
-            self._write_passfile()
-            self.server.apply({"primary_conninfo": stream, "primary_slot_name": source.slot})
+            self._check_can_follow(state, source)
+            self._data.store_term(primary.term, "replica")
+            source.reserve_slot()
+            stream = self._stream(target, self._data.private_path(self.server.postmaster()))
+            self.server.apply(DETACHED | {"primary_conninfo": stream, "primary_slot_name": source.slot})
             if not ipaddress.ip_address(source.client_address).is_loopback:
                 self.monitor.inspector.address = source.client_address
 
-    def _stream(self, target: str, name: str) -> str:
-        """Return primary_conninfo. A WAL sender that is blocked on a lost replica would hold up checkpoints."""
-        passfile = self._data.path / _PASSFILE
-        return f"{target} {connection_string(application_name=name, passfile=passfile, options=_SENDER_OPTIONS)}"
+    def _stream(self, target: str, directory: Path) -> str:
+        """Return primary_conninfo, with the password file in a directory.
+
+        The primary knows a member only by the name in this setting, which a copy of the data directory has too. So the
+        directory should be a private path, with which such a copy cannot log in and confirm commits for the member.
+        A WAL sender that is blocked on a lost replica would hold up checkpoints. Failover slots need the database.
+        """
+        settings = connection_string(passfile=directory / _PASSFILE, options=_SENDER_OPTIONS, dbname="postgres")
+        return f"{target} {settings}"
 
     def _write_passfile(self) -> None:
         """PostgreSQL logs primary_conninfo, so the password is in a file."""
         escaped = self._password.replace("\\", "\\\\").replace(":", "\\:")
         self._data.write(self._data.path / _PASSFILE, f"*:*:*:{ROLE}:{escaped}\n", mode=0o600)
 
-    def _check_can_follow(self, source: Source) -> None:
+    def _check_can_follow(self, state: dict[str, str], source: Source) -> None:
         """Raise Diverged unless the replica's log is a prefix of the primary's, and the primary has the rest."""
-        state = self._await_detached()
         stored = max(parse_lsn(state["received"]), parse_lsn(state["replayed"]))
         ours, theirs = Log.local(self._data.wal, source.segment_bytes), source.log()
-        fork = fork_offset(ours.history(ours.timeline(stored)), theirs.history(source.timeline))
-        common = min(stored, fork, source.offset())
-        if stored > common and self._replays_beyond(common):
-            raise Diverged("this copy has writes that the primary lacks")
-        if source.has_lost_slot() or not theirs.reaches_back_to(common):
-            raise Diverged("the primary no longer has the WAL that this copy needs")
+        their_history = theirs.history(source.timeline)
+        common = min(stored, fork_offset(ours.history(ours.timeline(stored)), their_history), source.offset())
         our_bytes, their_bytes = ours.bytes_before(common), theirs.bytes_before(common)
         if our_bytes and their_bytes and our_bytes != their_bytes:
-            raise Diverged("this copy has other writes than the primary, on a timeline of the same number")
+            raise Diverged("this copy has other writes than the primary, on a timeline of the same number", fork=0)
+        if not theirs.reaches_back_to(common) and theirs.begins_anew():
+            raise Diverged("pg_resetwal was run on the primary, which may lack writes of this copy", fork=0)
+        if stored > common and self._replays_beyond(common):
+            raise Diverged("this copy has writes that the primary lacks", fork=common)
+        if not theirs.reaches_back_to(common):
+            raise Diverged("the primary no longer has the WAL that this copy needs: see max_slot_wal_keep_size")
+        if not leads_to(ours.history(ours.target_timeline(stored)), their_history):
+            raise Diverged("this copy has begun a timeline that the primary does not have")
 
     def _replays_beyond(self, offset: int) -> bool:
         """Return whether there is a whole record after an offset. A stream often ends with a part of one."""
@@ -153,14 +175,10 @@ class Instance:
         with closing(Source(primary, self._options, self._node)) as source:
             has_data = bool(self._data.identity().data_id)
             self._check_can_rejoin(source, has_data)
-            if source.has_lost_slot():
-                drop_slot(source.session, source.slot)
-            release_slot(source.session, source.slot)
-            create_slot(source.session, source.slot)
+            source.reserve_slot()
             self._data.begin_rejoin()
             if not has_data or not self._try_rewind(source):
                 self._clone(source)
-        self._data.write(self._data.path / "standby.signal", "")
         self._data.set_parameters(DETACHED)
         self._data.finish_rejoin(primary.term)
 
@@ -206,7 +224,7 @@ class Instance:
             raise Failed("pg_rewind left no WAL to start from")
         # A rewound copy is consistent only after it has streamed what the primary wrote meanwhile.
         self._write_passfile()
-        stream = self._stream(source.target, "covey-rewind")
+        stream = self._stream(f"{source.target} application_name=covey-rewind", self._data.path)
 
         def check_source() -> None:
             if source.has_lost_slot():

@@ -245,7 +245,7 @@ class Server:
         if not (self.config / "postgresql.conf").exists():
             raise Failed(f"no postgresql.conf was found for {self.data.path}", "copy it, or set the option `config`")
         self.await_exit()
-        self.data.write(self.data.path / "standby.signal", "")
+        self.data.make_standby()
         self.data.set_parameters(parameters)
         self.data.remove(*self.data.path.glob("pg_replslot/covey_*"))
         try:
@@ -322,7 +322,7 @@ class Server:
         self._create_directories()
         with self.data.as_owner():
             log = os.open(self._log(), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640)
-        with os.fdopen(log, "ab") as output:
+        with os.fdopen(log, "ab") as output, self.data.open_handle() as handle:
             start = output.tell()
             process = subprocess.Popen(
                 self._command("postgres", self._version(), *arguments),
@@ -332,6 +332,7 @@ class Server:
                 cwd=self.data.path,
                 env=self._environment(),
                 start_new_session=True,
+                pass_fds=[handle],
             )
         threading.Thread(target=process.wait, name="postgres", daemon=True).start()
         checked_at = time.monotonic()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import re
 import time
 from pathlib import Path
@@ -92,13 +93,20 @@ class Source:
             return bytes.fromhex(self.session.value(f"encode({content}, 'hex')"))
 
         rows = self.session.rows("SELECT pg_ls_dir('pg_wal', false, false) AS name")
-        return Log((row["name"] for row in rows), self.segment_bytes, read)
+        return Log([row["name"] for row in rows], self.segment_bytes, read)
 
     def has_lost_slot(self) -> bool:
-        """Return whether this node has fallen further behind than max_slot_wal_keep_size."""
+        """Return whether PostgreSQL has given up this node's slot, which was too far behind or idle for too long."""
         return (
             self.session.value(f"SELECT wal_status FROM pg_replication_slots WHERE slot_name = '{self.slot}'") == "lost"
         )
+
+    def reserve_slot(self) -> None:
+        """Give this node a valid slot that nobody uses."""
+        if self.has_lost_slot():
+            drop_slot(self.session, self.slot)
+        release_slot(self.session, self.slot)
+        create_slot(self.session, self.slot)
 
     def tablespaces(self) -> dict[str, Path]:
         """Return the directories of the tablespaces that are outside the data directory, by OID."""
@@ -111,13 +119,15 @@ class Source:
 
 
 def _connect(primary: Primary, target: str) -> Session:
+    """Commits that wait for this replica can fill max_connections. A WAL sender also runs SQL, and is not counted."""
+    targets = itertools.cycle((target, f"{target} replication=database"))
     deadline = time.monotonic() + PROMOTION_WAIT_SECONDS
     session = None
     attempts = poll()
     while True:
         next(attempts)
         try:
-            session = session or Session(target)
+            session = session or Session(next(targets))
             if session.value("pg_is_in_recovery()") == "f":
                 return session
             reason = "it has not been promoted"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 COMPARED_BYTES = 32 * 1024
@@ -14,6 +14,7 @@ UNENDED = 2**64
 """The end of the current timeline."""
 
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
+_HISTORY = re.compile(r"[0-9A-F]{8}\.history")
 
 
 def parse_lsn(text: str) -> int:
@@ -25,14 +26,16 @@ def parse_lsn(text: str) -> int:
 class Log:
     """The content of a `pg_wal` directory. `read` takes a file's name, an offset and a length."""
 
-    def __init__(self, names: Iterable[str], segment_bytes: int, read: Callable[[str, int, int], bytes]) -> None:
+    def __init__(self, names: Collection[str], segment_bytes: int, read: Callable[[str, int, int], bytes]) -> None:
         self._segment_bytes = segment_bytes
         self._read = read
+        self._histories = {int(name[:8], 16) for name in filter(_HISTORY.fullmatch, names)}
+        segments = sorted(filter(_SEGMENT.fullmatch, names))
+        # A promotion that is interrupted before it has written its history leaves a segment that PostgreSQL ignores.
+        newest = max(self._histories, default=1)
+        segments = [name for name in segments if int(name[:8], 16) <= newest] or segments
         # Where a timeline begins, its file also has the older timeline's part of the segment, and so replaces that.
-        self._files = {
-            (int(name[8:16], 16) << 32) + int(name[16:], 16) * segment_bytes: name
-            for name in sorted(filter(_SEGMENT.fullmatch, names))
-        }
+        self._files = {(int(name[8:16], 16) << 32) + int(name[16:], 16) * segment_bytes: name for name in segments}
 
     @classmethod
     def local(cls, directory: Path, segment_bytes: int) -> Log:
@@ -42,11 +45,24 @@ class Log:
             with (directory / name).open("rb") as file:
                 return os.pread(file.fileno(), length, offset)
 
-        return cls((entry.name for entry in directory.iterdir()), segment_bytes, read)
+        return cls([entry.name for entry in directory.iterdir()], segment_bytes, read)
 
     def timeline(self, offset: int = UNENDED) -> int:
         """Return the timeline of the last byte before an offset."""
         return max((int(name[:8], 16) for start, name in self._files.items() if start < offset), default=1)
+
+    def target_timeline(self, offset: int) -> int:
+        """Return the timeline that a standby at an offset is heading for, as PostgreSQL finds it."""
+        timeline = self.timeline(offset)
+        while timeline + 1 in self._histories:
+            timeline += 1
+        return timeline
+
+    def begins_anew(self) -> bool:
+        """Return whether the oldest segment begins with a record that has no predecessor, as pg_resetwal writes it."""
+        head = self._read(self._files[min(self._files)], 0, 56)
+        continued_bytes, previous_record = head[16:20], head[48:56]
+        return not any(continued_bytes + previous_record)
 
     def reaches_back_to(self, offset: int) -> bool:
         """Return whether the log still has the segment of an offset."""
@@ -80,3 +96,9 @@ def fork_offset(ours: list[tuple[int, int]], theirs: list[tuple[int, int]]) -> i
         if our_end != their_end:
             break
     return agreed
+
+
+def leads_to(ours: list[tuple[int, int]], theirs: list[tuple[int, int]]) -> bool:
+    """Return whether the last timeline of our history is also in theirs, and has the same ancestors there."""
+    *ancestors, (timeline, _) = ours
+    return theirs[: len(ancestors)] == ancestors and timeline in dict(theirs)
