@@ -42,7 +42,7 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "event": "Degraded == true",
         "rearm": "Degraded == false",
         "for": 60.0,
-        "summary": "A replicated service has fewer copies in sync than it should.",
+        "summary": "A replicated service has fewer copies in sync than it should, or one of them has a fault.",
     },
     "fence-device-broken": {
         "class": "Finding",

@@ -234,7 +234,8 @@ def restart(name: str, wait: bool) -> int:
 def promote(name: str, to: str, accept_data_loss: bool, wait: bool) -> int:
     """Run a replicated service although no complete copy is available.
 
-    Refused while a node can run it without a loss. To change the primary of a running service, use `move`.
+    Refused while a node can run it without a loss, unless this copy is kept because it has other writes, or was
+    promoted by hand. To change the primary of a running service, use `move`.
     """
     if not accept_data_loss:
         raise click.UsageError("this may lose acknowledged writes; confirm that with --accept-data-loss")
@@ -247,7 +248,8 @@ def promote(name: str, to: str, accept_data_loss: bool, wait: bool) -> int:
 def standby(node: str, wait: bool) -> int:
     """Move all services off a node, and keep them away until `unstandby`.
 
-    The node stays online and keeps its vote in the registry. A service that no other node can run is stopped.
+    The node stays online and keeps its vote in the registry. A service that no other node can run is stopped. It is
+    refused if a replicated service would have to rely on an instance that is known to have a fault.
     """
     return _run(lambda failover: failover.standby(name=node, wait=wait), _table, WAIT_TIMEOUT_SECONDS)
 
@@ -283,14 +285,14 @@ def pause(name: str | None) -> int:
 
 @command.subcommand("resume", examples=["covey failover resume", "covey failover resume web"])
 @click.argument("name", required=False)
-@click.option("--force", is_flag=True, help="Do not wait for a node that does not report. This fences it.")
+@click.option("--force", is_flag=True, help="Fence a node that does not report, and set aside a copy promoted by hand.")
 def resume(name: str | None, force: bool) -> int:
     """Manage a paused service, or all of them, again.
 
     It is probed on all nodes, and adopted without a restart where it is running.
 
     If its node can be fenced, that node must report first. The command waits up to a minute for that, and otherwise
-    leaves the service paused.
+    leaves the service paused. It also stays paused while an instance that was promoted by hand runs as a primary.
     """
     if force:
         return _run(lambda failover: failover.resume(name=name, force=True), _table, WAIT_TIMEOUT_SECONDS)

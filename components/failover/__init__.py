@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import covey
 
-FEATURES = {2: "failover.2", 3: "failover.3"}
+FEATURES = {2: "failover.2", 3: "failover.3", 4: "failover.4"}
 """The feature for each version of the registry values, whose fields an older node would drop or ignore."""
 
 FINDINGS = {

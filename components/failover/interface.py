@@ -24,7 +24,8 @@ class ServiceResource(Result, frozen=True):
 class ServiceInstance(Result, frozen=True):
     """A node's instance of a replicated resource. It is `in_sync` if the registry records its data as complete.
 
-    None means unknown.
+    It `serves` as a primary on which clients can commit, or as a replica that streams and replays. The lag of a
+    replica includes what it has yet to replay. None means unknown.
     """
 
     node: str
@@ -33,12 +34,13 @@ class ServiceInstance(Result, frozen=True):
     can_take_over: bool | None
     lag_bytes: int | None
     note: str
+    serves: Maybe[bool | None] = UNSET
 
 
 class ServiceReplication(Result, frozen=True):
-    """A service is `degraded` while a node that should have a replica has none that keeps up. None means unknown.
+    """A service is `degraded` while a node that should have a replica has none that keeps up, or has a fault.
 
-    Only a service that is not `synchronous` has a `max_lag_bytes`.
+    Only a service that is not `synchronous` has a `max_lag_bytes`. None means unknown.
     """
 
     synchronous: bool | None
@@ -56,7 +58,7 @@ def describe_loss(name: str, max_lag: int) -> str:
 class Service(Result, frozen=True, kw_only=True):
     """A service and where it runs. `reason` explains any state but *running*, and a lack of copies.
 
-    `stalled` means that it counts as down while it is *stopping*, because it has failed or the stop takes too long.
+    `stalled` means that it counts as down while it is *starting* or *stopping*, because it has failed or is too slow.
     """
 
     name: str

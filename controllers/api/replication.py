@@ -66,7 +66,10 @@ class InstanceStatus:
     warnings: tuple[str, ...] = ()
 
     replayed: int | None = None
-    """The offset up to which a replica has applied its log. Its position never falls below that, even in a crash."""
+    """The offset up to which a replica has applied its log. Its position never falls below that, even in a crash.
+
+    A class that reports this or `shutdown` must let its offsets continue across timelines.
+    """
     shutdown: tuple[int, int] | None = None
     """The position at which a stopped instance was shut down cleanly as a primary, if it has not run since."""
     promoted_by_hand: bool = False

@@ -21,15 +21,34 @@ ROLE_PHRASES = {
 }
 
 
-def instance_row(replication: Replication, node: str, can_take_over: bool | None) -> ServiceInstance:
-    """Return a node's entry in the listing. A replica may go on streaming while its node does not report."""
+def instance_row(replication: Replication, node: str, can_take_over: bool | None, runs: bool) -> ServiceInstance:
+    """Return a node's entry in the listing. A replica may go on streaming while its node does not report.
+
+    `runs` says whether the service is known to be active, without a failing check.
+    """
     roster, instance = replication.roster, replication.instances.get(node, Instance())
     data_id = instance.data_id or (roster.members.get(node, "") if roster else "")
     lag = replication.instances[replication.primary].lags.get(data_id) if replication.primary else None
     is_cut_off = bool(replication.primary) and instance.role == "replica" and lag is None
-    note = instance.problem or instance.activity or ("it is not streaming" if is_cut_off else "")
+    if lag is not None and instance.position and instance.replayed is not None:
+        lag += max(0, instance.position[1] - instance.replayed)
+    notes = [instance.problem, instance.activity, "it is not streaming" if is_cut_off else ""]
+    note = next(filter(None, [*notes, replication.handicap(node)]), "")
     in_sync = node in _complete(replication) if roster else None
-    return ServiceInstance(node, instance.role, in_sync, can_take_over, lag, note)
+    return ServiceInstance(node, instance.role, in_sync, can_take_over, lag, note, _serves(replication, node, runs))
+
+
+def _serves(replication: Replication, node: str, runs: bool) -> bool | None:
+    instance = replication.instances.get(node, Instance())
+    if instance.role == "unknown":
+        return None
+    if node != replication.primary:
+        is_current = instance.data_id in replication.instances.get(replication.primary, Instance()).lags
+        return is_current and instance.streaming and not instance.replay_lags
+    if not runs or instance.position is None:
+        return False
+    commits_wait = assess(replication).commits_wait
+    return None if commits_wait is None else not commits_wait
 
 
 def assess(replication: Replication) -> ServiceReplication:
@@ -40,28 +59,56 @@ def assess(replication: Replication) -> ServiceReplication:
         return ServiceReplication(is_synchronous, max_lag, degraded=False, commits_wait=False)
     if roster is None or not replication.primary:
         return ServiceReplication(is_synchronous, max_lag, degraded=None, commits_wait=None)
-    current = replication.instances[replication.primary].current
+    own = replication.instances[replication.primary]
     confirmed = {
-        node for node in _complete(replication) if node == replication.primary or roster.synced[node] in current
+        node for node in _complete(replication) if node == replication.primary or roster.synced[node] in own.current
     }
     possible, expected = _keeping_up(replication), set(_expected(replication))
     needed = definition.min_copies if roster.synchronous else 1
-    degraded = _verdict(is_true=not expected <= possible, is_false=expected <= confirmed)
-    commits_wait = _verdict(is_true=len(possible) < needed, is_false=len(confirmed) >= needed)
+    degraded = _verdict(is_true=not expected <= possible or bool(_faults(replication)), is_false=expected <= confirmed)
+    commits_wait = _verdict(is_true=len(possible) < needed or bool(_refusal(own)), is_false=len(confirmed) >= needed)
     return ServiceReplication(is_synchronous, max_lag, degraded, commits_wait)
+
+
+def _refusal(primary: Instance) -> str:
+    """Return why clients cannot commit on a primary, whatever its roster says, or ""."""
+    awaits_absent_replica = not set(primary.awaited) <= set(primary.current)
+    if primary.problem and awaits_absent_replica:
+        return f"it cannot be told which replicas to wait for ({primary.problem})"
+    return primary.refusing
+
+
+def _faults(replication: Replication) -> list[tuple[str, str]]:
+    """Return the nodes and texts of what the instances report as wrong, although they may keep up."""
+    faults = []
+    for node in replication.nodes:
+        instance = replication.instances.get(node, Instance())
+        is_expected = node in _expected(replication)
+        texts = [instance.problem if is_expected else "", instance.unfit, *instance.alerts]
+        faults += [(node, text) for text in dict.fromkeys(texts) if text]
+    return faults
+
+
+def reasons(replication: Replication) -> list[str]:
+    """Return why a service with a primary is degraded, or why its clients cannot commit."""
+    if assess(replication).degraded is None and not shortage(replication):
+        return []
+    refusal = _refusal(replication.instances.get(replication.primary, Instance()))
+    texts = [refusal and f"clients cannot commit, because {refusal}", shortage(replication)]
+    return [*filter(None, texts), *(f"{node}: {text}" for node, text in _faults(replication))]
 
 
 def shortage(replication: Replication) -> str:
     """Return which copies a service with a primary lacks and whether commits wait for them, or ""."""
     health, present = assess(replication), _keeping_up(replication)
-    reasons = []
-    if health.commits_wait:
-        needed = replication.definition.min_copies
-        reasons.append(f"commits wait, because they need {needed} copies in sync and have {len(present)}")
-    if health.degraded:
-        missing = [node for node in _expected(replication) if node not in present]
-        reasons.append(f"no replica keeps up on {', '.join(missing)}")
-    return "; ".join(reasons)
+    needed = replication.definition.min_copies
+    missing = [node for node in _expected(replication) if node not in present]
+    texts = []
+    if health.commits_wait and health.synchronous and len(present) < needed:
+        texts.append(f"commits wait, because they need {needed} copies in sync and have {len(present)}")
+    if health.degraded and missing:
+        texts.append(f"no replica keeps up on {', '.join(missing)}")
+    return "; ".join(texts)
 
 
 def awaited(replication: Replication) -> str:
@@ -90,12 +137,14 @@ def explain_forced_promotion(situation: Situation, replication: Replication) -> 
 
 def explain_instances(name: str, replication: Replication) -> Iterator[str]:
     """Yield which copies are missing, what may be lost, and a sentence for each instance."""
+    if refusal := _refusal(replication.instances.get(replication.primary, Instance())):
+        yield f"Clients of {name} cannot commit, because {refusal}."
     if reason := shortage(replication):
         yield f"{name} lacks copies: {reason}."
     if (max_lag := assess(replication).max_lag_bytes) is not None:
         yield f"{describe_loss(name, max_lag)}."
     for node in replication.nodes:
-        row = instance_row(replication, node, None)
+        row = instance_row(replication, node, None, False)
         facts = [f"{node} {ROLE_PHRASES[row.role]}"]
         if row.role != "absent":
             facts.append({True: "in sync", False: "not in sync", None: "not known to be in sync"}[row.in_sync])
@@ -104,6 +153,14 @@ def explain_instances(name: str, replication: Replication) -> Iterator[str]:
         elif row.role == "replica":
             facts.append("with an unknown lag")
         yield ": ".join(filter(None, [", ".join(facts), row.note])) + "."
+        yield from (f"On {node}, {text}." for other, text in _faults(replication) if other == node and text != row.note)
+        if replication.instances.get(node, Instance()).kept and _has_same_origin(replication, node):
+            command = f"covey failover promote {name} --to {node} --accept-data-loss"
+            yield f"To use the copy on {node} instead, and give up the writes that it lacks, run `{command}`."
+
+
+def _has_same_origin(replication: Replication, node: str) -> bool:
+    return replication.roster is not None and replication.instances[node].origin == replication.roster.origin
 
 
 def findings(name: str, replication: Replication) -> Iterator[covey.Finding]:
@@ -112,9 +169,10 @@ def findings(name: str, replication: Replication) -> Iterator[covey.Finding]:
     if reason := shortage(replication):
         severity: Severity = "error" if assess(replication).commits_wait else "warning"
         yield covey.Finding(code, severity, None, f"the service {name} lacks copies: {reason}", hint)
-    for node in _expected(replication):
-        if problem := replication.instances.get(node, Instance()).problem:
-            yield covey.Finding(code, "warning", None, f"the instance of the service {name} on {node}: {problem}", hint)
+    if refusal := _refusal(replication.instances.get(replication.primary, Instance())):
+        yield covey.Finding(code, "error", None, f"clients of the service {name} cannot commit: {refusal}", hint)
+    for node, text in _faults(replication):
+        yield covey.Finding(code, "warning", None, f"the instance of the service {name} on {node}: {text}", hint)
 
 
 def _verdict(*, is_true: bool, is_false: bool) -> bool | None:
@@ -130,9 +188,9 @@ def _is_synchronous(replication: Replication) -> bool | None:
 
 
 def _complete(replication: Replication) -> list[str]:
-    """Return the nodes that are recorded as in sync, and are not known to have lost that data."""
+    """Return the nodes that are recorded as in sync, unless somebody has changed their data since."""
     synced = replication.roster.synced if replication.roster else {}
-    return [node for node in sorted(synced) if not replication.has_other_data(node)]
+    return [node for node in sorted(synced) if not replication.is_untrusted(node)]
 
 
 def _keeping_up(replication: Replication) -> set[str]:

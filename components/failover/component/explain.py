@@ -205,6 +205,10 @@ def _summarize_holder(situation: Situation) -> Summary:
 
 
 def _start_details(node: str, status: Status) -> Iterator[str]:
+    if status.stalled:
+        yield status.stalled
+    if status.instance and status.instance.problem:
+        yield status.instance.problem
     if status.failures:
         yield f"it is being restarted after {status.problem}"
     if status.slow_start:
@@ -214,10 +218,10 @@ def _start_details(node: str, status: Status) -> Iterator[str]:
 
 
 def _is_stalled(situation: Situation) -> bool:
-    """Whether a service counts as down although it is only stopping."""
+    """Whether a service counts as down although it is only starting or stopping."""
     state, node, _ = summary(situation)
     status = situation.status(node)
-    return state == "stopping" and status is not None and bool(status.stalled)
+    return state in ("starting", "stopping") and status is not None and bool(status.stalled)
 
 
 def _describe_start(start: SlowStart) -> str:
@@ -268,11 +272,12 @@ def row(situation: Situation, essential: Collection[str] | None = None) -> Servi
     )
     if (replication := situation.replication) is None:
         return service
+    runs = state == "paused" or (status is not None and status.phase == "running" and not status.failing)
     return msgspec.structs.replace(
         service,
-        reason="; ".join(filter(None, [reason, copies.shortage(replication)])),
+        reason="; ".join(filter(None, [reason, *copies.reasons(replication)])),
         instances=[
-            copies.instance_row(replication, each, _can_take_over(situation, each, essential))
+            copies.instance_row(replication, each, _can_take_over(situation, each, essential), runs)
             for each in replication.nodes
         ],
         replication=copies.assess(replication),
@@ -377,6 +382,8 @@ def _takeover_hazards(situation: Situation, node: str, owner: str) -> list[Hazar
     """Return why a node that is fit to run a service might still fail to take it over from `owner`."""
     status, owner_status = situation.status(node), situation.status(owner)
     hazards = [hazard for hazard in (status.hazards if status else ()) if hazard.kind == "takeover"]
+    if situation.replication and (handicap := situation.replication.handicap(node)):
+        hazards.append(Hazard("takeover", handicap))
     if status is None or owner_status is None or node == owner:
         return hazards
     if situation.members[owner].uid == 0 and situation.members[node].uid and not hazards:
@@ -548,7 +555,7 @@ def findings(
 
 
 def _down_finding(situation: Situation, state: str, reason: str) -> covey.Finding:
-    is_down = state in ("stopped", "stopping") or _lost(situation)
+    is_down = state in ("stopped", "starting", "stopping") or _lost(situation)
     severity: Severity = "error" if is_down else "warning"
     hint = f"see `covey failover why {situation.name}`"
     if any(status.missing for status in map(situation.status, situation.members) if status):

@@ -23,6 +23,9 @@ from ..model.placement import Situation
 PREPARE_TIMEOUT_SECONDS = 1.0
 """How long a healthy owner goes on serving while its successor loads the controllers."""
 
+FINAL_POSITIONS_SECONDS = 3.0
+"""How long `failover stop` waits for the instances of a replicated service to report their final positions."""
+
 Action = Literal["wait", "acquire", "adopt", "fence", "write", "release", "finish"]
 """*adopt* resumes a lease of this node's previous process. *finish* means that nothing is left to do here."""
 
@@ -47,6 +50,7 @@ class ServiceMachine:
         self._mode: Mode | None = None
         self._healthy_since: float | None = None
         self._successor_since: float | None = None
+        self._stopped_since: float | None = None
         self._was_blocked = False
         self._has_reported_stop = False
 
@@ -61,9 +65,13 @@ class ServiceMachine:
         reported = situation.status(self._me)
         self._has_reported_stop = reported is not None and reported.phase in ("stopped", "probing")
         if status is not None:  # The registry's copy of this node's report lags behind.
-            own = Member({situation.name: status}, leaving=retiring, generation=situation.generation)
+            own = Member({situation.name: status}, retiring, self.guard_version, generation=situation.generation)
             situation = dataclasses.replace(situation, members=situation.members | {self._me: own})
             self._track_health(now, situation.state, status)
+            if not self._stopped(status):
+                self._stopped_since = None
+            elif self._stopped_since is None:
+                self._stopped_since = now
         decision = self._decide(now, situation, status, token, retiring)
         self._mode = decision.mode or self._mode
         return decision
@@ -190,9 +198,9 @@ class ServiceMachine:
         if retiring or is_handing_over or (has_claimed and self._must_hand_over(now, situation, status)):
             self._handover_token = token
             self._successor_since = None
-            return self._hand_over(state, status)
+            return self._hand_over(now, situation, status)
         if has_claimed and state.restart and not state.unguarded:
-            return self._restart(state, status)
+            return self._restart(situation, status)
         if has_claimed and not state.unguarded:
             return self._keep_running(now, situation, status)
         if status is None:
@@ -266,11 +274,13 @@ class ServiceMachine:
             return Decision("run", "write", replace(state, fenced=""))
         return Decision("run")
 
-    def _restart(self, state: State, status: Status | None) -> Decision:
+    def _restart(self, situation: Situation, status: Status | None) -> Decision:
         """The request ends only after the stop has been published, so that a report of the old run cannot follow it."""
-        if self._stopped(status) and self._has_reported_stop:
-            return Decision("stop", "write", replace(state, restart=False))
-        return Decision("stop")
+        is_published = self._stopped(status) and self._has_reported_stop
+        if not is_published or _has_primary(status):
+            return Decision("stop")
+        roster = situation.replication.before_restart() if situation.replication else None
+        return Decision("stop", "write", replace(situation.state, restart=False, roster=roster))
 
     def _can_change_in_place(self, situation: Situation) -> bool:
         """Two services that exchange resources would wait for each other, unless they stop first."""
@@ -288,7 +298,9 @@ class ServiceMachine:
             return True
         if status is None:
             return False
-        has_failed = status.failed and not status.retry
+        # A primary whose address has failed can still serve some clients, so it is stopped only for a successor.
+        is_last_primary = _has_primary(status) and not situation.spares(self._me)
+        has_failed = status.failed and not status.retry and not is_last_primary
         if has_failed or status.missing or status.unmet or self._lacks_writes(situation, status):
             return True
         return self._is_successor_ready(now, situation)
@@ -313,13 +325,20 @@ class ServiceMachine:
         can_prepare = situation.members[successor].version >= 3
         return status.prepared or not can_prepare or now >= self._successor_since + PREPARE_TIMEOUT_SECONDS
 
-    def _hand_over(self, state: State, status: Status | None) -> Decision:
+    def _hand_over(self, now: float, situation: Situation, status: Status | None) -> Decision:
         """Stop the service, record that, and release the lock."""
         if not self._stopped(status):
             return Decision("stop")
-        if self._is_owner(state):
+        state, replication = situation.state, situation.replication
+        if not self._is_owner(state):
+            return Decision("stop", "release")
+        if replication is None:
             return Decision("stop", "write", replace(state.ended(), fenced=""))
-        return Decision("stop", "release")
+        # A successor records the final positions in its claim. After `failover stop`, only this node can.
+        is_overdue = self._stopped_since is None or now >= self._stopped_since + FINAL_POSITIONS_SECONDS
+        if state.stopped and not replication.has_seen_stop and not is_overdue:
+            return Decision("stop")
+        return Decision("stop", "write", replace(state.ended(), fenced="", roster=replication.after_stop()))
 
     def _is_owner(self, state: State) -> bool:
         return state.active and state.owner == self._me
@@ -340,6 +359,11 @@ def _awaits_comparison(situation: Situation) -> bool:
     if replication is None or situation.state.stopped:
         return False
     return replication.roster is None and not (replication.comparison.nodes and situation.choice)
+
+
+def _has_primary(status: Status | None) -> bool:
+    """Whether the node's instance was a primary when the guard last read it."""
+    return status is not None and status.instance is not None and status.instance.role == "primary"
 
 
 def _has_replica(status: Status) -> bool:

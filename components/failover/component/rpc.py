@@ -29,10 +29,10 @@ from ..interface import (
     UndefinedService,
     call_failover,
 )
-from ..model.messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, Device, State, Status
+from ..model.messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, Device, Instance, State, Status
 from ..model.placement import Situation
 from ..model.settings import depends_on
-from . import explain
+from . import explain, planned_stops
 from .device_checks import DeviceChecks, device_findings
 from .device_section import inspect_devices
 from .fencer import Fencer
@@ -188,6 +188,7 @@ class FailoverService:
 
         def change(situation: Situation) -> State:
             _check_movable(situation, node)
+            planned_stops.check_move(situation, node)
             stays = situation.holder == node and not situation.definition.failback
             return replace(situation.state, target="" if stays else node)
 
@@ -210,25 +211,34 @@ class FailoverService:
 
     @covey.verb(covey.Role.ADMIN)
     async def promote(self, request: covey.Request, *, name: str, to: str | int, wait: bool = True) -> Service:
-        """Make a node's copy the primary of a service that is down, giving up the writes that it lacks."""
+        """Make a node's copy the primary, giving up the writes that it lacks.
+
+        The service must be down, unless that copy is kept or was promoted by hand.
+        """
         node, see_why = await self._node_name(to), f"see `covey failover why {name}`"
 
         def change(situation: Situation) -> State:
-            _check_enabled(situation)
             replication = situation.replication
+            is_foreign = replication is not None and replication.has_foreign_writes(node)
+            if not (is_foreign and situation.state.paused):
+                _check_enabled(situation)
             if replication is None:
                 raise covey.Refused(f"{name} is not replicated", "use `covey failover move`")
-            if complete := situation.holder or situation.choice:
+            instance = replication.instances.get(node, Instance())
+            complete = situation.holder or situation.choice
+            if complete and not (is_foreign or instance.kept):
                 raise covey.Refused(f"{complete} can run {name} without a loss", see_why)
             if reason := situation.unfit_host(node):
                 raise covey.Refused(f"{node} cannot run {name}: {reason}", see_why)
-            instance = replication.instances.get(node)
-            if instance is None or not (instance.data_id and instance.origin):
+            if not (instance.data_id and instance.origin):
                 raise covey.Refused(f"{node} is not known to have a database", see_why)
             return replace(situation.state, roster=replication.reset(node))
 
+        def promoted(situation: Situation) -> bool:
+            return situation.state.paused or (_has_started(situation) and situation.holder == node)
+
         await self._change(request, "promote", name, change, to=node)
-        return await self._until(name, _has_started if wait else lambda _: True)
+        return await self._until(name, promoted if wait else lambda _: True)
 
     @covey.verb(covey.Role.OPERATOR)
     async def stop(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
@@ -274,6 +284,7 @@ class FailoverService:
                 raise covey.Refused(f"{name} is not restarted: {HELD}", see_why)
             if not (situation.state.active and situation.state.owner == situation.holder):
                 raise covey.Refused(f"{name} is not running", see_why)
+            planned_stops.check_restart(situation)
             node = situation.holder
             return replace(situation.state, restart=True)
 
@@ -302,6 +313,10 @@ class FailoverService:
             raise covey.Refused(
                 f"the paused service {paused[0]} runs on {node}", f"run `covey failover resume {paused[0]}`"
             )
+        for each in _names(mirror):
+            planned_stops.check_standby(mirror.situation(each), node)
+        for each in moving:
+            await self._move_asynchronous_primary(mirror.situation(each), node)
         await self._bus.registry.put(STANDBY + node, {})
         await self._audit(request, "standby", node=node)
 
@@ -371,10 +386,13 @@ class FailoverService:
         """Manage a paused service (default: all) again. It is probed everywhere and adopted where it runs.
 
         Without `force`, a service stays paused while that would get its node fenced. The call waits for such a node,
-        and is refused if it does not report in time. The other services are resumed all the same.
+        and is refused if it does not report in time. The other services are resumed all the same. It is also refused
+        for a service with a copy that was promoted by hand.
         """
 
         def change(situation: Situation) -> State:
+            if not force:
+                planned_stops.check_resume(situation)
             return situation.state.resumed()
 
         names = [name] if name is not None else sorted((await self._load()).definitions)
@@ -473,6 +491,27 @@ class FailoverService:
             await mirror.load_cluster()  # It decides whether a node can be fenced, and whose copies are compared.
         return mirror
 
+    async def _move_asynchronous_primary(self, situation: Situation, node: str) -> None:
+        """In a move, a primary takes its service back if no replica has got all writes. In standby, it could not."""
+        name, state, spares = situation.name, situation.state, situation.spares(node)
+        is_asynchronous = state.roster is not None and not state.roster.synchronous
+        if not (is_asynchronous and spares and _has_started(situation)) or situation.held:
+            return
+
+        def has_ended(later: Situation) -> bool:
+            if later.state.target != spares[0] or later.state.token != state.token:
+                return _check_started(later)
+            return bool(later.unfit(spares[0]))
+
+        await self._store(name, lambda later: replace(later.state, target=spares[0]))
+        try:
+            service = await self._until(name, has_ended)
+        finally:
+            await self._store(name, lambda later: replace(later.state, target=""))
+        if service.node == node:
+            message = f"{node} is not in standby, because no replica of {name} has all of its writes"
+            raise covey.Refused(message, f"see `covey failover why {name}`")
+
     async def _endangered_owners(self, mirror: Mirror, situations: Sequence[Situation]) -> dict[str, str]:
         """Return, by paused service, the owner that could be fenced for its silence if the service were resumed."""
         left_running = [each for each in situations if each.state.paused and each.state.active]
@@ -501,16 +540,23 @@ class FailoverService:
     async def _change(
         self, request: covey.Request, what: str, name: str, change: Callable[[Situation], State], **about: Any
     ) -> Service:
+        has_changed = await self._store(name, change)
+        await self._audit(request, what, service=name, **about)
+        if has_changed:
+            detail = f"to {about['to']}" if "to" in about else "for a restart" if "restart" in about else ""
+            await self._record(request, name, what, detail)
+        return await self._until(name, lambda _: True)
+
+    async def _store(self, name: str, change: Callable[[Situation], State]) -> bool:
+        """Change a service's state by compare-and-swap, and return whether the new one differs."""
         while True:
             mirror = await self._load(name)
             situation = mirror.situation(name)
             state = change(situation)
-            if state == situation.state or await mirror.write(name, state, mirror.unchanged(name)):
-                await self._audit(request, what, service=name, **about)
-                if state != situation.state:
-                    detail = f"to {about['to']}" if "to" in about else "for a restart" if "restart" in about else ""
-                    await self._record(request, name, what, detail)
-                return explain.row((await mirror.load()).situation(name), mirror.essential)
+            if state == situation.state:
+                return False
+            if await mirror.write(name, state, mirror.unchanged(name)):
+                return True
 
     async def _until(self, name: str, holds: Callable[[Situation], bool]) -> Service:
         """During a hold, the command has no effect to wait for, and the result says so."""

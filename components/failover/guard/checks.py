@@ -79,14 +79,17 @@ class Failures:
         self.epoch = epoch
         self.problem = ""
         self._recent: list[tuple[float, ResourceRef, str]] = []
+        self._final_at: float | None = None
 
     @property
     def times(self) -> list[float]:
         """When they happened, oldest first."""
         return [at for at, _, _ in self._recent]
 
-    def record(self, now: float, ref: ResourceRef, problem: str) -> None:
-        """Count a failed start or check of a resource."""
+    def record(self, now: float, ref: ResourceRef, problem: str, *, final: bool = False) -> None:
+        """Count a failed start or check of a resource. A `final` one uses up the restarts."""
+        if final:
+            self._final_at = now
         self._recent.append((now, ref, problem))
         self.problem = problem
 
@@ -103,13 +106,13 @@ class Failures:
 
     def exhausted(self, definition: Definition) -> bool:
         """Return whether the restarts are used up."""
-        return len(self.times) > definition.restarts
+        return len(self.times) > definition.restarts or self._final_at in self.times
 
     def next_start_at(self, definition: Definition) -> float:
         """Return the earliest time for another start."""
         count = len(self.times)
         if self.exhausted(definition):
-            return self.times[-1] + covey.backoff(*RETRY_DELAY_SECONDS, count - definition.restarts - 1)
+            return self.times[-1] + covey.backoff(*RETRY_DELAY_SECONDS, max(0, count - definition.restarts - 1))
         return self.times[-1] + covey.backoff(*RESTART_DELAY_SECONDS, count - 2) if count > 1 else 0.0
 
 

@@ -27,6 +27,7 @@ from ..model.resources import is_unit, observed_hazards
 from ..model.steps import Cancel, Effect, Kill, Outcome, Step
 from ..model.worker_messages import Observation, Result
 from .files import GuardFiles
+from .instance_source import KEPT_SETTINGS, InstanceSource
 from .launcher import Launcher
 from .replica import ACTIVITIES, Replica
 from .runner import Runner
@@ -60,6 +61,7 @@ class GuardedService:
         record = files.load_record(name)
         self.number = 0
         self._name, self._files, self._wake, self._arm = name, files, wake, arm
+        self._planned = plan  # As the component has sent it. `_wanted` may hold its first source back.
         self._wanted, self._used = plan, record.plan if record else plan
         self._first_watched_sources = plan.watched_sources  # The worker may have loaded code that is outdated now.
         self._started = set(record.started if record else ())
@@ -83,15 +85,17 @@ class GuardedService:
         self._logged: Status | None = None
         self._last_start: tuple[float, SlowStart] | None = None  # With the time from which it is reported.
         self._replica = _new_replica(self._used)
+        self._instance_source = InstanceSource()
         self._main_process: psutil.Process | None = None  # The instance's, which somebody else may have started.
 
     def obey(self, order: Order, plan: Plan | None) -> None:
         """Take a new order, and a new plan unless it is None."""
-        self._wanted = plan or self._wanted
+        self._planned = plan or self._planned
         self.runner.obey(order)
 
     def advance(self, now: float) -> None:
         """Begin the effects that are due."""
+        self._choose_plan(now)
         self._follow_plan()
         previous_phase = self.runner.phase
         effects = self.runner.advance(now)
@@ -145,6 +149,7 @@ class GuardedService:
         adopted = [ref for ref in self.runner.active if ref not in self._started and not is_unit(ref)]
         if self._replica is not None and self._replica.status is not None:
             hazards += [Hazard("unsafe", warning) for warning in self._replica.status.warnings]
+            hazards += [KEPT_SETTINGS] if self._instance_source.is_refused else []
             adopted = [ref for ref in adopted if not (ref.replicated and self._main_process)]
         report_at, start = self._last_start or (now, None)
         return replace(
@@ -284,6 +289,19 @@ class GuardedService:
         return self._used.source(step.ref)
 
     # --- the instance of a replicated resource ----------------------------------------------------------------
+
+    def _choose_plan(self, now: float) -> None:
+        replica, chooser = self._replica, self._instance_source
+        self._wanted = chooser.choose(now, self._used, self._planned, replica.status if replica else None)
+        if replica is None or (source := chooser.untested) is None:
+            return
+
+        def record(result: asyncio.Future[Result]) -> None:
+            chooser.record(source, result.result().instance, replica.status)
+            self._wake()
+
+        step = Step("inspect", self._used.definition.resources[0])
+        self._workers.perform(step, source, self._used, self.runner.phase).add_done_callback(record)
 
     def _advance_replica(self, now: float) -> None:
         if (replica := self._replica) is None:

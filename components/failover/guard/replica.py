@@ -4,13 +4,14 @@ The `Runner` promotes the instance and stops a primary, under the lock's deadlin
 keeps the instance running as a replica at all other times, and tells a primary whom to wait for.
 
 Invariants: 1. At most one call changes the instance, and each is decided by a status that was read after the last one.
-2. Data is replaced only if there is none, or if it is a former member's and cannot follow the current primary. 3. A
-replica never follows an older term. 4. Another database is neither started nor changed.
+2. Data is replaced only if there is none, or if it is a former member's and cannot follow the current primary, and
+that loses no acknowledged write. 3. A replica never follows an older term. 4. Another database is neither started nor
+changed.
 """
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import covey
 from msgspec.structs import replace
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from ..model.messages import Assignment, Instance, ResourceRef
 from ..model.steps import Cancel, Operation, Step
 from ..model.worker_messages import Result
-from .streams import Streams
+from .streams import Replay, Streams
 
 Duty = Literal["replica", "primary", "observe"]
 """*observe* applies while the runner is changing the instance, and while a replica is not managed."""
@@ -32,6 +33,9 @@ REPEAT_SECONDS = 2.0
 RETRY_DELAY_SECONDS = (0.25, 10.0)
 """The first and the longest delay after a call that has failed."""
 
+REPAIR_SECONDS = 30.0
+"""How often a primary that reports the same alerts is configured again, which undoes damage to its settings."""
+
 HUNG_SECONDS = 30.0
 """How long a replica may fail to respond before it is restarted."""
 
@@ -41,7 +45,23 @@ SETTLE_SECONDS = 3.0
 PROGRESS_SECONDS = 5.0
 """The time between reports of positions and lags while there is a primary. Each is a write to the registry."""
 
+KEPT = "so it is kept; move its data away to get a replica there"
+
 ACTIVITIES: dict[Operation, str] = {"launch": "starting", "halt": "stopping", "rejoin": "copying the primary's data"}
+
+
+class _Progress(NamedTuple):
+    """The status and the lags whose offsets are published, and when they were read."""
+
+    at: float
+    status: covey.InstanceStatus
+    lags: dict[str, int]
+
+    @property
+    def outline(self) -> tuple[object, ...]:
+        """The facts whose change is published at once."""
+        status = self.status
+        return status.role, status.data_id, status.term, status.streaming, status.position is None, self.lags.keys()
 
 
 class Replica:
@@ -65,16 +85,21 @@ class Replica:
         self._problem = ""
         self._followed: Assignment | None = None
         self._diverged: tuple[str, int] | None = None  # A data id, and the term that it cannot follow.
+        self._fork: int | None = None  # The offset from which that copy has writes of its own.
         self._configured: Assignment | None = None
+        self._repaired: tuple[float, tuple[str, ...]] = 0.0, ()  # When the primary was configured, and its alerts then.
         self._mark: int | None = None  # The primary's offset once it obeyed the current assignment.
         self._lapsed = False
         self._streams = Streams()
-        self._progress: tuple[float, tuple[int, int] | None, dict[str, int]] = (0.0, None, {})
+        self._replay = Replay()
+        self._progress = _Progress(0.0, covey.InstanceStatus(role="stopped"), {})
 
     # --- inputs -----------------------------------------------------------------------------------------------
 
     def obey(self, now: float, assignment: Assignment | None, duty: Duty) -> None:
         """Take the current order, and what the runner leaves to this machine."""
+        if assignment is not None and assignment.leads:  # These concern only the runner's start.
+            assignment = replace(assignment, confirmed=0, shutdown=None)
         if (assignment, duty) == (self._assignment, self._duty):
             return
         if duty != self._duty:
@@ -104,14 +129,16 @@ class Replica:
         elif self._failing_since is None:
             self._failing_since = now
         status, assignment = self.status, self._assignment
-        if status is None or assignment is None:
+        if status is None:
             return
+        assignment = assignment or Assignment()
         if self._leads and status.role == "primary" and status.position is not None:
             self._observe_primary(now, status, status.position[1], assignment)
-        shown_at, position, lags = self._progress
-        has_changed = (position is None, lags.keys()) != (status.position is None, self._streams.lags.keys())
-        if assignment.vacant or has_changed or now >= shown_at + PROGRESS_SECONDS:
-            self._progress = now, status.position, self._streams.lags
+        self._replay.observe(now, status)
+        progress = _Progress(now, status, self._streams.lags)
+        is_due = now >= self._progress.at + PROGRESS_SECONDS
+        if assignment.vacant or is_due or progress.outline != self._progress.outline:
+            self._progress = progress
 
     def _observe_primary(self, now: float, status: covey.InstanceStatus, offset: int, assignment: Assignment) -> None:
         self._streams.observe(now, offset, status.streams, assignment.max_lag)
@@ -129,6 +156,7 @@ class Replica:
         self._read_again()
         if result.diverged and self.status is not None and step.assignment is not None:
             self._diverged = self.status.data_id, step.assignment.term
+            self._fork = result.fork
             self._problem = result.reason
         elif result.outcome in ("failed", "missing"):
             self._not_before[step.operation] = now + covey.backoff(*RETRY_DELAY_SECONDS, self._failures)
@@ -165,19 +193,28 @@ class Replica:
         if status is None:
             role: Literal["absent", "unknown"] = "absent" if read.outcome == "missing" else "unknown"
             return Instance(role, activity=activity, problem=read.reason, settled=settled)
-        _, position, lags = self._progress
+        _, shown, lags = self._progress
+        refusal = self._refusal(status, assignment)
         instance = Instance(
             status.role,
             status.data_id,
             status.origin,
             status.term,
-            position=(position or status.position) if status.position else None,
+            position=shown.position,
             synchronous=read.synchronous,
             streaming=status.streaming,
             activity=activity,
-            problem=self._refusal(status, assignment) or self._problem,
+            problem=refusal or self._problem or status.recovering,
             diverged=self._has_diverged(status, assignment),
             settled=settled,
+            replayed=shown.replayed,
+            replay_lags=self._replay.lags,
+            shutdown=status.shutdown,
+            promoted_by_hand=status.promoted_by_hand,
+            kept=bool(refusal),
+            refusing=status.refusing,
+            unfit=status.unfit,
+            alerts=status.alerts,
         )
         if not self._leads:
             return instance
@@ -189,6 +226,7 @@ class Replica:
             lagging=self._streams.lagging(assignment.replicas),
             lapsed=self._lapsed,
             lags=lags,
+            awaited=status.wait_for,
         )
 
     @property
@@ -208,11 +246,17 @@ class Replica:
         if status.origin != assignment.origin:
             return "its data is not a copy of this database, so it is kept; move it away to get a replica there"
         if assignment.primary and status.term > assignment.term:
-            return "it has followed a later primary, so it is kept; move its data away to get a replica there"
+            return f"it has followed a later primary, {KEPT}"
+        if not self._has_diverged(status, assignment):
+            return ""
+        if status.promoted_by_hand:
+            return f"it was promoted by hand and may have writes that no other copy has, {KEPT}"
+        # A replica gets only what its primary has stored, so it can diverge from that one only if that has lost data.
+        has_followed_it = 0 < assignment.led_since <= status.term
+        if self._fork is not None and (self._fork < assignment.confirmed or has_followed_it):
+            return f"it has acknowledged writes that the primary lacks, {KEPT}"
         was_member = status.term >= max(1, assignment.kept_before) or status.data_id == assignment.data_id
-        if self._has_diverged(status, assignment) and not was_member:
-            return "it may have writes that no other copy has, so it is kept; move its data away to get a replica there"
-        return ""
+        return "" if was_member else f"it may have writes that no other copy has, {KEPT}"
 
     # --- decisions --------------------------------------------------------------------------------------------
 
@@ -229,6 +273,8 @@ class Replica:
             elif operation is not None and now >= self._not_before.get(operation, 0.0):
                 self._call = Step(operation, self._ref, assignment=self._assignment)
                 self._is_cancelled = self._is_fresh = False
+                if operation == "configure" and self.status is not None:
+                    self._repaired = now, self.status.alerts
                 effects.append(self._call)
         if self._read is None and now >= self._read_at:
             self._read = Step("inspect", self._ref)
@@ -252,8 +298,7 @@ class Replica:
             is_hung = self._failing_since is not None and now >= self._failing_since + HUNG_SECONDS
             return "halt" if is_hung and self._duty == "replica" else None
         if status.role == "primary":
-            must_configure = self._leads and assignment is not None and not self._is_configured(status, assignment)
-            return "configure" if must_configure else None
+            return "configure" if self._must_configure(now, status) else None
         if self._duty != "replica":
             return None
         if assignment is None:
@@ -261,6 +306,13 @@ class Replica:
         if not assignment.origin or self._refusal(status, assignment):
             return None
         return self._next_replica_call(status, assignment)
+
+    def _must_configure(self, now: float, status: covey.InstanceStatus) -> bool:
+        if not self._leads or self._assignment is None:
+            return False
+        repaired_at, alerts = self._repaired
+        is_repair_due = status.alerts != alerts or now >= repaired_at + REPAIR_SECONDS
+        return not self._is_configured(status, self._assignment) or (bool(status.alerts) and is_repair_due)
 
     def _next_replica_call(self, status: covey.InstanceStatus, assignment: Assignment) -> Operation | None:
         if not status.data_id or self._has_diverged(status, assignment):

@@ -30,6 +30,12 @@ MISSING_PROBE_SECONDS = 5.0
 STALLED_STOP_SECONDS = 20.0
 """How long a planned stop may take before the service counts as down, unless its `stop_timeout` is longer."""
 
+STALLED_START_SECONDS = 10.0
+"""How long a replicated service may fail to serve on its node before it counts as down."""
+
+PROMOTION_SECONDS = 30.0
+"""How long that node may take to get a primary, while another copy could serve."""
+
 ABSENT = ("stopped", "missing")
 """What is known about a resource that needs no stop."""
 
@@ -80,6 +86,7 @@ class Runner:
         self._has_run = False  # Whether the service has been running since it was last stopped as a whole.
         self._checked: set[ResourceRef] = set()  # The resources that have passed a check.
         self._setback = Setback()
+        self._outage_since: float | None = None  # Since when a replicated service should serve here, and does not.
 
     def succeed(self, definition: Definition) -> Runner:
         """Return a runner that probes a changed service again, and remembers its failures and what was stopped."""
@@ -173,7 +180,7 @@ class Runner:
             killed=self._stop.kill_reason if self._stop else self._kill_reason,
             proven=self._proven if phase == "running" else (),
             unstarted=self._setback.problem,
-            stalled=self._stall(now) if phase == "stopping" else "",
+            stalled=self._stall(now) if phase == "stopping" else self._slow_start(now),
         )
 
     @property
@@ -214,6 +221,8 @@ class Runner:
         times += [at + self.definition.failure_window for at in self.failures.times[:1]]
         times += [check.wake_at for check in self._checks]
         times += [self._setback.retry_at, self._stalls_at]
+        if self._outage_since is not None:
+            times += [self._outage_since + STALLED_START_SECONDS, self._outage_since + PROMOTION_SECONDS]
         times += self._stop.wake_times(self.definition, self.order) if self._stop else []
         return min((at for at in times if at is not None and at > now), default=None)
 
@@ -264,6 +273,10 @@ class Runner:
             return f"its stop has been running for more than {self._stalls_at - self._stop.began_at:.0f} s"
         return ""
 
+    def _slow_start(self, now: float) -> str:
+        is_slow = self._outage_since is not None and now >= self._outage_since + STALLED_START_SECONDS
+        return f"it has not served for more than {STALLED_START_SECONDS:g} s" if is_slow else ""
+
     @property
     def _unmet(self) -> str:
         """Why a requirement rules this node out, or "". A running service is given the tolerance of any other check."""
@@ -290,6 +303,7 @@ class Runner:
             self._follow_epoch()
             self._follow_definition(now)
             self._update_checks(now)
+            self._limit_outage(now)
             if self._stop is not None:
                 effects += self._stop.advance(now, self.definition, self.order)
             self._transition(now)
@@ -330,6 +344,25 @@ class Runner:
         required: list[tuple[Operation, ResourceRef]] = [("require", ref) for ref in definition.requires]
         required += [("locate", ref) for ref in definition.checks]
         self._requirements = {key: self._requirements.get(key) or Check(*key, now) for key in required}
+
+    def _limit_outage(self, now: float) -> None:
+        """Give up a start, a recovery or a promotion that takes long, if another copy could serve."""
+        ref = self.definition.replicated
+        if ref is None or self.order.mode != "run" or self._serves:
+            self._outage_since = None
+        elif self._outage_since is None:
+            self._outage_since = now
+        elif now >= self._outage_since + PROMOTION_SECONDS and self._may_give_up:
+            self._outage_since = now
+            problem = f"{ref} has not become the primary in {PROMOTION_SECONDS:g} s"
+            self.failures.record(now, ref, problem, final=True)
+            if self.phase == "starting":
+                self._begin_recovery(now, ref, problem)
+
+    @property
+    def _may_give_up(self) -> bool:
+        is_promoting = self.phase in ("stopped", "starting") and self.duty != "primary"
+        return is_promoting and self.order.has_spare
 
     def _in_time(self, now: float) -> bool:
         return self.order.deadline is not None and now < self.order.deadline
@@ -479,9 +512,13 @@ class Runner:
         else:
             self.failures.record(now, ref, problem)
             if self.failures.exhausted(self.definition):
-                earlier = ()
+                # A primary runs on until the service is handed over, since there may be no node to take it.
+                earlier = tuple(each for each in earlier if each.replicated)
+        self._begin_recovery(now, ref, problem, keep=earlier)
+
+    def _begin_recovery(self, now: float, ref: ResourceRef, problem: str, keep: Sequence[ResourceRef] = ()) -> None:
         give_up_at = now + max(RECOVERY_STOP_SECONDS, self.definition.stop_timeout)
-        self._begin_stop(now, "it failed", keep=earlier, failed=ref, give_up_at=give_up_at)
+        self._begin_stop(now, "it failed", keep=keep, failed=ref, give_up_at=give_up_at)
         self._stopped_for = problem
 
     def _begin_stop(

@@ -1,14 +1,19 @@
-"""Tells from a primary's reports which of its replicas keep up. Pure: no I/O."""
+"""Tells from the statuses of an instance whether its replicas, or its own replay, keep up. Pure: no I/O."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping
 
+import covey
+
 from ..model.messages import ASYNCHRONOUS_STALL_SECONDS
 
 STALL_SECONDS = 0.8
 """How far a replica may fall behind. Commits wait for about this long when one is lost."""
+
+REPLAY_STALL_SECONDS = 2.0
+"""How long a replica may take to apply what it has stored, before other replicas are preferred to it."""
 
 
 class Streams:
@@ -43,3 +48,25 @@ class Streams:
         if not self._samples or self._samples[-1][0] - self._stall_seconds < self._samples[0][0]:
             return ()
         return tuple(sorted(set(replicas).difference(self.current)))
+
+
+class Replay:
+    """The replay of one replica, which `lags` while an offset that it stored some seconds ago is not applied."""
+
+    def __init__(self) -> None:
+        self.lags = False
+        self._stored_at = 0.0
+        self._offset = 0
+
+    def observe(self, now: float, status: covey.InstanceStatus) -> None:
+        """Take the instance's status."""
+        if status.replayed is None or status.position is None:
+            self.lags, self._offset = False, 0
+            return
+        if status.replayed >= status.position[1]:
+            self.lags = False
+        elif self._offset:
+            self.lags = now >= self._stored_at + REPLAY_STALL_SECONDS
+        if status.replayed >= self._offset:
+            self._offset = status.position[1] if status.replayed < status.position[1] else 0
+            self._stored_at = now

@@ -36,7 +36,7 @@ FENCING = "fence:"
 CHECKING = "check:"
 """After `LOCKS` and before a device's name: the lock under which that device is checked."""
 
-VERSION = 3
+VERSION = 4
 """The version of the registry values and of the guard's protocol. Each only adds fields, which older ones drop."""
 
 DRIFT = 0.01
@@ -134,9 +134,10 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     def additions(self, proven: tuple[str, ...]) -> tuple[ResourceRef, ...]:
         """Return what was added to a service and has never worked: its last resources, and any that are only checked.
 
-        A new resource that is followed by a proven one is no addition, since that one may now depend on it.
+        A new resource that is followed by a proven one is no addition, since that one may now depend on it. A
+        replicated resource is never one, since the database existed before its service.
         """
-        positions = [index for index, ref in enumerate(self.resources) if str(ref) in proven]
+        positions = [index for index, ref in enumerate(self.resources) if str(ref) in proven or ref.replicated]
         if not positions:
             return ()
         return self.resources[positions[-1] + 1 :] + tuple(ref for ref in self.checks if str(ref) not in proven)
@@ -181,6 +182,10 @@ class Roster(msgspec.Struct, frozen=True, omit_defaults=True):
     `joining` have yet to catch up. `origin` identifies the database. `term` rises with each claim, and `serial` with
     each change. A copy whose term is below `kept_before` may have writes that an operator gave up, and is never
     overwritten. `generation` is the revision of `ROSTERS_KEY` when the roster was made.
+
+    `confirmed` has, by node, the last offset that all members were seen to have while that node was one of them.
+    `led_since` is the term since which no other node than the owner has claimed the service, or 0 if that is unknown.
+    `shutdown` is the position at which the owner has stopped its primary for `failover restart`.
     """
 
     generation: int
@@ -191,6 +196,9 @@ class Roster(msgspec.Struct, frozen=True, omit_defaults=True):
     joining: dict[str, str] = {}
     serial: int = 0
     kept_before: int = 0
+    confirmed: dict[str, int] = {}
+    led_since: int = 0
+    shutdown: tuple[int, int] | None = None
 
     @property
     def members(self) -> dict[str, str]:
@@ -319,11 +327,12 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
 
     The role is *absent* if the node does not have the resource. `activity` is a long call in progress. A `diverged`
     copy cannot follow the current primary. `settled` means that the position was read since the last primary has gone.
+    A `kept` copy is left to an operator. `replay_lags` means that a replica has not applied what it stored seconds ago.
 
     Only a primary has the other fields, which name its replicas by data id. It obeys the roster whose term and serial
     are `applied`, and the `caught_up` replicas have all that it acknowledged before. The `current` ones keep up, and
     the `lagging` ones are members that do not. `lapsed` means that it was found not to wait for a member. `lags` are in
-    bytes, and like `position` may be some seconds old.
+    bytes, and like `position` may be some seconds old. Commits really wait for the `awaited` replicas.
     """
 
     role: Literal["unknown", "absent", "stopped", "replica", "primary"] = "unknown"
@@ -343,6 +352,15 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     lagging: tuple[str, ...] = ()
     lapsed: bool = False
     lags: dict[str, int] = {}
+    awaited: tuple[str, ...] = ()
+    replayed: int | None = None
+    replay_lags: bool = False
+    shutdown: tuple[int, int] | None = None
+    promoted_by_hand: bool = False
+    kept: bool = False
+    refusing: str = ""
+    unfit: str = ""
+    alerts: tuple[str, ...] = ()
 
 
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -356,8 +374,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     `waiting` says what keeps the node from probing.
 
     `proven` names the resources of a running service that have worked, and `unstarted` says why an addition has not.
-    `stalled` says why the stop in progress counts as an outage. `misconfigured` means that a stop has failed for a
-    reason that is no fault of the host, and `recovered` that it has succeeded with corrected settings. `prepared`
+    `stalled` says why a start or stop in progress counts as an outage. `misconfigured` means that a stop has failed for
+    a reason that is no fault of the host, and `recovered` that it has succeeded with corrected settings. `prepared`
     means that a node that is expected to take the service over has loaded its controllers. `fence_problem` says
     why the node could not fence another. It is repeated in `failed`, so that all versions pass over the node.
     """
@@ -423,6 +441,10 @@ class Assignment(msgspec.Struct, frozen=True, omit_defaults=True):
     `data_id` is this node's entry, if it has one. `vacant` means that no node may run the primary. A replica follows
     the node `primary` at `address`. The node that `leads` gets the other fields: the data ids of all other members,
     those of the ones whose place depends on synchronous commits, and the rest of `covey.PrimarySettings`.
+
+    The node that leads is promoted only if its copy reaches the offset `confirmed`. A node that is no member is not
+    overwritten if it has writes before that offset that the primary lacks. `led_since` and `shutdown` are those of the
+    roster.
     """
 
     origin: str = ""
@@ -439,6 +461,9 @@ class Assignment(msgspec.Struct, frozen=True, omit_defaults=True):
     wait_for: tuple[str, ...] = ()
     peers: dict[str, str] = {}
     max_lag: int | None = None
+    confirmed: int = 0
+    led_since: int = 0
+    shutdown: tuple[int, int] | None = None
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -448,7 +473,7 @@ class Order(msgspec.Struct, frozen=True):
     `fingerprint` identifies the resources that the state allows it to start. While `paused`, a failed stop is not
     followed by a kill. `proven` is that of the state. A `witness` neither owns the service nor is one of its `nodes`.
     `expected` means that the service is about to be handed over to this node. Without an `assignment`, a replica is
-    stopped.
+    stopped. `has_spare` means that another node's copy could serve instead of this one.
     """
 
     mode: Mode
@@ -461,6 +486,7 @@ class Order(msgspec.Struct, frozen=True):
     witness: bool = False
     expected: bool = False
     assignment: Assignment | None = None
+    has_spare: bool = False
 
 
 Source = dict[str, Any]

@@ -57,8 +57,10 @@ class Situation:
         current = {node: member for node, member in self.members.items() if member.generation == self.generation}
         statuses = {node: member.services.get(self.name, Status()) for node, member in current.items()}
         instances = {node: status.instance for node, status in statuses.items() if status.instance}
+        hosts = self.definition.nodes or self.members
+        upgraded = all(member.version >= 4 for node, member in self.members.items() if node in hosts)
         return Replication(
-            self.definition, self.state, instances, self.addresses, self.holder, self.standby, self.generation
+            self.definition, self.state, instances, self.addresses, self.holder, self.standby, self.generation, upgraded
         )
 
     @property
@@ -109,7 +111,12 @@ class Situation:
             witness=not (is_candidate or is_owner),
             expected=is_wanted and not is_owner and self.choice == node,
             assignment=self.replication.assignment(node) if self.replication else None,
+            has_spare=is_owner and self.replication is not None and bool(self.spares(node)),
         )
+
+    def spares(self, owner: str) -> list[str]:
+        """Return the other nodes that can run the service, and on which it has not failed."""
+        return [node for node in self.ranking if node != owner and not self.unfit(node)]
 
     def unfit(self, node: str, *, retrying: bool = False) -> str:
         """Return why a node cannot run the service, or "". With `retrying`, failures of some time ago do not count."""

@@ -10,6 +10,10 @@ The primary waits for every replica in the `Roster`. No acknowledged write is lo
 6. A new primary waits for the roster from its first write (`Replicable.promote`).
 7. A member is a data id, so a copy that was wiped, restored or rewound is no member (`has_other_data`).
 8. A replica never follows an older term (`guard/replica.py`).
+9. A data id does not change when a disk is reverted, so a copy is promoted only if it reaches the last offset that all
+   members have confirmed, and a former primary only if it reaches its own replicas (`required_offset`).
+10. A diverged copy is kept if it was promoted by hand, if it has confirmed writes that the primary lacks, or if it has
+    got its writes from that very primary (`guard/replica.py`).
 """
 
 from __future__ import annotations
@@ -40,7 +44,8 @@ class Replication:
     """What is known about the instances of one service.
 
     `instances` are the reports by node, and `addresses` has all nodes of the cluster. `holder` has the service's lock.
-    A roster of another `generation` predates a restore.
+    A roster of another `generation` predates a restore. All nodes must make the same choice, so the fields of version
+    4 count only if all of them are `upgraded` to it.
     """
 
     definition: Definition
@@ -50,6 +55,7 @@ class Replication:
     holder: str = ""
     standby: Collection[str] = ()
     generation: int = 0
+    upgraded: bool = True
 
     @property
     def roster(self) -> Roster | None:
@@ -94,6 +100,38 @@ class Replication:
             return False
         return instance.data_id != roster.members.get(node)
 
+    def required_offset(self, node: str) -> int:
+        """Return the offset that a node's copy is known to have had. The last primary had all that it has sent."""
+        roster = self.roster
+        if roster is None or not roster.synchronous or not self.upgraded:
+            return 0
+        offsets = [roster.confirmed.get(node, 0)]
+        # The position of a running primary is published less often than it grows, so a replica may seem to be ahead.
+        if node == self.state.owner and self.instances.get(node, Instance()).role != "primary":
+            offsets += [self._follower(other, roster).replayed or 0 for other in self.instances if other != node]
+        return max(offsets)
+
+    def _follower(self, node: str, roster: Roster) -> Instance:
+        """Return a node's report if its offsets are those of the roster's primary, and otherwise an empty one."""
+        instance = self.instances.get(node, Instance())
+        has_followed = (instance.origin, instance.term) == (roster.origin, roster.term)
+        return instance if has_followed and not instance.promoted_by_hand else Instance()
+
+    def is_reverted(self, node: str) -> bool:
+        """Return whether a node's copy has fewer writes than it once had."""
+        position = self.instances.get(node, Instance()).position
+        return node != self.primary and position is not None and position[1] < self.required_offset(node)
+
+    def has_foreign_writes(self, node: str) -> bool:
+        """Return whether a node's copy was promoted by hand, and no admin has accepted it since."""
+        roster, instance = self.roster, self.instances.get(node, Instance())
+        is_accepted = roster is None or instance.term < roster.kept_before
+        return self.upgraded and instance.promoted_by_hand and node != self.owner and not is_accepted
+
+    def is_untrusted(self, node: str) -> bool:
+        """Return whether a member's copy was replaced, reverted or promoted by hand."""
+        return self.has_other_data(node) or self.is_reverted(node) or self.has_foreign_writes(node)
+
     # --- choosing the primary ---------------------------------------------------------------------------------
 
     def unfit(self, node: str) -> str:
@@ -106,6 +144,10 @@ class Replication:
             return "its copy may lack acknowledged writes"
         elif self.has_other_data(node):
             return "its data has been wiped or replaced"
+        elif self.is_reverted(node):
+            return "its data has been reverted to an earlier state"
+        elif self.has_foreign_writes(node):
+            return "its instance was promoted by hand"
         elif node == self.owner:
             return ""
         elif instance.role == "primary":
@@ -114,11 +156,18 @@ class Replication:
             return "its instance is not running" + (f" ({instance.problem})" if instance.problem else "")
         return ""
 
+    def handicap(self, node: str) -> str:
+        """Return why a replica that is fit should become the primary only if no other can, or ""."""
+        instance = self.instances.get(node, Instance())
+        if not self.upgraded or instance.role == "primary":
+            return ""
+        return instance.unfit or ("its replay is held up" if instance.replay_lags else "")
+
     def rank(self, nodes: list[str], target: str) -> list[str]:
         """Sort the nodes that are fit, which are given by preference.
 
         With synchronous writes, the position only spares the other replicas a rewind. So the target of a move comes
-        first, and what the last primary alone has does not count.
+        first, what the last primary alone has does not count, and a replica that can serve at once is worth more.
         """
         settled = {node: self.instances[node] for node in nodes if self.instances.get(node, Instance()).settled}
         is_synchronous = all(instance.synchronous for instance in settled.values())
@@ -126,9 +175,11 @@ class Replication:
         if is_synchronous:
             positions.pop(self.state.owner, None)
         behind = {node for node, position in positions.items() if position < max(positions.values())}
-        if is_synchronous:
-            behind.discard(target)
-        return sorted(nodes, key=lambda node: (node in behind, node != target))
+        handicapped = set(filter(self.handicap, nodes))
+        if not is_synchronous:
+            return sorted(nodes, key=lambda node: (node in behind, node in handicapped, node != target))
+        behind.discard(target)
+        return sorted(nodes, key=lambda node: (node in handicapped, node in behind, node != target))
 
     def obstacle(self, node: str, rivals: Collection[str]) -> str:
         """Return why a fit node must not be promoted yet, or "". `rivals` are the hosts that could run the service."""
@@ -137,7 +188,7 @@ class Replication:
         roster, instance = self.roster, self.instances.get(node, Instance())
         if roster is None or not self.is_vacant or instance.role == "primary":
             return ""
-        if roster.synchronous and node == self.state.target:
+        if roster.synchronous and node == self.state.target != self.state.owner:
             return ""
         for other in sorted(roster.synced.keys() & self.instances.keys() & set(rivals)):
             if not self.instances[other].settled or self._delays_move(roster, other):
@@ -174,13 +225,55 @@ class Replication:
         roster = self.roster
         if roster is None:
             kept_before = self.state.roster.kept_before if self.state.roster else 0
-            return replace(self.reset(node, token), kept_before=kept_before)
-        others = [other for other in roster.synced if other != node and not self.has_other_data(other)]
+            roster = self.reset(node, token)
+            return replace(roster, kept_before=kept_before, led_since=self._led_since(roster, node, roster.term))
+        others = [other for other in roster.synced if other != node and not self.is_untrusted(other)]
         ready = [other for other in others if self.instances.get(other, Instance()).position is not None]
         reserve = sorted(set(others) - set(ready), key=lambda other: (other not in self.instances, other))
         lacking = max(0, self._minimum(roster) - 1 - len(ready))
         synced = {member: roster.synced[member] for member in (node, *ready, *reserve[:lacking])}
-        return replace(roster, term=max(token, roster.term + 1), synced=synced, joining={}, serial=roster.serial + 1)
+        roster, term = self._confirm(roster), max(token, roster.term + 1)
+        roster = replace(roster, led_since=self._led_since(roster, node, term))
+        return replace(roster, term=term, synced=synced, joining={}, serial=roster.serial + 1, shutdown=None)
+
+    def _led_since(self, roster: Roster, node: str, term: int) -> int:
+        if not (self.upgraded and roster.synchronous):
+            return 0
+        return roster.led_since if node == self.state.owner and roster.led_since else term
+
+    def after_stop(self) -> Roster | None:
+        """Return the roster that the owner should store when it has stopped its primary."""
+        return self._confirm(self.roster) if self.roster else self.state.roster
+
+    def before_restart(self) -> Roster | None:
+        """Return the same for `failover restart`, after which the instance may start as a primary."""
+        roster = self.after_stop()
+        if roster is None or not self.upgraded:
+            return roster
+        return replace(roster, shutdown=self.instances.get(self.owner, Instance()).shutdown)
+
+    @property
+    def has_seen_stop(self) -> bool:
+        """Whether the instances that report their replay or shutdown have done so since the primary stopped."""
+        own = self.instances.get(self.owner, Instance())
+        replicas = [each for each in self.instances.values() if each.replayed is not None]
+        return own.role != "primary" and not any(each.streaming for each in replicas)
+
+    def _confirm(self, roster: Roster) -> Roster:
+        """Record the offset that all members have. Only a replayed offset or a shutdown is sure to outlast a crash."""
+        own = self.instances.get(self.state.owner, Instance())
+        replicas = roster.members.keys() - {self.state.owner}
+        if not (roster.synchronous and self.upgraded) or any(map(self.has_other_data, roster.members)):
+            return roster
+        followers = [self._follower(node, roster) for node in replicas]
+        offset = min((each.replayed or 0 for each in followers), default=0)
+        shutdown = own.shutdown if own.term == roster.term else None
+        if shutdown and all(each.position and each.position[1] >= shutdown[1] for each in followers):
+            offset = max(offset, shutdown[1])
+        if own.role == "primary" and (own.position is None or own.position[1] < offset):
+            return roster  # The primary would seem reverted until its next report.
+        raised = {node: offset for node in roster.synced if offset > roster.confirmed.get(node, 0)}
+        return replace(roster, confirmed=roster.confirmed | raised)
 
     def reset(self, node: str, token: int = 0) -> Roster:
         """Return a roster that declares one node's copy complete. Older copies that have more are kept."""
@@ -195,9 +288,10 @@ class Replication:
         if roster is None:
             is_confirmed = self.generation and not self.unfit(me) and self.instances[me].role == "primary"
             return self.claim(me, self.state.token) if is_confirmed else self.state.roster
+        roster = self._confirm(roster)
         if self.primary != me:
             return roster
-        own = self.instances[me]
+        roster, own = replace(roster, shutdown=None), self.instances[me]
         synced = {node: data for node, data in roster.synced.items() if node == me or not self._is_lost(node, own)}
         joining = {node: data for node, data in roster.joining.items() if not self._is_lost(node, own)}
         joining = {node: data for node, data in joining.items() if not self._is_dispensable(node, data, own)}
@@ -217,7 +311,7 @@ class Replication:
 
     def _is_lost(self, node: str, own: Instance) -> bool:
         """Whether a member lacks writes, or cannot get the next ones."""
-        return own.lapsed or self.has_other_data(node) or self.instances.get(node, Instance()).diverged
+        return own.lapsed or self.is_untrusted(node) or self.instances.get(node, Instance()).diverged
 
     def _is_dispensable(self, node: str, data_id: str, own: Instance) -> bool:
         return data_id in own.lagging or not self._is_wanted(node)
@@ -232,6 +326,9 @@ class Replication:
             return {}
         outside = {node: each for node, each in self.instances.items() if node not in roster.members}
         fit = {node: each.data_id for node, each in outside.items() if self._is_wanted(node) and not each.diverged}
+        fit = {
+            node: data for node, data in fit.items() if not (self.is_reverted(node) or self.has_foreign_writes(node))
+        }
         ids = [*roster.members.values(), *fit.values()]  # Clones of a virtual machine can have the same data id.
         return {node: data for node, data in fit.items() if data in own.current and ids.count(data) == 1}
 
@@ -241,14 +338,18 @@ class Replication:
         """Return what a node's guard needs to know, or None if its instance should be stopped."""
         roster = self.roster
         members = roster.members if roster else {}
-        if (self.state.stopped and not self.state.active) or not (node in members or self._is_wanted(node)):
+        if (self.state.stopped and not self.state.active) or not (node in members or self._is_needed(node)):
             return None
         if roster is None:
             return Assignment(self.comparison.origin, vacant=self.is_vacant)
+        if node == self.owner and (self.state.stopped or self.state.restart) and not self.state.paused:
+            return None  # A start as a replica would overwrite the record of the primary's shutdown.
         common = Assignment(roster.origin, roster.term, members.get(node, ""), roster.kept_before, self.is_vacant)
         if node != self.owner or node not in roster.synced:
             primary = self.primary if self.primary in self.addresses else ""
-            return replace(common, primary=primary, address=self.addresses.get(primary, ""))
+            confirmed = 0 if node in members else roster.confirmed.get(node, 0)
+            address = self.addresses.get(primary, "")
+            return replace(common, primary=primary, address=address, confirmed=confirmed, led_since=roster.led_since)
         replicas = tuple(sorted(data for other, data in members.items() if other != node))
         padding = (NOBODY,) if len(roster.synced) < self._minimum(roster) else ()
         synced = tuple(sorted(data for other, data in roster.synced.items() if other != node))
@@ -261,7 +362,14 @@ class Replication:
             wait_for=replicas + padding if roster.synchronous else (),
             peers={other: address for other, address in self.addresses.items() if other in (*self.nodes, *members)},
             max_lag=None if roster.synchronous else self.definition.max_lag,
+            confirmed=self.required_offset(node),
+            shutdown=roster.shutdown,
         )
+
+    def _is_needed(self, node: str) -> bool:
+        """A replica that has left the roster runs on until the primary has really stopped waiting for it."""
+        awaited = self.instances.get(self.primary, Instance()).awaited
+        return self._is_wanted(node) or self.instances.get(node, Instance()).data_id in awaited
 
 
 def _choose_origin(copies: Collection[Instance]) -> str:

@@ -57,7 +57,7 @@ class Result(msgspec.Struct, frozen=True, tag=True):
 
     `timed_out` means that the controller's code may still be running, and `unloadable` that the step was not attempted.
     `unrunnable` means that the resource's settings name a program that cannot be run. A read of a replicated
-    resource has its `instance`, and says whether the class is `synchronous`.
+    resource has its `instance`, and says whether the class is `synchronous`. `fork` is that of `covey.Diverged`.
     """
 
     number: int
@@ -70,6 +70,7 @@ class Result(msgspec.Struct, frozen=True, tag=True):
     instance: covey.InstanceStatus | None = None
     synchronous: bool = False
     diverged: bool = False
+    fork: int | None = None
 
 
 class Heartbeat(msgspec.Struct, frozen=True, tag=True):

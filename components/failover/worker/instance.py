@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import covey
 
@@ -26,17 +27,20 @@ async def perform_on_instance(resource: covey.StandaloneResource, request: Perfo
             try:
                 await resource.replicate(request.operation, primary, cancel=cancel)
             except covey.Diverged as error:
-                return Result(number, "failed", error.message, diverged=request.operation == "follow")
+                is_follow, fork = request.operation == "follow", error.details.get("fork")
+                return Result(number, "failed", error.message, diverged=is_follow, fork=fork)
         case "configure":
             await resource.replicate("configure_primary", _settings(assignment), cancel=cancel)
         case _:
-            return await _read(resource, number)
+            return await _read(resource, request)
     return Result(number, "running")
 
 
-async def _read(resource: covey.StandaloneResource, number: int) -> Result:
-    status = await resource.instance_status()
+async def _read(resource: covey.StandaloneResource, request: Perform) -> Result:
+    number, status = request.number, await resource.instance_status()
     synchronous = resource.description.get("replication") == "synchronous"
+    if status.role == "primary" and status.recovering and request.operation == "monitor":
+        return Result(number, "failed", status.recovering)
     if status.role == "primary":
         return Result(number, "running", instance=status, synchronous=synchronous)
     reason = "it is not running" if status.role == "stopped" else "it is a replica"
@@ -46,11 +50,17 @@ async def _read(resource: covey.StandaloneResource, number: int) -> Result:
 async def _promote(resource: covey.StandaloneResource, assignment: Assignment, cancel: asyncio.Event) -> None:
     """The data is checked again after a start, which may itself have lost some."""
     status = await _read_member(resource, assignment)
+    if assignment.shutdown is not None and status.shutdown == assignment.shutdown:
+        with suppress(covey.Unsupported):
+            await resource.replicate("restart_primary", _settings(assignment), cancel=cancel)
+            return
     if status.role == "stopped":
         await resource.replicate("start_instance", cancel=cancel)
         status = await _read_member(resource, assignment)
     if cancel.is_set():
         raise covey.Cancelled("it was cancelled")
+    if status.position is not None and status.position[1] < assignment.confirmed:
+        raise covey.Failed("its data has been reverted to an earlier state, so it is not promoted")
     method = "configure_primary" if status.role == "primary" else "promote"
     await resource.replicate(method, _settings(assignment), cancel=cancel)
 

@@ -31,11 +31,11 @@ classes:
       Name:     {type: string, kind: persistent, summary: The service's name.}
       State:    {type: string, kind: dynamic, enum: [running, starting, stopping, stopped, waiting, failing, blocked, paused, unknown], summary: The service's state.}
       Down:     {type: bool, kind: dynamic, summary: 'Whether it should run and does not, or its commits wait; null while it starts, stops as planned or is paused.'}
-      Degraded: {type: bool, kind: dynamic, summary: Whether it lacks a replica that keeps up; null while it has no primary to tell.}
+      Degraded: {type: bool, kind: dynamic, summary: 'Whether it lacks a replica that keeps up, or an instance has a fault; null while it has no primary to tell.'}
       Enabled:  {type: bool, kind: dynamic, summary: False if an operator stopped or undefined it.}
       Node:     {type: string, kind: dynamic, summary: 'The node that it is on, or an empty string.'}
       Failures: {type: uint32, kind: dynamic, summary: Recent failures on that node.}
-      Reason:   {type: string, kind: dynamic, summary: 'Why it is not running, or which copies it lacks.'}
+      Reason:   {type: string, kind: dynamic, summary: 'Why it is not running, which copies it lacks, or what is wrong with them.'}
     poll: {every: 10s}
   Finding:
     version: 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
+from copy import deepcopy
 from importlib import import_module
 from typing import Any
 
@@ -41,6 +42,7 @@ class Replicas(Area):
         self._ledger: Any = None
         self._acknowledged: set[int] = set()
         self._destroyed: set[int] = set()  # The rows whose last copy was wiped.
+        self._reverted: set[str] = set()
         self._writer, self._term = SERVERS[0], 0
         self._writing = asyncio.Lock()
         self._has_lost_roster = False  # To a command or a restore. Copies may then be left to an operator.
@@ -101,6 +103,25 @@ class Replicas(Area):
     async def wipe_copy(self, copy: str) -> None:
         await self._define()
         self._wipe(self._resolve(copy))
+
+    @step("replication", weight=2, site="inline", copy=COPIES)
+    async def revert_copy(self, copy: str) -> None:
+        """Stop the service, and start it again after one copy has gone back to a snapshot."""
+        await self._define()
+        node, commands = self._resolve(copy), self.world.area(Commands)
+        snapshot = deepcopy(self._copies[node])
+        await asyncio.sleep(2)
+        was_redundant = self._is_redundant
+        await commands.run(SERVERS[0], f"failover stop {SERVICE}")
+        await asyncio.sleep(2)
+        service = await self.world.query("failover", "why", name=SERVICE) or {}
+        is_complete = sum(bool(each["in_sync"]) for each in service.get("instances", ())) == len(SERVERS)
+        is_stopped = all(each.role == "stopped" for each in self._copies.values())
+        if was_redundant and is_complete and is_stopped and snapshot.data_id == self._copies[node].data_id:
+            self.world.log.info("the copy on %s is reverted", node)
+            self._copies[node].rows = snapshot.rows
+            self._reverted.add(node)
+        await commands.run(SERVERS[0], f"failover start --no-wait {SERVICE}")
 
     @step("replication", site="inline", survivor=SERVERS)
     async def lose_complete_copies(self, survivor: str) -> None:
@@ -173,7 +194,9 @@ class Replicas(Area):
         if service is None or state is None:
             return
         synced = state["value"].get("roster", {}).get("synced", {})
-        is_lost = bool(synced) and all(self._copies[node].data_id != data_id for node, data_id in synced.items())
+        replaced = {node for node, data_id in synced.items() if self._copies[node].data_id != data_id}
+        outdated = {node for node in self._reverted if not self._acknowledged <= set(self._copies[node].rows)}
+        is_lost = bool(synced) and synced.keys() <= replaced | outdated
         if is_lost or (self._has_lost_roster and "different histories" in str(service)):
             await self.accept_data_loss(max(SERVERS, key=lambda node: len(self._copies[node].rows)))
         for instance in service["instances"] if self._has_lost_roster else ():

@@ -16,8 +16,15 @@ LEDGER = '''\
 import uuid
 from collections import defaultdict
 from dataclasses import dataclass, field
+from os.path import commonprefix
 
 import covey
+from pydantic import BaseModel
+
+
+class Options(BaseModel):
+    shelf: str = ""  # Another one has another copy.
+    label: str = ""
 
 
 @dataclass
@@ -30,9 +37,11 @@ class Copy:
     upstream: str = ""
     wait_for: tuple = ()
     warnings: tuple = ()
+    faults: dict = field(default_factory=dict)  # More fields of the status.
+    promoted_by_hand: bool = False
 
 
-copies, cut, loading = defaultdict(Copy), set(), set()
+copies, cut, loading, deaf = defaultdict(Copy), set(), set(), set()
 
 
 def create(node, rows, role="stopped"):
@@ -58,6 +67,7 @@ def write(node, row):
 
 
 class Ledger(covey.Controller, covey.Replicable):
+    options: Options
     replication = "synchronous"
 
     def describe(self):
@@ -73,7 +83,7 @@ class Ledger(covey.Controller, covey.Replicable):
 
     @property
     def copy(self):
-        return copies[self.node.name]
+        return copies[self.node.name + self.options.shelf]
 
     async def instance_status(self, resource):
         copy = self.copy
@@ -87,7 +97,9 @@ class Ledger(covey.Controller, covey.Replicable):
             position=None if copy.role == "stopped" or is_loading else (1, len(copy.rows)),
             streams={replica.data_id: len(replica.rows) for replica in replicas(self.node.name)},
             wait_for=copy.wait_for,
-            warnings=copy.warnings,
+            warnings=copy.warnings + (self.options.label,) * bool(self.options.label),
+            promoted_by_hand=copy.promoted_by_hand,
+            **{"replayed": len(copy.rows) if copy.role == "replica" and not is_loading else None} | copy.faults,
         )
 
     async def start_instance(self, resource):
@@ -103,20 +115,24 @@ class Ledger(covey.Controller, covey.Replicable):
         return source
 
     async def follow(self, resource, primary):
-        if self.source(primary).rows[: len(self.copy.rows)] != self.copy.rows:
-            raise covey.Diverged("it has other rows")
+        rows = self.source(primary).rows
+        if rows[: len(self.copy.rows)] != self.copy.rows:
+            raise covey.Diverged("it has other rows", fork=len(commonprefix([rows, self.copy.rows])))
         self.copy.term, self.copy.upstream = primary.term, primary.node
 
     async def rejoin(self, resource, primary):
         source = self.source(primary)
-        copies[self.node.name] = Copy("stopped", uuid.uuid4().hex, source.origin, primary.term, list(source.rows))
+        clone = Copy("stopped", uuid.uuid4().hex, source.origin, primary.term, list(source.rows))
+        copies[self.node.name + self.options.shelf] = clone
 
     async def promote(self, resource, settings):
         await self.configure_primary(resource, settings)
         self.copy.role, self.copy.upstream = "primary", ""
 
     async def configure_primary(self, resource, settings):
-        self.copy.term, self.copy.wait_for = settings.term, settings.wait_for
+        if self.node.name in deaf:
+            raise covey.Failed("its files do not load")
+        self.copy.term, self.copy.wait_for, self.copy.promoted_by_hand = settings.term, settings.wait_for, False
 '''
 
 

@@ -31,12 +31,18 @@ class Data:
     term: int = 0
     timeline: int = 1
     log: list[int] = field(default_factory=list)
+    shutdown: tuple[int, int] | None = None
+    promoted_by_hand: bool = False
 
     def has(self, write: Write) -> bool:
         return len(self.log) >= write.offset and self.log[write.offset - 1] == write.row
 
     def leads_to(self, other: Data) -> bool:
         return not self.log or other.has(Write(len(self.log), self.log[-1]))
+
+    def fork(self, other: Data) -> int:
+        """Return the length of the part that two logs share."""
+        return sum(ours == theirs for ours, theirs in zip(self.log, other.log, strict=False))
 
 
 @coroutine
@@ -83,7 +89,8 @@ class Databases:
 class Database:
     """One instance. Its stream is `cut` by a partition; if it is `stalled`, it stays connected but stores nothing.
 
-    One that is `hung` does nothing until it is stopped. With a `full` disk, it can only be stopped and read.
+    One that is `hung` does nothing until it is stopped. With a `full` disk, it can only be stopped and read. A
+    `slow` one does not finish a promotion, and one whose replay is `held_at` an offset stores more than it applies.
     """
 
     def __init__(self, node: str, databases: Databases) -> None:
@@ -91,7 +98,8 @@ class Database:
         self.data = Data()
         self.backup = Data()
         self.description = {"replication": "synchronous"}
-        self.cut = self.stalled = self.full = False
+        self.cut = self.stalled = self.full = self.slow = False
+        self.starts_as_primary = 0
         self.crash()
 
     # --- faults and clients ---
@@ -99,6 +107,8 @@ class Database:
     def crash(self) -> None:
         self.role: Any = "stopped"
         self.hung = False
+        self.recovering = ""
+        self.held_at: int | None = None
         self.upstream = ""
         self.wait_for: tuple[str, ...] = ()
         self._commits: list[Write] = []
@@ -111,8 +121,19 @@ class Database:
         self.data = copy.deepcopy(data)
         self.data.data_id = self._all.new_id() if data.data_id else ""
 
+    def revert(self) -> None:
+        """Go back to the snapshot of the disk, whose data id is still valid."""
+        self.crash()
+        self.data = copy.deepcopy(self.backup)
+
+    def promote_by_hand(self) -> None:
+        self.role, self.upstream, self.wait_for = "primary", "", ("nobody",)
+        self.data.promoted_by_hand = True
+        self.data.timeline += 1
+        self._append()
+
     def write(self) -> None:
-        if not (self.hung or self.full):
+        if not (self.hung or self.full or self.recovering):
             self._commits.append(self._append())
 
     def _append(self) -> Write:
@@ -173,6 +194,10 @@ class Database:
             streaming=self.streaming,
             streams=self._streams,
             wait_for=self.wait_for,
+            replayed=(self.held_at or len(data.log)) if self.role == "replica" else None,
+            shutdown=data.shutdown,
+            promoted_by_hand=data.promoted_by_hand,
+            recovering=self.recovering,
         )
         await self._take_time()
         return status
@@ -187,6 +212,10 @@ class Database:
                 raise covey.Failed("the disk is full")
         if self.data is not data or (cancel.is_set() and self._all.random.random() < 0.5):
             raise covey.Failed("it was interrupted")
+        while method == "promote" and self.slow:
+            await sleep(0.1)
+            if cancel.is_set():
+                raise covey.Cancelled("it was cancelled")
         self._all.log(f"{self.node} {method} {arguments}")
         await getattr(self, f"_{method}")(*arguments)
         await self._take_time()
@@ -205,17 +234,25 @@ class Database:
         if not self.data.data_id:
             raise covey.Failed("it has no data")
         if self.role == "stopped":
-            self.role = "replica"
+            self.role, self.data.shutdown = "replica", None
+
+    async def _restart_primary(self, settings: covey.PrimarySettings) -> None:
+        self._require("stopped")
+        self.role, self.data.shutdown = "primary", None
+        self.starts_as_primary += 1
+        await self._configure_primary(settings)
 
     async def _stop_instance(self) -> None:
         if self.role == "primary":
             self.send()
+            self.data.shutdown = None if self.hung or self.recovering else (self.data.timeline, len(self.data.log))
         self.crash()
 
     async def _follow(self, primary: covey.Primary) -> None:
         self._require("replica")
-        if not self.data.leads_to(self._source(primary)):
-            raise covey.Diverged("it has other rows")
+        source = self._source(primary)
+        if not self.data.leads_to(source):
+            raise covey.Diverged("it has other rows", fork=self.data.fork(source))
         self.data.term, self.upstream = max(self.data.term, primary.term), primary.node
 
     async def _rejoin(self, primary: covey.Primary) -> None:
@@ -228,7 +265,7 @@ class Database:
 
     async def _promote(self, settings: covey.PrimarySettings) -> None:
         self._require("replica")
-        self.role, self.upstream = "primary", ""
+        self.role, self.upstream, self.held_at = "primary", "", None
         await self._configure_primary(settings)
         if self._all.timelines:
             self.data.timeline += 1
@@ -237,3 +274,4 @@ class Database:
     async def _configure_primary(self, settings: covey.PrimarySettings) -> None:
         self._require("primary")
         self.data.term, self.wait_for = max(self.data.term, settings.term), settings.wait_for
+        self.data.promoted_by_hand = False

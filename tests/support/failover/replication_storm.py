@@ -19,6 +19,7 @@ FAULTS = (
     *("crash", "power_off", "cold_start", "kill_daemon", "kill_guard", "partition", "cut_stream", "isolate"),
     *("overstay", "stall", "hang", "fill_disk", "delay", "repeat_old_view", "wipe", "restore_copy", "restore_registry"),
     *("move", "standby", "pause", "stop", "restart", "accept_loss"),
+    *("revert_disk", "revert_disk", "promote_by_hand", "slow_promotion", "hold_replay", "recover_forever"),
 )
 ALWAYS = ("heal", "heal", "heal_host", "heal_host", "back_up")
 
@@ -32,6 +33,8 @@ class Storm:
         self.counts = Counter[str]()
         self._random, self._registry, self._databases = self.world.random, self.world.registry, self.world.databases
         self._backup = self._registry.contents
+        self._reverted: set[str] = set()
+        self._by_hand: set[str] = set()  # The nodes whose copies an operator has promoted.
         self._has_forgotten = False  # Whether a restore or a command has discarded the roster.
 
     def run(self) -> None:
@@ -83,7 +86,7 @@ class Storm:
         replication, hosts = self._registry.contents.replication, self.world.hosts
         if self._databases.primaries:
             kept = [node for node, instance in replication.instances.items() if "it is kept" in instance.problem]
-            for node in kept if self._has_forgotten else ():
+            for node in kept if self._has_forgotten else self._by_hand.intersection(kept):
                 self.counts["copies moved away"] += 1
                 hosts[node].database.replace_data(Data())
             return bool(kept)
@@ -91,7 +94,8 @@ class Storm:
             is_excused = "different histories" in replication.comparison.reason
         else:
             synced = replication.roster.synced
-            is_excused = all(hosts[node].database.data.data_id != data_id for node, data_id in synced.items())
+            replaced = {node for node, data_id in synced.items() if hosts[node].database.data.data_id != data_id}
+            is_excused = synced.keys() <= replaced | self._by_hand | self._reverted
         if is_excused:
             self.counts["losses that had to be accepted"] += 1
             self.accept_loss(max(hosts.values(), key=lambda host: len(host.database.data.log)))
@@ -142,6 +146,39 @@ class Storm:
 
     def fill_disk(self, host: Host) -> None:
         host.database.full = True
+
+    def slow_promotion(self, host: Host) -> None:
+        host.database.slow = True
+
+    def hold_replay(self, host: Host) -> None:
+        if host.database.role == "replica":
+            host.database.held_at = host.database.held_at or len(host.database.data.log)
+
+    def recover_forever(self, host: Host) -> None:
+        if host.database.role == "primary":
+            host.database.recovering = "it is recovering from a crash"
+
+    def promote_by_hand(self, host: Host) -> None:
+        """Without a roster, nobody can know that the promotion was not meant."""
+        if host.database.role == "replica" and host.database.upstream and self.world.is_redundant:
+            host.database.promote_by_hand()
+            self._by_hand.add(host.name)
+
+    def revert_disk(self, host: Host) -> None:
+        """After `failover stop` of a healthy service, the confirmed position is exact, so any snapshot will do."""
+        world = self.world
+        world.heal()
+        if not world.run(40, self._serves) or not host.database.backup.data_id:
+            return
+        self.stop(host)
+        world.run(10, lambda: all(each.role == "stopped" for each in self._databases.instances.values()))
+        host.database.revert()
+        self._reverted.add(host.name)
+        self.counts["reverted disks"] += 1
+        for other in self._random.sample(list(world.hosts.values()), self._random.randrange(len(world.hosts))):
+            other.power_off()
+        world.run(self._random.choice(GAPS_SECONDS))
+        self._registry.change_state(stopped=False)
 
     def delay(self, host: Host) -> None:
         if daemon := host.daemon:

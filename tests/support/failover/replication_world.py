@@ -20,7 +20,16 @@ from covey.components.failover.component.agent import KEEP
 from covey.components.failover.component.machine import Decision, ServiceMachine
 from covey.components.failover.guard.replica import Replica
 from covey.components.failover.guard.runner import Runner
-from covey.components.failover.model.messages import Definition, Member, Order, ResourceRef, Roster, State, Status
+from covey.components.failover.model.messages import (
+    VERSION,
+    Definition,
+    Member,
+    Order,
+    ResourceRef,
+    Roster,
+    State,
+    Status,
+)
 from covey.components.failover.model.placement import Situation
 from covey.components.failover.model.steps import Cancel, Effect, Kill, Step
 from covey.components.failover.model.worker_messages import Perform, Result
@@ -222,7 +231,9 @@ class Daemon:
                 self._token = None
         registry.leases[host.name] = now + MEMBER_LEASE_SECONDS
         statuses = {"db": host.guard.status} if host.guard else {}
-        self.reports.send(now, Member(statuses, version=3, generation=self.view.generation if self.view else 0))
+        self.reports.send(
+            now, Member(statuses, version=self._host.version, generation=self.view.generation if self.view else 0)
+        )
         member = self.reports.receive(now)
         if member is not None and member != registry.contents.members.get(host.name):
             registry.change(members=registry.contents.members | {host.name: member})
@@ -290,7 +301,7 @@ class Host:
     def __init__(self, name: str, world: World) -> None:
         self.name, self.world = name, world
         self.database = world.databases.instances[name]
-        self.connected, self.overstays = True, False
+        self.connected, self.overstays, self.version = True, False, VERSION
         self.guard: Guard | None = None
         self.daemon: Daemon | None = Daemon(self)
 
@@ -302,7 +313,8 @@ class Host:
         self.daemon = daemon = self.daemon or Daemon(self)
         daemon.changes.delay = daemon.reports.delay = daemon.orders.delay = 0.0
         self.connected = True
-        self.overstays = self.database.cut = self.database.stalled = self.database.full = False
+        self.overstays = self.database.cut = self.database.stalled = self.database.full = self.database.slow = False
+        self.database.held_at = None
 
 
 class World:
@@ -312,7 +324,7 @@ class World:
         names = tuple(f"n{number + 1}" for number in range(nodes))
         self.random, self.now = Random(seed), 0.0
         self.journal: list[str] = []
-        self.definition = Definition((DATABASE,), names, failure_window=30, **settings)
+        self.definition = Definition((DATABASE,), names, **{"failure_window": 30} | settings)
         addresses = {name: f"address-of-{name}" for name in names}
         self.registry = Registry(Situation("db", self.definition, State(), addresses=addresses, unfenceable={}))
         self.databases = Databases(names, self.random, timelines, self.log)
