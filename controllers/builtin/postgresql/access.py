@@ -9,6 +9,8 @@ from collections.abc import Iterable
 ROLE = "covey_replication"
 MARK = "# managed by covey"
 
+PASSWORDLESS_METHODS = ("peer", "ident", "trust")
+
 _FILE_FUNCTIONS = (
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
@@ -56,9 +58,9 @@ def with_owner_rule(rules: str, owner: str) -> str:
     return f'{rules.rstrip()}\nlocal postgres "{owner}" peer {MARK}\n'
 
 
-def find_owner_method(rules: str, owner: str) -> str:
+def find_owner_method(rules: str, owner: str, database: str = "postgres") -> str:
     """Return the authentication method of the first rule that matches covey's own sessions, or ""."""
     for databases, users, method in re.findall(r"^\s*local\s+(\S+)\s+(\S+)\s+(\S+)", rules.replace('"', ""), re.M):
-        if {"all", "postgres"} & set(databases.split(",")) and {"all", owner} & set(users.split(",")):
+        if {"all", database} & set(databases.split(",")) and {"all", owner} & set(users.split(",")):
             return str(method)
     return ""

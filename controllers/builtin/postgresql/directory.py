@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import hashlib
 import json
 import os
@@ -285,7 +286,13 @@ class DataDirectory:
             return
         with self.as_owner():
             mode = mode or (path if path.exists() else self._control).stat().st_mode & 0o777
-            write_atomic(path.resolve(), text.encode(errors="surrogateescape"), mode=mode, sole_writer=True)
+            content = text.encode(errors="surrogateescape")
+            try:
+                write_atomic(path.resolve(), content, mode=mode, sole_writer=True)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not path.exists():
+                    raise
+                _overwrite(path, content)
 
     def remove(self, *paths: Path) -> None:
         """Remove files and directories of the owner."""
@@ -300,6 +307,16 @@ class DataDirectory:
 def quote_parameter(value: str) -> str:
     """Quote a value for a configuration file or a connection string."""
     return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
+
+
+def _overwrite(path: Path, content: bytes) -> None:
+    """Replace a file's content in its own blocks. A full disk must not keep commits waiting for a lost replica."""
+    with path.open("r+b", buffering=0) as file:
+        size = max(len(content), path.stat().st_size)
+        os.posix_fallocate(file.fileno(), 0, size)  # This fails before anything is changed.
+        file.write(content.ljust(size, b"\n"))
+        os.fsync(file.fileno())
+        file.truncate(len(content))
 
 
 def _file_identity(path: Path) -> str:

@@ -5,16 +5,19 @@ These queries cost more than the state query, and can wait for locks, so they ru
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import os
 import re
+import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from ....errors import Failed
-from .access import ROLE, ROLE_IS_INTACT, admits_replicas, find_owner_method
+from .access import PASSWORDLESS_METHODS, ROLE, ROLE_IS_INTACT, admits_replicas, find_owner_method
+from .databases import Databases
 from .server import LIMITS, RECOVERY_OVERRIDES, Server
 from .session import NoResponse, Session
 
@@ -36,6 +39,8 @@ SELECT {ROLE_IS_INTACT} AS role_is_intact,
     (SELECT concat('line ', line_number, ': ', error) FROM pg_hba_file_rules WHERE error IS NOT NULL LIMIT 1) AS hba,
     EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) AS entry
         WHERE entry ~* '^synchronous_commit=(?!on|true|yes|1|remote_apply)') AS exempted,
+    EXISTS (SELECT FROM pg_replication_slots WHERE NOT temporary AND slot_name !~ '^covey_')
+        AND current_setting('max_slot_wal_keep_size') <> '-1' AS shares_limit,
     count(*) >= current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
         - coalesce(current_setting('reserved_connections', true), '0')::int AS is_full,
     bool_or(wait_event = 'SyncRep' AND state_change < now() - interval '5 s') AS commits_wait
@@ -60,6 +65,7 @@ class Inspector:
         self.address = ""
         self._server = server
         self._data = server.data
+        self._databases = Databases(server)
         self._findings = Findings()
         self._subject = (0, "")  # The postmaster that the findings describe, and whether it was in recovery.
         self._due_at = 0.0
@@ -102,13 +108,19 @@ class Inspector:
         self._check_parameters(session, findings, is_primary)
         findings.unfit += self._find_rule_errors(state["hba"], rules, facts["hba"])
         # A restart of the primary may be the cure, and failover does not restart an instance that is unfit.
-        (findings.alerts if is_primary else findings.unfit).extend(self._find_obstacles_to_replicas(state))
+        host_faults = findings.alerts if is_primary else findings.unfit
+        host_faults += self._find_obstacles_to_replicas(state)
+        if facts["is_full"] == "f":
+            host_faults += self._databases.find_problems(session, rules)
+        _check_listed_addresses(state, findings.refusing if is_primary else findings.warnings, findings.warnings)
         if facts["exempted"] == "t":
             findings.warnings.append(
                 "a role or database lowers synchronous_commit, so a failover can lose its commits: see \\drds in psql"
             )
         if not is_primary:
             return findings
+        if facts["shares_limit"] == "t":
+            findings.warnings.append("max_slot_wal_keep_size also applies to your own slots, which can lose their WAL")
         if facts["is_full"] == "t":
             findings.refusing.append("all of max_connections are in use: end some sessions, or raise it")
         if facts["commits_wait"] == "t" and not state["names"]:
@@ -153,7 +165,7 @@ class Inspector:
         if syntax_error:
             yield f"PostgreSQL cannot load {path}: {syntax_error}"
         owner = self._data.owner().pw_name
-        if find_owner_method(rules, owner) not in ("", "peer", "ident", "trust"):
+        if find_owner_method(rules, owner) not in ("", *PASSWORDLESS_METHODS):
             yield f"{path} would lock covey out: begin its local rules with `local postgres {owner} peer`"
         with self._data.as_owner():
             is_writable = os.access((self._data.path / path).resolve().parent, os.W_OK, effective_ids=True)
@@ -170,6 +182,23 @@ class Inspector:
                 f"listen_addresses is '{state['listen']}', so replicas cannot reach {self.address}: "
                 "add that address and restart PostgreSQL"
             )
+
+
+def _check_listed_addresses(state: dict[str, str], unbound: list[str], absent: list[str]) -> None:
+    """Report addresses that the server could not bind at its start: those that exist by now, and those that do not."""
+    advice = "set listen_addresses to '*' and restart PostgreSQL"
+    for address in re.findall(r"[^\s,]+", state["listen"]):
+        try:
+            family, kind, _, _, target = socket.getaddrinfo(
+                address, state["port"], type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+            )[0]
+            with socket.socket(family, kind) as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind(target)  # This fails if the server listens there.
+            unbound.append(f"the server does not listen on {address}, which appeared after its start: {advice}")
+        except OSError as error:
+            if error.errno == errno.EADDRNOTAVAIL:
+                absent.append(f"the server would not listen on {address} if that moved to this host: {advice}")
 
 
 def _listens_on(setting: str, address: str) -> bool:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from ....errors import Failed, Unsupported
 from ...api.replication import PrimarySettings
-from .access import GRANTS, ROLE, ROLE_ATTRIBUTES, ROLE_IS_INTACT, with_replica_rules
+from .access import GRANTS, MARK, ROLE, ROLE_ATTRIBUTES, ROLE_IS_INTACT, with_replica_rules
+from .directory import quote_parameter
 from .instance import DETACHED, Instance
 from .monitor import DURABLE_COMMIT_LEVELS, NOBODY, format_standby_names, is_set_by_hand
 from .server import LIMITS
@@ -19,6 +21,8 @@ log = logging.getLogger(__name__)
 
 _RETENTION = {"max_slot_wal_keep_size": "4GB", "wal_keep_size": "128MB"}
 """The value of each parameter that nobody has set."""
+
+_FALLBACK_FILE = "covey.conf"
 
 _SHUT_DOWN_AS_PRIMARY_STATE = 1
 _PRODUCTION_STATE = 6
@@ -149,6 +153,32 @@ class PrimaryRole:
             self._set_up_slots(session, settings)
         with _optional("the retention of WAL cannot be set", errors):
             self._set_retention(session)
+        try:
+            self._write_fallback(settings)
+        except OSError as error:
+            log.warning("ALTER SYSTEM RESET ALL would keep commits from waiting for replicas: %s", error)
+
+    def _write_fallback(self, settings: PrimarySettings) -> None:
+        """Repeat the settings that protect commits in an included file, which `ALTER SYSTEM RESET ALL` leaves alone."""
+        fallback = self._data.path / _FALLBACK_FILE
+        text = f"synchronous_standby_names = {quote_parameter(format_standby_names(settings.wait_for))}\n"
+        raised_level = "synchronous_commit = 'on'\n"
+        if raised_level in self._data.read(self._data.path / "postgresql.auto.conf") + self._data.read(fallback):
+            text += raised_level
+        self._data.write(fallback, text)
+
+        includer = self.server.config / "postgresql.conf"
+        if not includer.exists():
+            return
+        # A file of its own is better, since configuration management may restart a server whose main file has changed.
+        if re.search(r"^include_dir\W+conf\.d'", self._data.read(includer), re.MULTILINE):
+            includer = self.server.config / "conf.d" / _FALLBACK_FILE
+        name = _FALLBACK_FILE if includer.parent == self._data.path else str(fallback)
+        include = f"include_if_exists = {quote_parameter(name)} {MARK}"
+        lines = self._data.read(includer).splitlines()
+        if lines[-1:] != [include]:  # Later lines would override it.
+            others = [line for line in lines if MARK not in line]
+            self._data.write(includer, "\n".join([*others, include, ""]), mode=0 if includer.exists() else 0o644)
 
     def _set_up_role(self, session: Session) -> None:
         """The password has a transaction of its own, because an extension may reject its hash."""

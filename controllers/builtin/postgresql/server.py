@@ -170,17 +170,17 @@ class Server:
             raise Failed(f"the server in {self.data.path} is not running, or has no Unix socket")
         return connection_string(host=self.data.path / directory, port=port, user=self.data.owner().pw_name)
 
-    def connect(self) -> Session:
+    def connect(self, database: str = "postgres") -> Session:
         """Connect as the superuser, by peer authentication. If pg_hba.conf has lost the rule for that, add it."""
         settings = SUPERUSER_SETTINGS
         if self._version() not in ("15", "16"):
             settings = settings | SUPERUSER_SETTINGS_SINCE_17
         try:
-            return Session(self._socket(), self.data.as_owner(), settings)
+            return Session(self._socket(), self.data.as_owner(), settings, database)
         except Refused:
             if self.ping() != pq.Ping.OK or not self._restore_owner_rule():
                 raise
-        return Session(self._socket(), self.data.as_owner(), settings)
+        return Session(self._socket(), self.data.as_owner(), settings, database)
 
     def _restore_owner_rule(self) -> bool:
         """Return whether the rule was missing, and has been added."""

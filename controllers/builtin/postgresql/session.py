@@ -26,7 +26,7 @@ _SETTINGS = {
     "default_transaction_read_only": "off",
     "default_transaction_isolation": "read\\ committed",
     "search_path": "pg_catalog",
-    "client_encoding": "UTF8",
+    "client_encoding": "SQL_ASCII",
     "role": "none",
     "jit": "off",
     "exit_on_error": "off",
@@ -87,16 +87,17 @@ def literal(text: str) -> str:
 
 
 class Session:
-    """One connection to the database `postgres`. Its socket is opened within the context `identity`."""
+    """One connection. Its socket is opened within the context `identity`."""
 
     def __init__(
         self,
         target: str,
         identity: AbstractContextManager[None] | None = None,
         settings: Mapping[str, str] | None = None,
+        database: str = "postgres",
     ) -> None:
         options = " ".join(f"-c {name}={value}" for name, value in {**_SETTINGS, **(settings or {})}.items())
-        common = connection_string(dbname="postgres", application_name="covey", options=options)
+        common = connection_string(dbname=database, application_name="covey", options=options)
         with identity or nullcontext():
             self._connection = pq.PGconn.connect_start(f"{target} {common}".encode())
         deadline = time.monotonic() + RESPONSE_TIMEOUT_SECONDS

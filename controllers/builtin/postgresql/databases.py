@@ -1,0 +1,54 @@
+"""Checks that this host has the locales and libraries that the user's databases need. Replay needs neither."""
+
+from __future__ import annotations
+
+import time
+
+from ....errors import Failed
+from .access import PASSWORDLESS_METHODS, find_owner_method
+from .server import Server
+from .session import Session
+
+CHECK_SECONDS = 60.0
+RECHECK_SECONDS = 10.0
+"""How often a database is checked: without a problem, and with one."""
+
+_DATABASES = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit > -2 ORDER BY 1"
+
+_MISSING_LIBRARY = """
+SELECT min(probin) FROM pg_proc JOIN pg_depend ON (classid, objid, deptype) = (pg_proc.tableoid, pg_proc.oid, 'e'),
+    replace(probin, '$libdir', (SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR')) AS path
+WHERE path ~ '^/' AND current_setting('dynamic_library_path') = '$libdir'
+    AND coalesce((pg_stat_file(path, true)).size, (pg_stat_file(path || '.so', true)).size) IS NULL
+"""
+
+
+class Databases:
+    """The databases of one server. Each call connects to at most one, so that it takes little time."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self._due_at: dict[str, float] = {}
+        self._problems: dict[str, str] = {}
+
+    def find_problems(self, session: Session, rules: str) -> list[str]:
+        """Return what is known to be missing. Databases to which pg_hba.conf does not admit the owner are left out."""
+        owner, now = self._server.data.owner().pw_name, time.monotonic()
+        names = [row["datname"] for row in session.rows(_DATABASES)]
+        names = [name for name in names if find_owner_method(rules, owner, name) in PASSWORDLESS_METHODS]
+        # A new database waits for the next call, so that the first status of a takeover is not delayed.
+        self._due_at = {name: self._due_at.get(name, now) for name in names}
+        name = min(names, key=self._due_at.__getitem__, default="")
+        if name and self._due_at[name] < now:
+            self._problems[name] = self._check(name)
+            self._due_at[name] = now + (RECHECK_SECONDS if self._problems[name] else CHECK_SECONDS)
+        self._problems = {name: self._problems.get(name, "") for name in names}
+        return [f"the database {name} cannot be used here: {text}" for name, text in self._problems.items() if text]
+
+    def _check(self, name: str) -> str:
+        try:
+            with self._server.connect(name) as session:
+                library = session.value(_MISSING_LIBRARY)
+        except Failed as error:
+            return error.message
+        return f"the library {library} is not installed" if library else ""
