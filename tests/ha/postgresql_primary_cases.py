@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import functools
 import os
 import shutil
 import signal
@@ -45,6 +46,11 @@ def restart(instance, term, *wait_for):
     instance.stop()
     instance.call("start_instance")
     return instance.promote(term, *wait_for)
+
+
+def call_new_worker(instance, method, *arguments):
+    """Call a new controller object, which has no session yet, and has the instance's present options."""
+    return type(instance).call(instance, method, *arguments)
 
 
 def reload(instance):
@@ -222,7 +228,7 @@ def test_a_missing_socket_directory_is_created(first, _second, _third):
     first.stop()
     sockets = first.driver.directory / "run"
     first._options["instances"]["main"]["socket_directory"] = str(sockets)
-    type(first).call(first, "start_instance")  # A new controller has the changed option.
+    call_new_worker(first, "start_instance")
     first.promote(2)
     first.write(2)
     assert list(sockets.glob(".s.PGSQL.*"))
@@ -248,7 +254,7 @@ def test_a_promotion_that_hangs_can_be_stopped_for_another_replica(first, second
     promotion = threading.Thread(target=promote)
     promotion.start()
     block_until((second.driver.data / "ended").exists, "the command to run")
-    type(second).call(second, "stop_instance")
+    call_new_worker(second, "stop_instance")
     promotion.join()
     assert errors
     third.promote(3)
@@ -400,8 +406,9 @@ def test_a_busy_checkpointer_is_reported_and_leaves_no_commit_waiting(first, _se
     await_health(first)
 
 
+@pytest.mark.parametrize("worker", ["same", "new"])
 @on_workers
-def test_waiting_commits_that_fill_all_connections_are_reported_and_released(first, _second, _third):
+def test_waiting_commits_that_fill_all_connections_are_reported_and_released(first, _second, _third, worker):
     first.create_primary()
     first.call("configure_primary", first.settings(1, "absent"))
     with ExitStack() as stack:
@@ -413,8 +420,9 @@ def test_waiting_commits_that_fill_all_connections_are_reported_and_released(fir
                 stack.enter_context(closing(connect(first)))
         await_report(first, "refusing", "max_connections")
         first.expect("with all connections in use", role="primary", recovering="", wait_for=("absent",))
+        call = first.call if worker == "same" else functools.partial(call_new_worker, first)
         with suppress(Failed):
-            first.call("configure_primary", first.settings(1))
+            call("configure_primary", first.settings(1))
         block_until(lambda: not waiting.is_alive(), "the commit")
     await_health(first)
     first.expect_rows("afterwards", 1, 2)
@@ -430,6 +438,7 @@ def test_waiting_commits_that_fill_all_connections_are_reported_and_released(fir
         ("postgresql.conf", "work_mem = = 4", "syntax error"),
         ("postgresql.conf", "shared_preload_libraries = absent", 'could not access file "absent"'),
         ("postgresql.conf", "wal_level = minimal", "wal_level"),
+        ("postgresql.conf", "ssl = on", "server.crt"),
         ("pg_hba.conf", "host all all nowhere/99 trust", "cannot load"),
     ],
 )
@@ -498,7 +507,7 @@ def test_an_address_that_the_server_does_not_listen_on_is_reported(first, _secon
     floating = first.driver.address.rpartition(".")[0] + ".254"
     first._options["instances"]["main"]["listen_addresses"] += f",{floating}"
     with socket.create_server((floating, first.driver.port)):
-        type(first).call(first, "start_instance")
+        call_new_worker(first, "start_instance")
     await_report(first, "warnings", f"does not listen on {floating}")
     first.promote(1)
     await_report(first, "refusing", f"does not listen on {floating}")
@@ -554,7 +563,7 @@ def test_a_locked_catalog_is_reported_and_does_not_prevent_a_takeover(first, sec
             await_report(instance, "alerts", "lock timeout")
         await_report(first, "refusing", "lock timeout")
         assert first.status().position
-        assert "lock timeout" in type(first).call(first, "instance_status").refusing
+        assert "lock timeout" in call_new_worker(first, "instance_status").refusing
         first.kill()
     second.promote(2)
     second.expect_rows("after the takeover", 1, 2)

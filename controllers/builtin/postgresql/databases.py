@@ -7,7 +7,7 @@ import time
 from ....errors import Failed
 from .access import PASSWORDLESS_METHODS, find_owner_method
 from .server import Server
-from .session import Session
+from .session import Refused, Session
 
 CHECK_SECONDS = 60.0
 RECHECK_SECONDS = 10.0
@@ -49,6 +49,8 @@ class Databases:
         try:
             with self._server.connect(name) as session:
                 library = session.value(_MISSING_LIBRARY)
-        except Failed as error:
+        except Refused as error:
             return error.message
+        except Failed:  # A busy database or a locked catalog says nothing about this host.
+            return ""
         return f"the library {library} is not installed" if library else ""

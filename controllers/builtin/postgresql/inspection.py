@@ -23,12 +23,14 @@ from .session import NoResponse, Session
 
 INTERVAL_SECONDS = 1.0
 
-TRIAL_INTERVAL_SECONDS = 10.0
-"""How often a start is tried while the files differ from the running settings, since a library or key may appear."""
+RETRY_SECONDS = 10.0
+"""When an inspection without a response is repeated, and a failed trial of the files, since a library may appear."""
 
 _FILES_QUERY = """
-SELECT lower(name) AS name, setting, error FROM pg_file_settings ORDER BY seqno
+SELECT lower(name) AS name, setting, error FROM pg_file_settings
+WHERE error IS NOT NULL OR name !~ '^(synchronous_standby_names|primary_.*|wal_retrieve_retry_interval)$' ORDER BY seqno
 """
+"""The entries of the configuration files, without those that covey changes with each role."""
 
 _SETTINGS_QUERY = """
 SELECT name, setting, source FROM pg_settings WHERE source = 'command line' OR pending_restart AND source <> 'override'
@@ -71,7 +73,9 @@ class Inspector:
         self._due_at = 0.0
         self._is_changing = False
         self._setup_errors: list[str] = []
-        self._trial: tuple[list[dict[str, str]], float, str] = ([], 0.0, "")  # The files, the time and the error.
+        self._tried_entries: list[dict[str, str]] = []
+        self._tried_at = 0.0
+        self._start_error = ""
 
     @contextmanager
     def changing(self) -> Iterator[list[str]]:
@@ -92,9 +96,9 @@ class Inspector:
         self._due_at = time.monotonic() + INTERVAL_SECONDS
         try:
             self._findings = self._inspect(session, state)
-        except NoResponse:
-            raise
         except (Failed, OSError) as error:
+            if isinstance(error, NoResponse):  # Only the state query decides whether the server hangs.
+                self._due_at = time.monotonic() + RETRY_SECONDS
             alert = f"its settings cannot be checked: {error.message if isinstance(error, Failed) else error}"
             if alert not in self._findings.alerts:
                 self._findings.alerts.append(alert)
@@ -152,14 +156,14 @@ class Inspector:
             findings.warnings.append(f"covey starts the server without its {', '.join(overridden)}: remove that")
 
     def _find_start_error(self, entries: list[dict[str, str]]) -> str:
-        """A setting that needs a restart has the same error as an invalid one, so only a trial tells them apart."""
-        if not any(entry["error"] for entry in entries):
-            return ""
-        tried, tried_at, error = self._trial
-        if entries != tried or time.monotonic() > tried_at + TRIAL_INTERVAL_SECONDS:
-            error = self._server.try_configuration()
-            self._trial = entries, time.monotonic(), error
-        return error
+        """Try the files when they have changed. The entries' errors do not tell whether a restart would fail."""
+        if not self._tried_entries and not any(entry["error"] for entry in entries):
+            self._tried_entries = entries  # A trial would delay the first status, and so a takeover.
+        is_retry_due = self._start_error and time.monotonic() > self._tried_at + RETRY_SECONDS
+        if entries != self._tried_entries or is_retry_due:
+            self._start_error = self._server.try_configuration()
+            self._tried_entries, self._tried_at = entries, time.monotonic()
+        return self._start_error
 
     def _find_rule_errors(self, path: str, rules: str, syntax_error: str) -> Iterator[str]:
         if syntax_error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 from ....errors import Failed, Unsupported
 from ...api.replication import PrimarySettings
@@ -13,7 +13,6 @@ from .access import GRANTS, MARK, ROLE, ROLE_ATTRIBUTES, ROLE_IS_INTACT, with_re
 from .directory import quote_parameter
 from .instance import DETACHED, Instance
 from .monitor import DURABLE_COMMIT_LEVELS, NOBODY, format_standby_names, is_set_by_hand
-from .server import LIMITS
 from .session import Refused, Session, literal, poll
 from .source import TIMELINE, create_slot, drop_slot, slot_name
 
@@ -32,10 +31,6 @@ _EMPTY_COMMIT = "SELECT pg_logical_emit_message(true, 'covey', '')"
 
 _HAS_USER_SLOTS = "EXISTS (SELECT FROM pg_replication_slots WHERE NOT temporary AND slot_name !~ '^covey_')"
 
-_HAS_RAISED_LIMITS = (
-    f"EXISTS (SELECT FROM pg_settings WHERE source = 'command line' AND name IN ({', '.join(map(literal, LIMITS))}))"
-)
-
 
 class PrimaryRole:
     """The changes of one instance as the primary. `Replicable` describes the public methods."""
@@ -53,16 +48,11 @@ class PrimaryRole:
     def promote(self, settings: PrimarySettings) -> None:
         """Every server starts as a standby, which cannot lower a limit. That takes a run as a primary in between."""
         self._promote(settings)
-        if self._has_raised_limits() and not self.monitor.status().unfit:
+        if self.server.has_raised_limits() and not self.monitor.status().unfit:
             self.server.stop()
             self.server.record_limits()
             self._instance.start()
             self._promote(settings)
-
-    def _has_raised_limits(self) -> bool:
-        with suppress(Refused), self.server.connect() as session:
-            return session.value(_HAS_RAISED_LIMITS) == "t"
-        return False
 
     def _promote(self, settings: PrimarySettings) -> None:
         self.server.disk.require()
@@ -105,13 +95,19 @@ class PrimaryRole:
         self.configure_primary(settings)
 
     def configure_primary(self, settings: PrimarySettings) -> None:
-        state = self.monitor.await_state() if self.server.role() == "primary" else None
-        if state is None or state["recovering"] == "t":
+        if self.server.role() != "primary":
             raise Failed(f"the server in {self._data.path} is not a primary")
-        self._data.store_term(settings.term)
+        try:
+            state = self.monitor.await_state()
+        except Refused:
+            self._replace_list_without_session(settings)
+            raise
+        if state["recovering"] == "t":
+            raise Failed(f"the server in {self._data.path} is still in recovery")
         if is_set_by_hand(state["names"]):
             log.warning("synchronous_standby_names was set by hand to %s, and is replaced", state["names"])
         with self.monitor.inspector.changing() as errors:
+            self._data.store_term(settings.term)
             self._write_rules(state["hba"], settings, errors)
             if settings.wait_for and state["names"] in ("", NOBODY):
                 self._make_commits_wait(state["names"])
@@ -122,6 +118,12 @@ class PrimaryRole:
                 if session.setting("synchronous_commit") not in DURABLE_COMMIT_LEVELS:
                     self.server.reload({"synchronous_commit": "on"}).close()
                 self._serve_replicas(session, settings, errors)
+
+    def _replace_list_without_session(self, settings: PrimarySettings) -> None:
+        """Release commits that fill all connections. A first list is not set, since it needs `_make_commits_wait`."""
+        if self.server.configured("synchronous_standby_names") not in ("", NOBODY):
+            self._data.store_term(settings.term)
+            self.server.signal(_format_parameters(settings))
 
     def _make_commits_wait(self, names: str) -> None:
         """Commits begin to wait only when the checkpointer has read the setting, and only a waiting one shows that."""

@@ -308,6 +308,11 @@ class Server:
         except Refused:
             self.run("pg_ctl", self._version(), "promote", "--no-wait", f"--pgdata={self.data.path}")
 
+    def has_raised_limits(self) -> bool:
+        """Return whether the running server was started with higher limits than its files have."""
+        command_line = self.data.read(self.data.path / "postmaster.opts")
+        return any(f"--{name}=" in command_line for name in LIMITS)
+
     def record_limits(self) -> None:
         """Make a stopped primary write its configured limits to its log and to pg_control. No client can connect."""
         self.await_exit()
@@ -352,8 +357,10 @@ class Server:
         owner = self.data.owner()
         for directory in (self.options.socket_directory, self._log().parent):
             if directory is not None and not directory.exists():
-                directory.mkdir(mode=0o755)
+                directory.mkdir()
                 os.chown(directory, owner.pw_uid, owner.pw_gid, follow_symlinks=False)
+                with self.data.as_owner():
+                    directory.chmod(0o755)
 
     def await_exit(self) -> None:
         """Wait until the stopped server's data can be changed: its disk works, and no killed process is left."""
