@@ -40,7 +40,7 @@ help:
 	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES) (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
-	@echo "make ha-test       put PostgreSQL on three hosts with systemd through seeded faults (root; ROUNDS=, SEED=, SERIES=, FAULTS=, WORKERS=; an hour)"
+	@echo "make ha-test       put PostgreSQL on three hosts with systemd through seeded faults and admins' mistakes (root; ROUNDS=, SEED=, SERIES=, FAULTS=, CASES=, WORKERS=; hours)"
 	@echo "make monitoring-test  check that faults reach a receiver through Prometheus and the webhook (root; 15 minutes)"
 	@echo "make sim           simulate random registry faults, one minute per seed (SEEDS=, FIRST=)"
 	@echo "make sim-long      the same without pytest; lists every failure, writes totals to $(VENV)/storms.txt"
@@ -216,12 +216,16 @@ moves: $(INSTALLED)
 failovers: $(INSTALLED)
 	COVEY_FAILOVER_ROUNDS=100 $(BIN)/pytest -q -s tests/netns/test_netns_failover.py
 
-# Each worker runs a cluster of its own, which needs about half a core.
-# SERIES and FAULTS are lists of names, as in SERIES="replicated witness replicated+fence" FAULTS=lose_power.
+# Each worker runs a cluster of its own, which needs a core. Without a selection, all rounds and all cases run.
+# SERIES and FAULTS select rounds by name, as in SERIES="replicated witness replicated+fence" FAULTS=lose_power.
+# CASES selects cases as pytest's -k does, as in CASES="adoption or rewound", or CASES=all.
+HA_ROUNDS = $(if $(or $(SERIES),$(FAULTS),$(if $(CASES),,all)),tests/ha/fault_rounds.py)
+HA_CASES = $(if $(or $(CASES),$(if $(SERIES)$(FAULTS),,all)),$(wildcard tests/ha/postgresql_*_cases.py))
 ha-test: $(INSTALLED) | $(COMPILED)
 	COVEY_HA_ROUNDS=$(ROUNDS) COVEY_HA_SEED=$(SEED) COVEY_HA_LOGS="$(CURDIR)/$(VENV)/ha-logs" \
 		COVEY_HA_SERIES="$(SERIES)" COVEY_HA_FAULTS="$(FAULTS)" \
-		$(BIN)/pytest -v --tb=short -n $(subst auto,4,$(WORKERS)) tests/ha/fault_rounds.py
+		$(BIN)/pytest -v --tb=short -n $(WORKERS) $(HA_ROUNDS) $(HA_CASES) \
+		$(if $(filter-out all,$(CASES)),-k "fault_rounds or ($(CASES))")
 
 monitoring-test: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -v --tb=short tests/cluster/monitoring_faults.py

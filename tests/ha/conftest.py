@@ -1,12 +1,30 @@
-"""Prints a table of the rounds that `make ha-test` has run."""
+"""The fixtures of `make ha-test`, and a table of the rounds that it has run."""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
 from statistics import median
 from typing import Any
 
 import pytest
+from support.ha.cache import ClusterCache
+from support.ha.cases import Cases
+from support.ha.hosts import unavailable
+
+
+@pytest.fixture(scope="session")
+def clusters() -> Iterator[ClusterCache]:
+    if reason := unavailable():
+        pytest.fail(reason)
+    cache = ClusterCache()
+    yield cache
+    cache.discard()
+
+
+@pytest.fixture
+def case(clusters: ClusterCache, request: pytest.FixtureRequest) -> Cases:
+    return Cases(clusters, request.node.name)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -7,16 +7,14 @@ from __future__ import annotations
 
 import math
 import os
-import tempfile
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 from support.ha import faults, replicated_faults
+from support.ha.cache import ClusterCache
 from support.ha.cluster import AGENT, AGENT_WITH_SU, UNIT, DatabaseCluster, Variant
 from support.ha.faults import Fault, Round, draw_faults, run_round
 from support.ha.group import GROUP, GROUP_WEIGHTS, GroupCluster, GroupRound
-from support.ha.hosts import unavailable
 from support.ha.power import FENCE_DUMMY
 from support.ha.replicated import REPLICATED, WITNESS, ReplicatedCluster
 from support.ha.replicated_faults import ReplicatedRound
@@ -25,7 +23,6 @@ ROUNDS = int(os.environ.get("COVEY_HA_ROUNDS", "100"))
 SEED = os.environ.get("COVEY_HA_SEED", "0")
 SELECTED_SERIES = os.environ.get("COVEY_HA_SERIES", "").split()
 SELECTED_FAULTS = os.environ.get("COVEY_HA_FAULTS", "").split()
-LOGS = Path(os.environ.get("COVEY_HA_LOGS", tempfile.gettempdir()))
 
 
 SERIES = (
@@ -65,38 +62,6 @@ def create_cluster(variant: Variant, fencing: bool) -> DatabaseCluster:
     return DatabaseCluster(variant, fencing)
 
 
-class ClusterCache:
-    """Keeps a worker's cluster for as long as the rounds need the same set-up."""
-
-    def __init__(self) -> None:
-        self.cluster: DatabaseCluster | None = None
-
-    def get(self, variant: Variant, fencing: bool) -> DatabaseCluster:
-        if self.cluster is None or (self.cluster.variant, self.cluster.fencing) != (variant, fencing):
-            self.discard()
-            self.cluster = create_cluster(variant, fencing)
-            self.cluster.start()
-        return self.cluster
-
-    def discard(self, logs: Path | None = None) -> None:
-        cluster, self.cluster = self.cluster, None
-        if cluster is not None:
-            try:
-                if logs is not None:
-                    cluster.save_logs(logs)
-            finally:
-                cluster.close()
-
-
-@pytest.fixture(scope="module")
-def clusters() -> Iterator[ClusterCache]:
-    if reason := unavailable():
-        pytest.fail(reason)
-    cache = ClusterCache()
-    yield cache
-    cache.discard()
-
-
 @pytest.mark.parametrize(("variant", "fencing", "fault"), list(plan_rounds()))
 def test_round(
     clusters: ClusterCache,
@@ -110,13 +75,7 @@ def test_round(
     name = request.node.callspec.id
     record_property("round", name)
     round_type = ROUND_TYPES.get(variant, Round)
-    try:
-        result = run_round(clusters.get(variant, fencing), fault, f"{SEED} {name}", round_type)
-    except Exception as error:
-        error.add_note(f"The logs are in {LOGS / name}. The load average was {os.getloadavg()[0]:.1f}.")
-        if clusters.cluster is not None:
-            clusters.cluster.log(f"failed: {error!r}")
-        clusters.discard(LOGS / name)
-        raise
+    with clusters.use((variant, fencing), lambda: create_cluster(variant, fencing), name) as cluster:
+        result = run_round(cluster, fault, f"{SEED} {name}", round_type)
     record_property("outage", result.outage)
     record_property("sample_gap", result.sample_gap)

@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from support.ha.checker import TWO_PRIMARIES
+from support.ha.checker import SILENT_OUTAGE, TWO_PRIMARIES
 from support.ha.hosts import unavailable
-from support.ha.replicated import REPLICATED, ReplicatedCluster
+from support.ha.replicated import REPLICATED, UNIT_NAME, ReplicatedCluster
 from support.ha.replicated_faults import ReplicatedRound
 
 
@@ -19,7 +19,7 @@ def test_running_database_is_adopted_and_cloned_and_its_lost_primary_is_rewound(
     with closing(ReplicatedCluster(REPLICATED)) as cluster:
         try:
             cluster.start()
-            assert cluster.hosts["n1"].run("systemctl is-active postgresql@15-main") == "active\n"
+            assert cluster.hosts["n1"].run(f"systemctl is-active {UNIT_NAME}") == "active\n"
             ReplicatedRound(cluster, "n2").lose_diverged_primary()
             cluster.check_data()
             cluster.checker.assert_no_violations()
@@ -32,3 +32,10 @@ def test_running_database_is_adopted_and_cloned_and_its_lost_primary_is_rewound(
     writes.append(replace(writes[0], sent=writes[-1].time + 1))
     cluster.checker.check_primaries()
     assert TWO_PRIMARIES in cluster.checker.violations
+
+    # It must also notice a minute without a commit, unless an alert explains it.
+    writes.append(replace(writes[0], time=writes[0].time - 60))
+    cluster.checker.check_alerted(lambda: "commits wait")
+    assert SILENT_OUTAGE not in cluster.checker.violations
+    cluster.checker.check_alerted(lambda: "")
+    assert SILENT_OUTAGE in cluster.checker.violations

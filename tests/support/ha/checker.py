@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -11,7 +12,7 @@ from support.failover.site import NAMES
 from .client import Client, Write
 
 TWO_OWNERS, LOST_ROWS, FALSE_HEALTH = "two owners", "lost rows", "false health"
-TWO_PRIMARIES = "two primaries"
+TWO_PRIMARIES, SILENT_OUTAGE = "two primaries", "silent outage"
 NEEDLESS_FENCING, NEEDLESS_RESTART = "needless fencing", "needless restart"
 
 Parts = dict[str, Callable[[str], object]]
@@ -20,6 +21,7 @@ Parts = dict[str, Callable[[str], object]]
 SAMPLE_INTERVAL_SECONDS = 0.05
 STATE_INTERVAL_SECONDS = 1.0
 MAX_HIDDEN_OUTAGE_SECONDS = 30.0
+MAX_SILENT_OUTAGE_SECONDS = 60.0
 
 CONFIRMING_FAILURES = 3
 """Inserts that must fail while a node shows `running`. A service that has just started is running, although the client
@@ -36,6 +38,8 @@ class Checker:
     def __init__(self, client: Client, services: dict[str, Parts], read_state: Callable[[str], str]) -> None:
         self.violations: dict[str, str] = {}
         self.max_hidden_outage = MAX_HIDDEN_OUTAGE_SECONDS
+        self.planned_until = -math.inf
+        """The time until which an operator has kept the service down, so that no alert is due."""
         self.longest_sample_gap = 0.0
         """The longest time between two samples of the owners. A shorter overlap can go unnoticed."""
         self._services, self._client, self._read_state = services, client, read_state
@@ -67,6 +71,12 @@ class Checker:
                 is_deposed = first.timeline > write.timeline and first.time < write.sent
                 if is_shared or is_deposed:
                     self._report(TWO_PRIMARIES, f"{write} was acknowledged after {first}")
+
+    def check_alerted(self, read_explanation: Callable[[], str]) -> None:
+        """If no client has committed for a minute, an alert must have said why."""
+        outage = time.monotonic() - max(self._client.writes[-1].time, self.planned_until)
+        if outage > MAX_SILENT_OUTAGE_SECONDS and not read_explanation():
+            self._report(SILENT_OUTAGE, f"no client had committed for {outage:.0f} s, and no alert said why")
 
     def check_fencings(self, fencings: dict[str, int], lost: str | None) -> None:
         """Judge how often each host was fenced in a round. Only the host that was `lost` may be, and only once."""

@@ -8,6 +8,8 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -52,18 +54,30 @@ class Client:
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
-    def query(self, statement: str, address: str = ADDRESS) -> list[str] | None:
+    def query(self, statement: str, address: str = ADDRESS, user: str = "postgres") -> list[str] | None:
         """Run a statement on a new connection, and return the lines of its result, or None if it fails."""
-        psql = self._psql(address)
+        psql = self._psql(address, user)
         result = subprocess.run(psql, input=statement, capture_output=True, text=True, timeout=60, check=False)
         return None if result.returncode else result.stdout.splitlines()
+
+    @contextmanager
+    def session(self, statements: str, address: str = ADDRESS, user: str = "postgres") -> Iterator[None]:
+        """Send statements on a new connection without waiting for their results, and keep it open."""
+        pipe, null = subprocess.PIPE, subprocess.DEVNULL
+        with subprocess.Popen(self._psql(address, user), stdin=pipe, stdout=null, stderr=null, bufsize=0) as psql:
+            assert psql.stdin is not None
+            try:
+                psql.stdin.write(f"{statements};\n".encode())
+                yield
+            finally:
+                psql.kill()
 
     def close(self) -> None:
         self._closing.set()
         self._thread.join()
 
-    def _psql(self, address: str = ADDRESS) -> list[str]:
-        connection = f"host={address} user=postgres dbname=postgres sslmode=disable connect_timeout=10"
+    def _psql(self, address: str = ADDRESS, user: str = "postgres") -> list[str]:
+        connection = f"host={address} user={user} dbname=postgres sslmode=disable connect_timeout=10"
         return self._host.enter(f"{POSTGRESQL_PROGRAMS}/psql", "-XAtq", "--set=ON_ERROR_STOP=1", connection)
 
     def _run(self) -> None:

@@ -70,7 +70,7 @@ class Round:
     def __init__(self, cluster: DatabaseCluster, standby: str) -> None:
         self.cluster, self.hosts = cluster, cluster.hosts
         self.owner, self.standby = cluster.owner, standby
-        self._server_start = cluster.client.writes[-1].server_start
+        self.server_start = cluster.client.writes[-1].server_start
         self.lost: str | None = None
         """The host that the fault has left unable to confirm a stop. No other host may be fenced."""
         self.must_not_restart = False
@@ -268,7 +268,7 @@ class Round:
         assert not self.hosts[self.owner].running, f"{self.owner} was not fenced"
 
     def _wait_for_restart(self) -> None:
-        self.cluster.wait_for_write(lambda write: write.server_start != self._server_start, "a new postmaster")
+        self.cluster.wait_for_write(lambda write: write.server_start != self.server_start, "a new postmaster")
 
     def _observe(self, seconds: float = 0) -> None:
         seconds = seconds or self.observation_seconds

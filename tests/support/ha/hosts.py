@@ -163,14 +163,31 @@ class Hosts:
 
     def _lose_unsynced_writes(self, name: str, disk: str) -> None:
         """Shut a file system down without flushing its journal or its cache, and mount it again."""
+        self.shut_down_disk(name, disk)
+        self._remount(name, disk)
+
+    def shut_down_disk(self, name: str, disk: str) -> None:
+        """Make a file system fail each access until the host is powered off."""
         descriptor = os.open(self.disk(name, disk), os.O_RDONLY)
         try:
             assert os.major(os.fstat(descriptor).st_dev) == LOOP_MAJOR, "this is a file system of the machine"
             fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH)
         finally:
             os.close(descriptor)
+
+    def snapshot_disk(self, name: str) -> None:
+        """Copy a host's data disk as a hypervisor does."""
+        with self.frozen_disk(name, "data"):
+            self.network.hosts[name].run(f"cd {self.directory / name}; cp data.img snapshot.img")
+
+    def revert_disk(self, name: str) -> None:
+        """Replace the data disk of a host that is powered off with its snapshot."""
+        self._remount(name, "data", meanwhile="mv snapshot.img data.img")
+
+    def _remount(self, name: str, disk: str, meanwhile: str = "") -> None:
         self.network.hosts[name].run(
             f"""cd {self.directory / name}; until umount {disk}; do sleep 0.1; done
+            {meanwhile}
             mount -o loop {disk}.img {disk}; touch {disk}"""
         )
 

@@ -12,8 +12,9 @@ from support.waiting import block_until
 
 from .cluster import SERVICE
 from .faults import Fault, Round, send_signal, suspended
-from .hosts import CLUSTER_INTERFACE, POSTGRESQL_PROGRAMS
-from .replicated import DATA, MAX_SLOT_MEGABYTES, ReplicatedCluster
+from .hosts import CLUSTER_INTERFACE
+from .replicated import AS_POSTGRES, DATA, MAX_SLOT_MEGABYTES, UNIT_NAME, ReplicatedCluster
+from .versions import PROGRAMS
 
 CUT_REPLICATION = f"""nft -f - <<END
 table inet cut {{
@@ -132,14 +133,14 @@ class ReplicatedRound(Round):
 
     def start_old_primary_at_boot(self) -> None:
         """It must acknowledge none of the writes that it gets until covey stops it."""
-        self.hosts[self.owner].run("systemctl disable covey; systemctl enable postgresql@15-main")
+        self.hosts[self.owner].run(f"systemctl disable covey; systemctl enable {UNIT_NAME}")
         self._wait_for_report("systemd starts this server at boot")
         self.lose_power()
         self.cluster.switches.power_on(self.owner)
-        self.hosts[self.owner].run("systemctl start postgresql@15-main")
+        self.hosts[self.owner].run(f"systemctl start {UNIT_NAME}")
         assert self.cluster.client.query("SELECT pg_is_in_recovery()", self.cluster.address(self.owner)) == ["f"]
         self._observe()
-        self.hosts[self.owner].run("systemctl disable postgresql@15-main; systemctl enable --now --no-block covey")
+        self.hosts[self.owner].run(f"systemctl disable {UNIT_NAME}; systemctl enable --now --no-block covey")
 
     # Networks
 
@@ -204,8 +205,7 @@ class ReplicatedRound(Round):
 
     def replace_replica_with_other_database(self) -> None:
         """The other database must be kept and reported until the operator moves it away."""
-        initdb = f"setpriv --reuid=postgres --regid=postgres --init-groups {POSTGRESQL_PROGRAMS}/initdb"
-        self.hosts[self.standby].run(f"cd /; {initdb} --no-sync {DATA}.new")
+        self.hosts[self.standby].run(f"{AS_POSTGRES} {PROGRAMS}/initdb --no-sync {DATA}.new")
         control = (self.cluster.data_directory(self.standby).with_suffix(".new") / "global/pg_control").read_bytes()
         self._replace_data(self.standby, f"mv -T {DATA}.new {DATA}")
         self._wait_for_removal()

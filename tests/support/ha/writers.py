@@ -16,7 +16,7 @@ INSERT_INTERVAL_SECONDS = 0.05
 RETRY_INTERVAL_SECONDS = 0.2
 
 CONNECTION = (
-    "user=postgres dbname=postgres sslmode=disable connect_timeout=2 "
+    "user=app dbname=postgres sslmode=disable connect_timeout=2 "
     "keepalives_idle=1 keepalives_interval=1 tcp_user_timeout=3000"
 )
 INSERT = """
