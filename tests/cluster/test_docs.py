@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
 import subprocess
-import sys
 import tempfile
 import tomllib
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -20,12 +16,7 @@ from covey.config import check_node
 from covey.controllers.runtime.options import known_options
 from covey.controllers.schema.description import read_description
 from covey.plugins.manager import PluginManager
-from support.manual import BLOCK, PAGES, ROOT, build_script
-from support.nodes.fake_packages import PIP, put_example
-from support.nodes.forked_cli import put_covey
-
-REQUIRED_EXAMPLES = dict.fromkeys(("resources.md", "declared-resources.md", "rollouts.md"), "controller-notes")
-"""The example package to install before running a page."""
+from support.manual import BLOCK, PAGES, ROOT, build_script, run_page
 
 
 def blocks(page: Path, *languages: str) -> list[tuple[str, str]]:
@@ -94,22 +85,7 @@ def test_packaging_block_matches_the_example_package() -> None:
 @pytest.mark.cluster
 @pytest.mark.parametrize("page", pages_with("sh", "console", "python"), ids=lambda page: page.name)
 def test_commands_and_programs_run(page: Path, directory: Path) -> None:
-    script = ["set -e", "trap 'covey lab down >/dev/null 2>&1 || true' EXIT"]
-    script += build_script(page.read_text(), directory)
-    site = directory / "site"
-    environment = {
-        **os.environ,
-        "PATH": f"{directory / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "PYTHONPATH": str(site),
-        **PIP,
-        "PIP_TARGET": str(site),
-    }
-    environment.pop("COVEY_STATE", None)
-    environment.pop("PYTEST_ADDOPTS", None)  # It would change the output of the examples that run pytest.
-    if page.name in REQUIRED_EXAMPLES:
-        put_example(site, ROOT / "examples" / REQUIRED_EXAMPLES[page.name])
-    put_covey(directory / "bin")
-    run(script, directory, environment)
+    run_page(page.name, page.read_text(), directory)
 
 
 @pytest.mark.parametrize(
@@ -136,27 +112,16 @@ def test_a_page_passes_only_with_the_results_that_it_shows(page: str, passes: bo
     assert (subprocess.run(["bash", "-ec", script], cwd=directory, check=False).returncode == 0) == passes
 
 
-def run(script: list[str], directory: Path, environment: dict[str, str]) -> None:
-    """Run a shell script in its own process group, and kill whatever it leaves behind."""
-    with (directory / "output").open("w+") as output:
-        shell = subprocess.Popen(
-            ["bash", "-c", "\n".join(script)],
-            cwd=directory,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            start_new_session=True,
-        )
-        try:
-            code: int | str = shell.wait(240)
-        except subprocess.TimeoutExpired:
-            code = "none (timed out)"
-            os.killpg(shell.pid, signal.SIGTERM)  # the EXIT trap stops the lab
-            with suppress(subprocess.TimeoutExpired):
-                shell.wait(60)
-        with suppress(ProcessLookupError):
-            os.killpg(shell.pid, signal.SIGKILL)
-        shell.wait()
-        output.seek(0)
-        assert code == 0, f"exit code {code}\n{output.read()}"
+@pytest.mark.parametrize(
+    ("page", "passes"),
+    [
+        ("```console\n$ echo new wording\nold wording\n```", True),
+        ("```console\n$ echo same; false\nsame\n```", False),
+        ("<!-- exit 3 -->\n```console\n$ (exit 2)\n```", False),
+        ("<!-- retry -->\n```console\n$ printf x >> count; cat count\nxx\n```\n<!-- sh grep xx count -->", True),
+        ("```python\nraise SystemExit(1)\n```", False),
+    ],
+)
+def test_without_its_output_a_page_still_needs_its_exit_codes(page: str, passes: bool, directory: Path) -> None:
+    script = "\n".join([*build_script(page, directory, compare_output=False), "true"])
+    assert (subprocess.run(["bash", "-ec", script], cwd=directory, check=False).returncode == 0) == passes

@@ -1,17 +1,26 @@
-"""Turns the examples of a page of the manual into one shell script that also compares their output.
+"""Runs the examples of a page of the manual as one shell script, which also compares their output.
 
 CONTRIBUTING.md describes the blocks, and the comments that hide waits and assertions from the reader.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
+import signal
+import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
+
+from support.nodes.fake_packages import PIP, put_example
+from support.nodes.forked_cli import put_covey
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+REQUIRED_EXAMPLES = dict.fromkeys(("resources.md", "declared-resources.md", "rollouts.md"), "controller-notes")
+"""The example package to install before running a page."""
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _PART = re.compile(
@@ -34,6 +43,7 @@ check_output() {  # command, exit code, pattern, seconds
         [ "$SECONDS" -lt "$deadline" ] || break
         sleep 0.3
     done
+    if [ "$code" = "$2" ] && [ "$COMPARE_OUTPUT" = False ]; then return; fi
     printf 'the manual shows another result of: %s\nexit code %s, and this output:\n' "$1" "$code"
     cat "$CAPTURED"
     exit 1
@@ -58,9 +68,12 @@ def output_pattern(shown: str) -> str:
     return rf"\A{pattern}\s*\Z"
 
 
-def build_script(text: str, directory: Path) -> list[str]:
-    """Return the commands that run a page in a directory, to which its programs are written."""
-    script = [f"CAPTURED={shlex.quote(str(directory / '.captured'))}", _CHECK]
+def build_script(text: str, directory: Path, compare_output: bool = True) -> list[str]:
+    """Return the commands that run a page in a directory, to which its programs are written.
+
+    Without `compare_output`, only exit codes decide. A retried command is a wait, so it still waits for its output.
+    """
+    script = [f"CAPTURED={shlex.quote(str(directory / '.captured'))}", f"COMPARE_OUTPUT={compare_output}", _CHECK]
     code = seconds = 0
     for number, part in enumerate(_PART.finditer(text)):
         if part["comment"] == "sh":
@@ -87,3 +100,51 @@ def build_script(text: str, directory: Path) -> list[str]:
 def require_failures(script: str) -> str:
     """Make `COMMAND || test $? = N` fail if the command succeeds, which the shell would accept."""
     return script.replace("|| test $? =", '&& { echo "line $LINENO should have failed"; exit 1; } || test $? =')
+
+
+def run_page(
+    name: str, text: str, directory: Path, examples: Path = ROOT / "examples", compare_output: bool = True
+) -> None:
+    """Run a page with this checkout's covey, in an empty directory. `examples` has the packages that pages need."""
+    script = ["set -e", "trap 'covey lab down >/dev/null 2>&1 || true' EXIT"]
+    script += build_script(text, directory, compare_output)
+    site = directory / "site"
+    environment = {
+        **os.environ,
+        "PATH": f"{directory / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PYTHONPATH": str(site),
+        **PIP,
+        "PIP_TARGET": str(site),
+    }
+    environment.pop("COVEY_STATE", None)
+    environment.pop("PYTEST_ADDOPTS", None)  # It would change the output of the examples that run pytest.
+    if name in REQUIRED_EXAMPLES:
+        put_example(site, examples / REQUIRED_EXAMPLES[name])
+    put_covey(directory / "bin")
+    _run_script(script, directory, environment)
+
+
+def _run_script(script: list[str], directory: Path, environment: dict[str, str]) -> None:
+    """Run a shell script in its own process group, and kill whatever it leaves behind."""
+    with (directory / "output").open("w+") as output:
+        shell = subprocess.Popen(
+            ["bash", "-c", "\n".join(script)],
+            cwd=directory,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
+        try:
+            code: int | str = shell.wait(240)
+        except subprocess.TimeoutExpired:
+            code = "none (timed out)"
+            os.killpg(shell.pid, signal.SIGTERM)  # the EXIT trap stops the lab
+            with suppress(subprocess.TimeoutExpired):
+                shell.wait(60)
+        with suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+        shell.wait()
+        output.seek(0)
+        assert code == 0, f"exit code {code}\n{output.read()}"
