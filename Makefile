@@ -37,7 +37,7 @@ help:
 	@echo "make deb-test      install, upgrade and remove it on three Debian containers (root, debootstrap, systemd-container; minutes)"
 	@echo "make nginx-test    only its part that keeps an nginx site, and rolls out bad ones under load (minutes)"
 	@echo "make bench-test    run each benchmark briefly, and check its counts (minutes)"
-	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES) (needs the git history)"
+	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES), and run their manuals (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
 	@echo "make ha-test       put PostgreSQL on three hosts with systemd through seeded faults and admins' mistakes (root; ROUNDS=, SEED=, SERIES=, FAULTS=, CASES=, WORKERS=; hours)"

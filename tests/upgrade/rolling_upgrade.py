@@ -10,7 +10,6 @@ import itertools
 import json
 import runpy
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -18,7 +17,7 @@ from typing import Any
 
 import pytest
 from covey import errors
-from covey.testing import PATIENCE, Cluster, Node
+from covey.testing import PATIENCE, Node
 from support.failover.devices import Devices
 from support.failover.flags import Flags, has_guard
 from support.http_receiver import http_receiver
@@ -27,34 +26,26 @@ from support.nodes.bundles import OpenedBundle
 from support.nodes.fake_packages import put_package
 from support.registry.etcd import needs_etcd, running_etcd
 from support.waiting import block_until
+from upgrade.mixed_cluster import (
+    CURRENT,
+    PYTHONS,
+    STATUS,
+    bootstrap,
+    form_with_three_servers,
+    join,
+    make_primary,
+    nodes_of,
+    promote,
+    run_released,
+    upgrade,
+)
 from upgrade.releases import RELEASES, V0_1, V0_2, V0_3, before, since
 
 pytestmark = pytest.mark.cluster
 
-CURRENT = "current"
-PYTHONS = {CURRENT: sys.executable, **{release: f"{sys.prefix}/release-{release}/bin/python" for release in RELEASES}}
 PROGRAMS = Path(__file__).with_name("programs.py")
-STATUS = ("registry", "status")
 
 value_of: Callable[[str], str] = runpy.run_path(str(PROGRAMS))["value_of"]
-
-
-@contextmanager
-def nodes_of(*versions: str, isolation: str, hardware: bool = False) -> Iterator[Cluster]:
-    """Yield one stopped CURVE node per version. No daemon may log a traceback."""
-    with closing(Cluster(len(versions), isolation=isolation, mode="curve", hardware=hardware)) as cluster:
-        for node, version in zip(cluster, versions, strict=True):
-            node.python = PYTHONS[version]
-            if version != CURRENT:
-                node.key.unlink()
-                script = "import sys; from covey.testing import make_keys; make_keys(sys.argv[1])"
-                subprocess.run([node.python, "-Pc", script, node.key], check=True)
-        try:
-            yield cluster
-        finally:
-            cluster.show()
-        for node in cluster:
-            assert "Traceback (most recent call last)" not in node.log.read_text(), node.log.read_text()
 
 
 @contextmanager
@@ -64,12 +55,6 @@ def program(version: str, node: Node, *arguments: str, **options: Any) -> Iterat
             yield process
         finally:
             process.kill()
-
-
-def run_released(release: str, node: Node, *words: str) -> subprocess.CompletedProcess[str]:
-    """Run a command of a release's CLI on the node."""
-    command = [PYTHONS[release], "-Pm", "covey.cli", *words]
-    return subprocess.run(command, env=node.environment, capture_output=True, text=True, check=False)
 
 
 class Writers:
@@ -97,48 +82,6 @@ class Writers:
             process.communicate(timeout=PATIENCE)
             assert process.returncode == 0
         return [key for file in self._files for key in file.read_text().split()]
-
-
-def bootstrap(node: Node) -> None:
-    node.start()
-    node.wait_up()
-    node.call("dcm", "cluster_define", name="lab")
-    node.wait_online()
-
-
-def join(member: Node, node: Node) -> None:
-    node.start()
-    node.wait_up()
-    member.define(node, name=node.name, number=node.number)
-    node.wait_online()
-
-
-def promote(cluster: Cluster, node: Node) -> None:
-    cluster[1].wait("a new registry server", lambda _: True, ask=("dcm", "registry_define_server"), number=node.number)
-    cluster.wait_voting(node.number)
-
-
-def form_with_three_servers(cluster: Cluster) -> list[Node]:
-    first, *others = servers = list(cluster)[:3]
-    bootstrap(first)
-    for node in others:
-        join(first, node)
-        promote(cluster, node)
-    return servers
-
-
-def upgrade(node: Node) -> None:
-    print(f"upgrading {node.name}")
-    assert node.stop() == 0
-    node.python = PYTHONS[CURRENT]
-    node.start()
-    node.wait_online()
-
-
-def make_primary(node: Node) -> None:
-    if node.wait("a leader", lambda status: status["writable"], ask=STATUS)["primary"] != node.number:
-        node.wait("a leadership transfer", lambda _: True, ask=("registry", "hand_over"), to=node.number)
-    node.wait("leadership", lambda status: status["writable"] and status["primary"] == node.number, ask=STATUS)
 
 
 def check_messaging(release: str, nodes: list[Node], group: str) -> None:
