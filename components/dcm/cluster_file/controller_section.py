@@ -235,9 +235,10 @@ def _has_exec_format_4(change: Change) -> bool:
 
 def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings: list[str]) -> list[Problem]:
     """Return the errors that all nodes find, or that would end a running controller. The rest become warnings."""
-    if disabled := [node for node, result in trials.items() if result.disabled]:
+    disabled = [node for node, result in trials.items() if result.disabled]
+    if unwanted := [node for node in disabled if not trials[node].opted_out]:
         warnings.append(
-            f"the controller {controller} is blocked, or disabled by the node file, on {_format_names(disabled)}"
+            f"the controller {controller} is blocked, or disabled by the node file, on {_format_names(unwanted)}"
         )
     nodes_by_problem: dict[OptionProblem, list[str]] = {}
     nodes_by_path: dict[tuple[str | int, ...], set[str]] = {}

@@ -24,7 +24,7 @@ from ...interfaces.cluster_file import SettingsStatus
 from ...sections.plan import ClusterFile
 from ...sections.service import read_stored
 from ..hosting.inspector import call_in_new_process, call_on_thread
-from ..node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, overrides, own_entries
+from ..node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, opts_out, overrides, own_entries
 from ..node.cluster_queries import read_value
 from ..node.plugin_status import PluginList
 from ..rpc.context import RpcContext
@@ -44,7 +44,7 @@ class NodeTrial(msgspec.Struct, frozen=True):
     """A trial on one node. `running`: the controller runs there now. `disabled`: the node keeps it from running.
 
     `current_classes` are those that the controller has there now. `unreadable` says, by class, why a resource of a
-    failover service could no longer be read there.
+    failover service could no longer be read there. A node that has `opted_out` is `disabled` on purpose.
     """
 
     trial: Trial = Trial()
@@ -52,6 +52,7 @@ class NodeTrial(msgspec.Struct, frozen=True):
     disabled: bool = False
     current_classes: tuple[str, ...] = ()
     unreadable: dict[str, str] = {}
+    opted_out: bool = False
 
 
 class _TrialMethods(Protocol):
@@ -168,15 +169,17 @@ class ControllerSettingsHandlers:
     async def try_entry(self, name: str, entry: dict[str, Any], file: ClusterFile | None = None) -> NodeTrial:
         """Try a controller's entry of the cluster's section. With `file`, validate it there with the options model."""
         local_node, daemon = self._local_node, self._daemon
-        settings = merge_settings(entry, own_entries(local_node.config).get(name, {}))
+        own_entry = own_entries(local_node.config).get(name, {})
+        settings = merge_settings(entry, own_entry)
         runs = settings.get("enabled", True) and name not in local_node.blocked
         # This is set only if the cluster wants the controller and this node prevents it from running.
         disabled = bool(entry) and entry.get("enabled", True) and not runs
         row = self._plugins.find_row(name, daemon.crashed, daemon.machine.running)
         current_classes = tuple(row.classes or ()) if row else ()
+        not_run = NodeTrial(disabled=disabled, current_classes=current_classes, opted_out=opts_out(own_entry, entry))
         # Options in a file are validated even if the controller will not run here, since they get stored.
         if not (runs or (file and entry.get("options"))):
-            return NodeTrial(disabled=disabled, current_classes=current_classes)
+            return not_run
         replica = local_node.require_replica()
         node = Node(replica.node.number, replica.node.name, replica.cluster.name, str(local_node.layout.state_dir))
         source = (file.text, file.name) if file and entry else ("", "")
@@ -190,7 +193,7 @@ class ControllerSettingsHandlers:
         if not runs and not trial.validated:
             return NodeTrial(trial)  # Nothing may be stored that could hold a secret.
         if not runs:
-            return NodeTrial(disabled=disabled, current_classes=current_classes)
+            return not_run
         if not (entry or settings.get("options")):  # The entry may be removed even if the controller needs options.
             trial = Trial(classes=trial.classes, keys=trial.keys)
         running, unreadable = row is not None and row.state == "running", {}

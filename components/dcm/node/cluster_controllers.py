@@ -79,15 +79,21 @@ def with_cluster_controllers(config: Any, entries: ControllerEntries) -> Any:
     return config.model_copy(update={"controllers": controllers})
 
 
+def opts_out(own_entry: Mapping[str, Any], cluster_entry: Mapping[str, Any]) -> bool:
+    """Return whether a node file disables a controller that the cluster only configures, as a witness's does."""
+    return own_entry.get("enabled") is False and "enabled" not in cluster_entry
+
+
 def overrides(config: Any, entries: Mapping[str, Any]) -> list[Keys]:
     """Return the paths of the settings in which a node file departs from the cluster's section.
 
-    A value that the cluster leaves out counts if it belongs to the controller itself, such as `enabled`, or to a
-    group of options that the cluster sets, such as one OCF resource.
+    A value that the cluster leaves out counts if it belongs to the controller itself, such as `poll`, or to a
+    group of options that the cluster sets, such as one OCF resource. A node that `opts_out` departs from nothing.
     """
     if not entries:
         return []
     own = {name: entry for name, entry in own_entries(config).items() if name in entries}
+    own = {name: entry for name, entry in own.items() if not opts_out(entry, entries[name])}
     defaults = ControllerSettings().model_dump(mode="json")
     base = {name: defaults | entry for name, entry in entries.items()}
     # A path longer than (controller, "options", name) lies inside a group of options.
