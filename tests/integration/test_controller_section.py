@@ -148,11 +148,13 @@ def test_a_node_that_disables_a_controller_is_reported_only_if_the_cluster_deman
     first, witness = cluster(2, controllers=ENABLED, per_node={2: {"ocf": {"enabled": False}}})
     text = ocf(root, "text: a")
     assert not apply(first, text).get("warnings")
-    witness.wait("the settings", lambda status: status["controllers"], ask=("dcm", "settings_status"))
-    assert not witness.call("dcm", "settings_status")["overrides"]
+    witness.clock.advance("2s")
+    status = witness.call("dcm", "settings_status")
+    assert "ocf" in status["controllers"] and not status["overrides"]
 
     assert "disabled by the node file, on n2" in apply(first, text + "    enabled: true\n")["warnings"][0]
-    witness.wait("the override", lambda status: status["overrides"], ask=("dcm", "settings_status"))
+    witness.clock.advance("2s")
+    assert witness.call("dcm", "settings_status")["overrides"] == ["controllers.ocf.enabled"]
 
 
 def test_all_nodes_get_the_settings_including_one_that_was_away_and_one_with_an_override(
