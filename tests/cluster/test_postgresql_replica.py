@@ -6,7 +6,18 @@ from concurrent.futures import wait
 
 from covey.controllers.kit.replication_contract import BLOCKED_SECONDS
 from support.postgresql import Database, needs_postgresql, on_instances
-from support.postgresql_replicas import add_member, alter_system, copy_files, create_primary, refusal, running_by_hand
+from support.postgresql_replicas import (
+    Archive,
+    add_member,
+    alter_system,
+    configure,
+    copy_files,
+    create_primary,
+    fill_segments,
+    monitoring,
+    refusal,
+    running_by_hand,
+)
 from support.waiting import block_until
 
 pytestmark = needs_postgresql
@@ -55,3 +66,25 @@ def test_a_copy_of_a_replica_cannot_confirm_commits_for_it(first, second, third)
         first.kill()
         second.promote(2)
         second.expect_rows("after a failover", 1, 2)
+
+
+@on_instances
+def test_a_rewind_keeps_the_unarchived_segments_and_the_settings_of_its_host(first, second, _):
+    archive = Archive(first)
+    second.rejoin(create_primary(first, *archive.settings))
+    second.call("start_instance")
+    archive.fail.touch()
+    configure(first, "work_mem = 7MB")
+    segments = fill_segments(first, 3)
+    first.kill()
+    primary = second.promote(2)
+    fill_segments(second, 1)
+
+    first.rejoin(primary)
+    assert first.driver.sql("SHOW work_mem") == ["7MB"]
+    with monitoring(first) as monitor:
+        block_until(lambda: "archive_command exits with 1" in " ".join(monitor.status().alerts))
+        archive.fail.unlink()
+        block_until(lambda: not monitor.status().alerts)
+    assert archive.has(segments)
+    assert not list(first.driver.data.with_name("main.covey").glob("*/*"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,6 +11,10 @@ from pathlib import Path
 import psycopg
 import pytest
 from covey.controllers.api.replication import Primary
+from covey.controllers.builtin.postgresql.directory import DataDirectory
+from covey.controllers.builtin.postgresql.monitor import Monitor
+from covey.controllers.builtin.postgresql.options import PostgresqlOptions
+from covey.controllers.builtin.postgresql.server import Server
 from covey.controllers.kit.replication_contract import Instance
 from covey.errors import Diverged
 
@@ -90,3 +95,30 @@ def running_by_hand(server: Database) -> Iterator[None]:
         yield
     finally:
         server.run("pg_ctl", "stop", "-D", server.data, "-m", "immediate")
+
+
+@contextmanager
+def monitoring(instance: Instance) -> Iterator[Monitor]:
+    """Yield a monitor that lasts, as a worker's does. What it finds in the background is in a later status."""
+    options = PostgresqlOptions.model_validate(instance.driver.options()).instances["main"]
+    monitor = Monitor(Server(options, DataDirectory(options.data, instance.name)))
+    try:
+        yield monitor
+    finally:
+        monitor.disconnect()
+
+
+class Archive:
+    """An archive that refuses to overwrite a file. Its command hangs or fails while a file of that name exists."""
+
+    def __init__(self, instance: Instance) -> None:
+        self.path = instance.driver.data.with_name("archive")
+        self.path.mkdir()
+        shutil.chown(self.path, self.path.parent.owner())
+        self.hang, self.fail = self.path / "hang", self.path / "fail"
+        checks = f"while test -f {self.hang}; do sleep 0.1; done; test ! -f {self.fail} && test ! -f {self.path}/%f"
+        self.settings = ("archive_mode = on", f"archive_command = '{checks} && cp %p {self.path}/%f'")
+
+    def has(self, names: list[str]) -> bool:
+        """Return whether all of these segments are complete."""
+        return all((self.path / name).exists() and (self.path / name).stat().st_size == 1 << 20 for name in names)

@@ -92,8 +92,10 @@ class Postgresql(Controller, Replicable):
             instance.follow(primary)
 
     def rejoin(self, resource: Resource, primary: Primary) -> None:
+        from .rejoin import rejoin
+
         with self._using(resource) as instance:
-            instance.rejoin(primary)
+            rejoin(instance, primary)
 
     def promote(self, resource: Resource, settings: PrimarySettings) -> None:
         with self._using(resource):

@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import pwd
+import re
 import shutil
 import struct
 import sysconfig
@@ -30,6 +31,8 @@ CLONE = "covey.clone"
 
 PROBE = "covey.probe"
 """The file that is written to test a disk."""
+
+FSTAB = Path("/etc/fstab")
 
 _IDENTITY_FILE = "covey.json"
 _IDENTITY_VERSION = 2
@@ -209,6 +212,27 @@ class DataDirectory:
         self.remove(self.path / _REJOIN_MARKER)
         sync_directory(self.path)
 
+    def check_replaceable(self) -> None:
+        """Raise Failed if new data would go to the wrong disk, or if the owner could not remove all of the old."""
+        unmounted = _read_mount_points(FSTAB) - _read_mount_points(Path("/proc/self/mounts")) - {Path("/")}
+        for mount_point in unmounted:
+            if self.path.resolve().is_relative_to(mount_point):
+                raise Failed(f"{mount_point} is in {FSTAB}, but is not mounted", "mount it")
+        owner = self.owner()
+        for parent, names, _ in os.walk(self.path):
+            for directory in (Path(parent, name) for name in names if name != _LOST_AND_FOUND):
+                if not directory.is_symlink() and directory.stat().st_uid != owner.pw_uid:
+                    raise Failed(f"{directory} does not belong to {owner.pw_name}", "move it away")
+
+    def check_backup(self) -> None:
+        """Raise Failed if this is a backup without its first WAL segment, for which a standby would wait for ever."""
+        segment = re.search(r"\(file (\w+)\)", self.read(self.path / "backup_label"))
+        if segment and not (self.wal / segment[1]).exists():
+            raise Failed(
+                f"{self.path} holds a backup without its WAL, from {segment[1]} on",
+                "copy that WAL to pg_wal, or empty the directory to get a clone",
+            )
+
     def check_tablespace(self, location: Path, version: str) -> None:
         """Raise Failed unless a clone can use a tablespace's directory, which must have no files but this copy's."""
         if location.resolve().is_relative_to(self.path.resolve()):
@@ -317,6 +341,13 @@ def _overwrite(path: Path, content: bytes) -> None:
         file.write(content.ljust(size, b"\n"))
         os.fsync(file.fileno())
         file.truncate(len(content))
+
+
+def _read_mount_points(table: Path) -> set[Path]:
+    """Return the mount points of a file in the format of fstab."""
+    text = table.read_text(errors="replace") if table.exists() else ""
+    names = re.findall(r"^[ \t]*[^#\s]+[ \t]+(/\S*)", text, re.MULTILINE)
+    return {Path(name.replace("\\040", " ")) for name in names}
 
 
 def _file_identity(path: Path) -> str:

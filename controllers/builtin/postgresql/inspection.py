@@ -17,7 +17,9 @@ from dataclasses import dataclass, field
 
 from ....errors import Failed
 from .access import PASSWORDLESS_METHODS, ROLE, ROLE_IS_INTACT, admits_replicas, find_owner_method
+from .background import Background
 from .databases import Databases
+from .replica_checks import COMPARISON_INTERVAL_SECONDS, compare_with_primary, find_slot_problems
 from .server import LIMITS, RECOVERY_OVERRIDES, Server
 from .session import NoResponse, Session
 
@@ -72,6 +74,7 @@ class Inspector:
         self._subject = (0, "")  # The postmaster that the findings describe, and whether it was in recovery.
         self._due_at = 0.0
         self._is_changing = False
+        self._comparison = Background(COMPARISON_INTERVAL_SECONDS)
         self._setup_errors: list[str] = []
         self._tried_entries: list[dict[str, str]] = []
         self._tried_at = 0.0
@@ -121,6 +124,9 @@ class Inspector:
             findings.warnings.append(
                 "a role or database lowers synchronous_commit, so a failover can lose its commits: see \\drds in psql"
             )
+        findings.alerts += find_slot_problems(session)
+        if state["receiver"] == "streaming":
+            findings.warnings += self._comparison.poll(lambda: compare_with_primary(self._server, state["source"]))
         if not is_primary:
             return findings
         if facts["shares_limit"] == "t":

@@ -1,27 +1,23 @@
-"""The changes of an instance's role: starting as a replica, following and rejoining."""
+"""The changes of an instance's role: starting as a replica, and following a primary."""
 
 from __future__ import annotations
 
 import ipaddress
-import logging
-import re
 import time
 from contextlib import closing
 from pathlib import Path
 
 from ....errors import CoveyError, Diverged, Failed
-from ...api.replication import TIMEOUT_SECONDS, Primary
+from ...api.replication import Primary
 from .access import ROLE
-from .directory import CLONE, SHUT_DOWN_STATES, DataDirectory
+from .directory import DataDirectory
 from .monitor import NOBODY, Monitor
 from .options import InstanceOptions
 from .server import Server
 from .session import connection_string, poll
 from .sessionless import IDLE, PAUSED, read_standby_state
-from .source import Source, release_slot, replication_target
-from .wal import UNENDED, Log, fork_offset, leads_to, parse_lsn
-
-log = logging.getLogger(__name__)
+from .source import Source, replication_target
+from .wal import Log, fork_offset, leads_to, parse_lsn
 
 REPLAY_SETTLE_SECONDS = 0.5
 """A replica that has been idle for this long has retried its own log twice, and so has replayed all that it can."""
@@ -46,7 +42,7 @@ class Instance:
 
     def __init__(self, options: InstanceOptions, node: str) -> None:
         self._options = options
-        self._node = node
+        self.node = node
         self._data = DataDirectory(options.data, node)
         self._password = options.replication_password.get_secret_value()
         self.server = Server(options, self._data)
@@ -61,6 +57,7 @@ class Instance:
             self._await_detached()
         else:
             self.server.stop()
+            self._data.check_backup()
             self._start_detached()
         self.server.signal(QUIET)
 
@@ -91,7 +88,7 @@ class Instance:
         state = self.monitor.await_state()
         if state["recovering"] != "t":
             raise Failed(f"the server in {self._data.path} is a primary")
-        self._write_passfile()
+        self.write_passfile()
         has_target = state["source"].startswith(target)
         if has_target and state["receiver"] == "streaming":
             self._data.store_term(primary.term, "replica")
@@ -109,18 +106,19 @@ class Instance:
             raise
 
     def _attach(self, primary: Primary, target: str, state: dict[str, str]) -> None:
-        with closing(Source(primary, self._options, self._node)) as source:
+        with closing(Source(primary, self._options, self.node)) as source:
             if source.origin != self._data.origin():
                 raise Failed(f"{primary.node} has another database than {self._data.path}")
             self._check_can_follow(state, source)
+            self.monitor.archiver.keep_unarchived()
             self._data.store_term(primary.term, "replica")
             source.reserve_slot()
-            stream = self._stream(target, self._data.private_path(self.server.postmaster()))
+            stream = self.format_stream(target, self._data.private_path(self.server.postmaster()))
             self.server.apply(DETACHED | {"primary_conninfo": stream, "primary_slot_name": source.slot})
             if not ipaddress.ip_address(source.client_address).is_loopback:
                 self.monitor.inspector.address = source.client_address
 
-    def _stream(self, target: str, directory: Path) -> str:
+    def format_stream(self, target: str, directory: Path) -> str:
         """Return primary_conninfo, with the password file in a directory.
 
         The primary knows a member only by the name in this setting, which a copy of the data directory has too. So the
@@ -130,8 +128,8 @@ class Instance:
         settings = connection_string(passfile=directory / _PASSFILE, options=_SENDER_OPTIONS, dbname="postgres")
         return f"{target} {settings}"
 
-    def _write_passfile(self) -> None:
-        """PostgreSQL logs primary_conninfo, so the password is in a file."""
+    def write_passfile(self) -> None:
+        """Write the password to a file, since PostgreSQL logs primary_conninfo."""
         escaped = self._password.replace("\\", "\\\\").replace(":", "\\:")
         self._data.write(self._data.path / _PASSFILE, f"*:*:*:{ROLE}:{escaped}\n", mode=0o600)
 
@@ -165,83 +163,3 @@ class Instance:
             if replayed > offset or has_settled:
                 break
         return replayed > offset
-
-    def rejoin(self, primary: Primary) -> None:
-        if self._data.is_rejoining():
-            self.server.stop()
-        if self.server.processes():
-            raise Failed(f"the server in {self._data.path} is running")
-        self.server.await_exit()
-        with closing(Source(primary, self._options, self._node)) as source:
-            has_data = bool(self._data.identity().data_id)
-            self._check_can_rejoin(source, has_data)
-            source.reserve_slot()
-            self._data.begin_rejoin()
-            if not has_data or not self._try_rewind(source):
-                self._clone(source)
-        self._data.set_parameters(DETACHED)
-        self._data.finish_rejoin(primary.term)
-
-    def _check_can_rejoin(self, source: Source, has_data: bool) -> None:
-        """Raise Failed if the directory may hold the only copy of something, or if a new copy could not start."""
-        origin = self._data.origin()
-        if origin != source.origin and (has_data or origin):
-            raise Failed(f"{self._data.path} is not a copy of the primary's database", "move its content away")
-        self.server.program("pg_basebackup", source.version)
-        self.server.find_config()
-        if self.server.config == self._data.path and not source.has_config_in_data():
-            raise Failed(
-                f"the primary's configuration is outside its data directory, and {self._data.path} has none here",
-                "copy its directory under /etc/postgresql from the primary, or set the option `config`",
-            )
-        for location in source.tablespaces().values():
-            self._data.check_tablespace(location, source.version)
-
-    def _try_rewind(self, source: Source) -> bool:
-        try:
-            self._rewind(source)
-        except (Failed, FileNotFoundError) as error:
-            self.server.stop()
-            source.offset()  # Keep what is left unless the primary is still there.
-            log.warning("%s cannot be rewound, and will be cloned: %s", self._data.path, error)
-            return False
-        return True
-
-    def _rewind(self, source: Source) -> None:
-        ours, theirs = Log.local(self._data.wal, source.segment_bytes), source.log()
-        fork = fork_offset(ours.history(ours.timeline()), theirs.history(source.timeline))
-        if fork == UNENDED or not ours.bytes_before(fork) or ours.bytes_before(fork) != theirs.bytes_before(fork):
-            raise Failed("the two logs have no known point of divergence")
-        if self._data.state() not in SHUT_DOWN_STATES:
-            self._start_detached()
-            self.server.stop()
-        # pg_rewind reads the primary's timeline from its last checkpoint.
-        source.session.rows("CHECKPOINT", TIMEOUT_SECONDS["rejoin"])
-        arguments = (f"--target-pgdata={self._data.path}", f"--source-server={source.target} dbname=postgres")
-        self.server.run("pg_rewind", source.version, "--no-ensure-shutdown", *arguments)
-        first_segment = re.search(r"\(file (\w+)\)", self._data.read(self._data.path / "backup_label"))
-        if first_segment is None or not (self._data.wal / first_segment[1]).exists():
-            raise Failed("pg_rewind left no WAL to start from")
-        # A rewound copy is consistent only after it has streamed what the primary wrote meanwhile.
-        self._write_passfile()
-        stream = self._stream(f"{source.target} application_name=covey-rewind", self._data.path)
-
-        def check_source() -> None:
-            if source.has_lost_slot():
-                raise Failed("the primary no longer has the WAL that the rewound copy needs")
-
-        self.server.start(DETACHED | {"primary_conninfo": stream, "primary_slot_name": source.slot}, check_source)
-        self.server.stop()
-
-    def _clone(self, source: Source) -> None:
-        """pg_basebackup needs an empty directory, while the data directory has the marker and may be a mount point."""
-        clone, wal = self._data.path / CLONE, self._data.wal.resolve() / CLONE
-        tablespaces = source.tablespaces()
-        for location in tablespaces.values():
-            self._data.check_tablespace(location, source.version)
-        self._data.clear(tablespaces, source.version)
-        release_slot(source.session, source.slot)
-        arguments = (f"--pgdata={clone}", f"--waldir={wal}", f"--dbname={source.target}", f"--slot={source.slot}")
-        self.server.run("pg_basebackup", source.version, "--checkpoint=fast", "--no-manifest", "-w", *arguments)
-        self._data.remove(clone / "server.log")
-        self._data.move_in()

@@ -18,6 +18,7 @@ from psycopg import pq
 from ....errors import Failed
 from ...api.replication import InstanceStatus
 from .access import ROLE
+from .archive import Archiver
 from .inspection import Findings, Inspector
 from .server import Server
 from .session import NoResponse, Refused, Session, poll
@@ -74,6 +75,7 @@ class Monitor:
 
     def __init__(self, server: Server) -> None:
         self.inspector = Inspector(server)
+        self.archiver = Archiver(server)
         self._server = server
         self._data = server.data
         self._lock = threading.Lock()
@@ -92,7 +94,8 @@ class Monitor:
                 raise
             return InstanceStatus(role="stopped", unfit=f"{self._data.path} cannot be read: {error.strerror}")
         warnings = (*self._unit_warnings(), *self._server.disk.warnings())
-        status = InstanceStatus(role="stopped", warnings=warnings, **asdict(identity))
+        alerts = tuple(self.archiver.poll())
+        status = InstanceStatus(role="stopped", warnings=warnings, alerts=alerts, **asdict(identity))
         pid = self._server.postmaster()
         if not pid or not identity.data_id:
             if not self._server.processes():

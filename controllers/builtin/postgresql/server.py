@@ -22,7 +22,7 @@ from ....errors import Failed
 from ...api.replication import TIMEOUT_SECONDS
 from ...commands.subprocesses import DEFAULT_PATH, CommandResult, run_command
 from .access import find_owner_method, with_owner_rule
-from .directory import SHUTTING_DOWN_STATE, DataDirectory
+from .directory import SHUT_DOWN_STATES, SHUTTING_DOWN_STATE, DataDirectory
 from .disk import Disk
 from .options import InstanceOptions
 from .session import (
@@ -41,6 +41,9 @@ MIN_VERSION = 15
 REPLICA_WAIT_SECONDS = 1.0
 """How long a shutdown waits for replicas, before and after its checkpoint."""
 
+ARCHIVE_WAIT_SECONDS = (0.1, 0.5)
+"""How long after its checkpoint a shutdown lets the archiver begin another file, and finish one."""
+
 FAST_SHUTDOWN_SECONDS = 20.0
 """After this time, a shutdown gives up its checkpoint and kills the processes."""
 
@@ -49,6 +52,9 @@ START_CHECK_SECONDS = 0.5
 
 RELOAD_SECONDS = 2.0
 """How long the server is given to apply changed parameters."""
+
+SHELL_SECONDS = 600.0
+"""How long one of the user's commands may run."""
 
 EXIT_SECONDS = 5.0
 """How long a start waits for the killed processes of the previous run."""
@@ -437,12 +443,28 @@ class Server:
             elif now - changed > REPLICA_WAIT_SECONDS:
                 changed = now
                 self.terminate("walsender")
+            if state in SHUT_DOWN_STATES and now - changed > ARCHIVE_WAIT_SECONDS[0]:
+                self._end_archiver(with_command=now - changed > ARCHIVE_WAIT_SECONDS[1])
+
+    def _end_archiver(self, with_command: bool) -> None:
+        """A promotion may be waiting for this stop, and `Archiver` takes over the files that are left."""
+        for pid in self.find("archiver"):
+            with suppress(ProcessLookupError):
+                os.kill(-pid if with_command else pid, signal.SIGTERM)
+
+    def find(self, kind: str) -> list[int]:
+        """Return the ids of the processes of one kind, as their titles name it."""
+        return [pid for pid, title in self.processes().items() if f" {kind} " in title.replace("\0", " ")]
 
     def terminate(self, kind: str) -> None:
-        """Ask the processes of one kind, as their titles name it, to exit."""
-        for pid, title in self.processes().items():
-            if f" {kind} " in title.replace("\0", " "):
-                _send_signal(pid, signal.SIGTERM)
+        """Ask the processes of one kind to exit."""
+        for pid in self.find(kind):
+            _send_signal(pid, signal.SIGTERM)
+
+    def run_shell(self, command: str) -> CommandResult:
+        """Run a shell command as the server would. Any exit code is a result."""
+        arguments = self._as_owner(["/bin/sh", "-c", command])
+        return run_command(arguments, timeout=SHELL_SECONDS, env=self._environment(), directory=self.data.path)
 
     def run(self, program: str, version: str, *arguments: str) -> str:
         """Run a program with the replication password, and return its output. Raises Failed."""
@@ -467,8 +489,10 @@ class Server:
         return path
 
     def _command(self, name: str, version: str, *arguments: str) -> list[str]:
+        return self._as_owner([self.program(name, version), *arguments])
+
+    def _as_owner(self, command: list[str]) -> list[str]:
         """Return a command that runs as the owner. Unlike `su`, setpriv opens no session that changes the cgroup."""
-        command = [self.program(name, version), *arguments]
         if os.getuid() != 0:
             return command
         owner = self.data.owner()

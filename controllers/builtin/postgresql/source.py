@@ -6,6 +6,7 @@ import hashlib
 import itertools
 import re
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 from ....errors import Failed, Retry
@@ -64,7 +65,8 @@ class Source:
     def __init__(self, primary: Primary, options: InstanceOptions, node: str) -> None:
         self.target = replication_target(primary, options)
         password = connection_string(password=options.replication_password.get_secret_value())
-        self.session = _connect(primary, f"{self.target} {password}")
+        self._login = f"{self.target} {password}"
+        self.session = _connect(primary, self._login)
         facts = self.session.rows(
             f"SELECT system_identifier, {TIMELINE} AS timeline, inet_client_addr() AS client,"
             " current_setting('server_version_num')::int / 10000 AS version,"
@@ -80,6 +82,16 @@ class Source:
     def close(self) -> None:
         """Close the connection."""
         self.session.close()
+
+    def require_reachable(self) -> None:
+        """Raise Failed unless the primary still responds."""
+        self.session.value("true")
+
+    def require_senders(self, count: int) -> None:
+        """Raise Failed unless the primary admits this many more replication connections."""
+        with ExitStack() as sessions:
+            for _ in range(count):
+                sessions.enter_context(Session(f"{self._login} replication=true"))
 
     def offset(self) -> int:
         """Return the end of the primary's log."""

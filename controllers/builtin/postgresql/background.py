@@ -1,0 +1,29 @@
+"""Runs slow work for a status in a thread, so that the status never waits for it."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+
+
+class Background:
+    """Repeats a job while somebody asks for its findings, with a pause of `interval` seconds between the runs."""
+
+    def __init__(self, interval: float) -> None:
+        self._interval = interval
+        self._due_at = 0.0
+        self._findings: list[str] = []
+
+    def poll(self, job: Callable[[], list[str]]) -> list[str]:
+        """Start the job if it is due, and return what its last run has found."""
+        if time.monotonic() >= self._due_at:
+            self._due_at = float("inf")
+            threading.Thread(target=self._run, args=(job,), name="postgresql background", daemon=True).start()
+        return self._findings
+
+    def _run(self, job: Callable[[], list[str]]) -> None:
+        try:
+            self._findings = job()
+        finally:
+            self._due_at = time.monotonic() + self._interval
