@@ -222,10 +222,8 @@ def test_a_replica_whose_promotion_was_interrupted_follows_another(first, second
     primary = third.promote(2)
 
     second.call("start_instance")
-    if has_history:
-        assert "fork" not in refusal(second, primary).details
-        second.rejoin(primary)
-    second.follow(primary)
+    assert "fork" not in refusal(second, primary).details
+    second.rejoin(primary)
     second.catch_up(third)
     second.promote(3)
     second.expect_rows("after a failover", 1, 2, 3)

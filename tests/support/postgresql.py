@@ -59,9 +59,8 @@ class Database(InstanceDriver):
         subprocess.run(command, input=input, text=True, check=True, cwd="/", stdout=subprocess.DEVNULL, **user)
 
     def create(self) -> None:
-        self.run(
-            "initdb", "--no-sync", "--wal-segsize=1", "--locale=C", "--auth-local=peer", "--auth-host=reject", self.data
-        )
+        options = ("--wal-segsize=1", "--locale=C", "--encoding=UTF8", "--auth-local=peer", "--auth-host=reject")
+        self.run("initdb", "--no-sync", *options, self.data)
         (self.data / "pg_hba.conf").write_text("local all all peer\nhost all app 127.0.0.0/8 trust\n")
         with (self.data / "postgresql.conf").open("a") as file:
             file.write("shared_buffers = 4MB\nmax_connections = 20\n")

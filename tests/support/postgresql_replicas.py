@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -106,6 +107,9 @@ def monitoring(instance: Instance) -> Iterator[Monitor]:
         yield monitor
     finally:
         monitor.disconnect()
+        for thread in threading.enumerate():
+            if thread.name == "postgresql background":
+                thread.join()
 
 
 class Archive:

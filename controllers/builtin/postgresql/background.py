@@ -6,18 +6,23 @@ import threading
 import time
 from collections.abc import Callable
 
+FIRST_DELAY_SECONDS = 1.0
+"""A worker that only asks once ends before a job could, and so must not start one."""
+
 
 class Background:
     """Repeats a job while somebody asks for its findings, with a pause of `interval` seconds between the runs."""
 
     def __init__(self, interval: float) -> None:
         self._interval = interval
-        self._due_at = 0.0
+        self._due_at: float | None = None
         self._findings: list[str] = []
 
     def poll(self, job: Callable[[], list[str]]) -> list[str]:
         """Start the job if it is due, and return what its last run has found."""
-        if time.monotonic() >= self._due_at:
+        if self._due_at is None:
+            self._due_at = time.monotonic() + FIRST_DELAY_SECONDS
+        elif time.monotonic() >= self._due_at:
             self._due_at = float("inf")
             threading.Thread(target=self._run, args=(job,), name="postgresql background", daemon=True).start()
         return self._findings

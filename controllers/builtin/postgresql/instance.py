@@ -148,7 +148,7 @@ class Instance:
             raise Diverged("this copy has writes that the primary lacks", fork=common)
         if not theirs.reaches_back_to(common):
             raise Diverged("the primary no longer has the WAL that this copy needs: see max_slot_wal_keep_size")
-        if not leads_to(ours.history(ours.target_timeline(stored)), their_history):
+        if ours.has_stray_segment or not leads_to(ours.history(ours.target_timeline(stored)), their_history):
             raise Diverged("this copy has begun a timeline that the primary does not have")
 
     def _replays_beyond(self, offset: int) -> bool:

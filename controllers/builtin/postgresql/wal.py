@@ -30,10 +30,10 @@ class Log:
         self._segment_bytes = segment_bytes
         self._read = read
         self._histories = {int(name[:8], 16) for name in filter(_HISTORY.fullmatch, names)}
-        segments = sorted(filter(_SEGMENT.fullmatch, names))
-        # A promotion that is interrupted before it has written its history leaves a segment that PostgreSQL ignores.
-        newest = max(self._histories, default=1)
-        segments = [name for name in segments if int(name[:8], 16) <= newest] or segments
+        found = sorted(filter(_SEGMENT.fullmatch, names))
+        segments = [name for name in found if int(name[:8], 16) <= max(self._histories, default=1)] or found
+        self.has_stray_segment = segments != found
+        """Whether a promotion was interrupted before it wrote the history of the timeline that it had begun."""
         # Where a timeline begins, its file also has the older timeline's part of the segment, and so replaces that.
         self._files = {(int(name[8:16], 16) << 32) + int(name[16:], 16) * segment_bytes: name for name in segments}
 
