@@ -22,12 +22,14 @@ def write_atomic(
     sync: bool = True,
     sole_writer: bool = False,
     move_old_to: Path | None = None,
+    expected: bytes | None = None,
 ) -> None:
     """Write `parts` to a file atomically. Raises OSError, and then leaves no temporary file behind.
 
     `mode` is applied exactly; the default is 0644 less the umask. `owner` is a uid and a gid. Without `replace`, an
     existing file or symbolic link raises FileExistsError. Without `sync`, the write survives a crash of the process but
-    not a power loss. `move_old_to` is a new name for the file that is being replaced.
+    not a power loss. `move_old_to` is a new name for the file that is being replaced. If the file's content
+    is not `expected` just before it is replaced, FileExistsError is raised.
 
     Pass `sole_writer` if nothing else can write `path` at the same time. The temporary file then has a fixed name, so
     that those left by crashes do not accumulate.
@@ -43,6 +45,8 @@ def write_atomic(
                 os.fsync(descriptor)
         finally:
             os.close(descriptor)
+        if expected is not None and path.read_bytes() != expected:
+            raise _exists_error(path)
         if move_old_to is not None and path.exists():
             path.replace(move_old_to)
         if replace:

@@ -8,10 +8,10 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import psutil
 import psycopg
@@ -631,24 +631,16 @@ def test_a_replica_warns_of_alter_system_values_that_differ(first, second, _):
 
 
 @on_instances
-def test_alter_system_loses_no_value_while_the_list_of_replicas_changes(first, _second, _third):
+def test_a_value_that_alter_system_sets_while_covey_writes_the_file_is_kept(first, _second, _third, monkeypatch):
     create_primary(first)
-    data = directory.DataDirectory(first.driver.data, first.name)
-    is_done = threading.Event()
+    statements, fsync = ["ALTER SYSTEM SET work_mem = '7MB'"], os.fsync
 
-    def change_the_list():
-        while not is_done.wait(0.02):
-            data.set_parameters({"synchronous_standby_names": f"a{time.monotonic_ns()}"})
+    def fsync_slowly(descriptor):
+        if statements and "auto.conf" in str(Path(f"/proc/self/fd/{descriptor}").readlink()):
+            first.driver.sql(statements.pop())
+        fsync(descriptor)
 
-    with ThreadPoolExecutor() as pool, connect(first) as client:
-        changes = pool.submit(change_the_list)
-        try:
-            lost = []
-            for number in range(100, 400):
-                client.execute(f"ALTER SYSTEM SET work_mem = {number}".encode())
-                if f"work_mem = '{number}'" not in (first.driver.data / "postgresql.auto.conf").read_text():
-                    lost.append(number)
-        finally:
-            is_done.set()
-        changes.result()
-    assert not lost
+    monkeypatch.setattr(os, "fsync", fsync_slowly)
+    first.call("configure_primary", first.settings(1, "other"))
+    first.expect("after configure_primary", wait_for=("other",))
+    assert first.driver.sql("SHOW work_mem") == ["7MB"]

@@ -289,14 +289,21 @@ class DataDirectory:
             return []
 
     def set_parameters(self, parameters: Mapping[str, str]) -> None:
-        """Set parameters in postgresql.auto.conf, which takes precedence over the other files."""
+        """Set parameters in postgresql.auto.conf, which takes precedence over the other files.
+
+        ALTER SYSTEM may replace that file while the new one is being written, and then this begins again.
+        """
         path = self.path / "postgresql.auto.conf"
-        lines = self.read(path).splitlines()
         wanted = [f"{name} = {quote_parameter(value)}" for name, value in parameters.items()]
-        ours = [line for line in lines if line.partition("=")[0].strip().lower() in parameters]
-        if sorted(ours) != sorted(wanted):
-            others = [line for line in lines if line not in ours]
-            self.write(path, "\n".join([*others, *wanted, ""]))
+        while True:
+            text = self.read(path)
+            ours = [line for line in text.splitlines() if line.partition("=")[0].strip().lower() in parameters]
+            if sorted(ours) == sorted(wanted):
+                return
+            others = [line for line in text.splitlines() if line not in ours]
+            with suppress(FileExistsError):
+                self.write(path, "\n".join([*others, *wanted, ""]), replacing=text)
+                return
 
     def read(self, path: Path) -> str:
         """Return the text of one of the owner's files, or nothing if it is absent."""
@@ -304,15 +311,19 @@ class DataDirectory:
             return path.read_bytes().decode(errors="surrogateescape")
         return ""
 
-    def write(self, path: Path, text: str, mode: int = 0) -> None:
-        """Replace one of the owner's files durably, unless it already has this text."""
+    def write(self, path: Path, text: str, mode: int = 0, replacing: str = "") -> None:
+        """Replace one of the owner's files durably, unless it already has this text.
+
+        Raises FileExistsError if the text that this is `replacing` is given, and the file no longer has that.
+        """
         if path.exists() and self.read(path) == text:
             return
         with self.as_owner():
             mode = mode or (path if path.exists() else self._control).stat().st_mode & 0o777
             content = text.encode(errors="surrogateescape")
+            expected = replacing.encode(errors="surrogateescape") or None
             try:
-                write_atomic(path.resolve(), content, mode=mode, sole_writer=True)
+                write_atomic(path.resolve(), content, mode=mode, sole_writer=True, expected=expected)
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not path.exists():
                     raise
