@@ -9,6 +9,9 @@ from .access import PASSWORDLESS_METHODS, find_owner_method
 from .server import Server
 from .session import Refused, Session
 
+FIRST_CHECK_SECONDS = 3.0
+"""A takeover begins with a new controller, and must not wait for these checks."""
+
 CHECK_SECONDS = 60.0
 RECHECK_SECONDS = 10.0
 """How often a database is checked: without a problem, and with one."""
@@ -36,8 +39,7 @@ class Databases:
         owner, now = self._server.data.owner().pw_name, time.monotonic()
         names = [row["datname"] for row in session.rows(_DATABASES)]
         names = [name for name in names if find_owner_method(rules, owner, name) in PASSWORDLESS_METHODS]
-        # A new database waits for the next call, so that the first status of a takeover is not delayed.
-        self._due_at = {name: self._due_at.get(name, now) for name in names}
+        self._due_at = {name: self._due_at.get(name, now + FIRST_CHECK_SECONDS) for name in names}
         name = min(names, key=self._due_at.__getitem__, default="")
         if name and self._due_at[name] < now:
             self._problems[name] = self._check(name)
