@@ -116,6 +116,47 @@ def test_a_replica_that_admits_no_session_follows_and_takes_over(first, second, 
     second.expect_rows("after the takeover", 1, 2, 3)
 
 
+@on_workers
+def test_a_standby_without_sessions_has_a_position_if_its_wal_ends_with_a_segment(first, _second, _third):
+    first.create_primary()
+    with closing(connect(first)) as session:
+        overflow_savepoints(session)
+        first.driver.sql("CHECKPOINT")
+        first.write(2)
+        last = read_text(first, "SELECT pg_walfile_name(pg_switch_wal())")
+        first.kill()
+    for segment in (first.driver.data / "pg_wal").glob("?" * len(last)):
+        if segment.name > last:
+            segment.unlink()
+    first.call("start_instance")
+    first.wait_until("report its position", lambda status: status.recovering and status.position)
+    first.promote(2)
+    first.expect_rows("after the promotion", 1, 2)
+
+
+@on_workers
+def test_a_replica_follows_after_more_than_a_thousand_timelines(first, second, _third):
+    """The history files are those of restarts between which nothing was written."""
+    data_ids = replicate(first, second)
+    second.stop()
+    first.stop()
+    first.start()
+    timeline, offset = first.status().position
+    first.stop()
+    wal = first.driver.data / "pg_wal"
+    history = (wal / f"{timeline:08X}.history").read_text()
+    for parent in range(timeline, 1030):
+        history += f"{parent}\t0/{offset:X}\tno recovery target specified\n"
+        file = wal / f"{parent + 1:08X}.history"
+        file.write_text(history)
+        shutil.chown(file, wal.owner())
+    primary = restart(first, 2, *data_ids)
+    assert first.status().position[0] == 1031
+    second.start()
+    second.follow(primary)
+    first.write(2)
+
+
 @pytest.mark.parametrize("title", ["checkpointer", "idle"])
 @on_workers
 def test_a_switchover_loses_nothing_if_a_process_ignores_the_shutdown(first, second, _third, title):

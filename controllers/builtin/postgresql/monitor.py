@@ -8,7 +8,7 @@ import re
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -32,7 +32,7 @@ DURABLE_COMMIT_LEVELS = ("on", "true", "yes", "1", "remote_apply")
 
 RENEWAL_SECONDS = 10.0
 RENEWAL_RETRY_SECONDS = 2.0
-"""When the session is replaced, which shows whether new ones are admitted: after a success, and after a refusal."""
+"""When the session is replaced, which shows whether new ones are admitted: normally, and after a refusal."""
 
 UNIT_LINKS = Path("/etc/systemd/system/multi-user.target.wants")
 
@@ -194,16 +194,23 @@ class Monitor:
         if self._session is not None and time.monotonic() < self._renew_at:
             return self._session
         try:
-            session = self._server.connect()
-        except Refused as error:
+            session = self._open_session()
+        except (Refused, NoResponse) as error:
             if self._session is None:
                 raise
-            self._refusal, self._renew_at = error.message, time.monotonic() + RENEWAL_RETRY_SECONDS
+            delay = RENEWAL_RETRY_SECONDS if isinstance(error, Refused) else RENEWAL_SECONDS
+            self._refusal, self._renew_at = f"it admits no new session: {error.message}", time.monotonic() + delay
             return self._session
         self.disconnect()
         self._session, self._refusal, self._renew_at = session, "", time.monotonic() + RENEWAL_SECONDS
-        commit_level = session.commit_level_expression()
-        session.rows(f"PREPARE state AS SELECT *, {commit_level} AS commit_level FROM ({STATE_QUERY}) AS state")
+        return session
+
+    def _open_session(self) -> Session:
+        with ExitStack() as on_error:
+            session = on_error.enter_context(self._server.connect())
+            commit_level = session.commit_level_expression()
+            session.rows(f"PREPARE state AS SELECT *, {commit_level} AS commit_level FROM ({STATE_QUERY}) AS state")
+            on_error.pop_all()
         return session
 
     def disconnect(self) -> None:

@@ -37,7 +37,8 @@ class InstanceOptions(Settings):
     )
     socket_directory: ResolvedPath | None = Field(
         default=None,
-        description="Replaces unix_socket_directories when covey starts the server. Default: as in postgresql.conf.",
+        description="Replaces unix_socket_directories when covey starts the server, and is created if it is missing. "
+        "Default: as in postgresql.conf.",
     )
 
 

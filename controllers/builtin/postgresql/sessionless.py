@@ -29,7 +29,7 @@ def read_standby_state(server: Server) -> dict[str, str] | None:
     segment = _find_idle_segment(titles)
     if not segment or server.data.state() != _ARCHIVE_RECOVERY_STATE:
         return None
-    segment_bytes = (server.data.wal / segment).stat().st_size
+    segment_bytes = max(server.data.wal.glob("?" * len(segment))).stat().st_size
     end = _find_end_of_wal(server, segment, segment_bytes)
     if not end:
         return None
@@ -49,10 +49,10 @@ def read_standby_state(server: Server) -> dict[str, str] | None:
 
 
 def _find_idle_segment(titles: dict[int, str]) -> str:
-    """Return the segment that the startup process is reading, if that process is waiting."""
+    """Return the segment that the startup process reads or looks for, if that process is waiting."""
     for pid, title in titles.items():
         with suppress(psutil.NoSuchProcess):
-            match = re.search(r" startup recovering ([0-9A-F]{24})", title)
+            match = re.search(r" startup (?:recovering|waiting for) ([0-9A-F]{24})", title)
             if match and psutil.Process(pid).status() == psutil.STATUS_SLEEPING:
                 return match[1]
     return ""
@@ -71,7 +71,9 @@ def _find_end_of_wal(server: Server, segment: str, segment_bytes: int) -> str:
         return (server.data.wal / f"{timeline}{offset >> 32:08X}{offset % 2**32 // segment_bytes:08X}").exists()
 
     first = start - segment_bytes if exists(start - segment_bytes) else start
-    limit = start + segment_bytes * (2 if exists(start + segment_bytes) else 1)
+    limit = start
+    while limit < start + 2 * segment_bytes and exists(limit):
+        limit += segment_bytes
     bounds = [f"--{name}={offset >> 32:X}/{offset % 2**32:X}" for name, offset in (("start", first), ("end", limit))]
     with suppress(Failed):
         result = server.inspect(
