@@ -136,25 +136,26 @@ def test_a_standby_without_sessions_has_a_position_if_its_wal_ends_with_a_segmen
 
 @on_workers
 def test_a_replica_follows_after_more_than_a_thousand_timelines(first, second, _third):
-    """The history files are those of restarts between which nothing was written."""
-    data_ids = replicate(first, second)
-    second.stop()
-    first.stop()
+    """The earlier restarts are represented by their history files."""
+    first.driver.create()
     first.start()
-    timeline, offset = first.status().position
+    offset = first.status().position[1]
     first.stop()
     wal = first.driver.data / "pg_wal"
-    history = (wal / f"{timeline:08X}.history").read_text()
-    for parent in range(timeline, 1030):
+    history = ""
+    for parent in range(1, 1030):
         history += f"{parent}\t0/{offset:X}\tno recovery target specified\n"
         file = wal / f"{parent + 1:08X}.history"
         file.write_text(history)
         shutil.chown(file, wal.owner())
-    primary = restart(first, 2, *data_ids)
-    assert first.status().position[0] == 1031
+    data_id = second.rejoin(restart(first, 1))
+    second.stop()
+    for term in (2, 3):
+        primary = restart(first, term, data_id)
+    assert first.status().position[0] == 1033
     second.start()
     second.follow(primary)
-    first.write(2)
+    first.write(1)
 
 
 @pytest.mark.parametrize("title", ["checkpointer", "idle"])
