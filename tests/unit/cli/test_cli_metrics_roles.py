@@ -12,12 +12,11 @@ from covey.errors import NoQuorum, NoService, Timeout
 from support.status import service_status
 
 
-def listing(role: str, lag: int | None = None, commits_wait: bool | None = False, **fields: Any) -> list[Any]:
-    """Return the services as n1 lists them, whose instance has `role`. That of n2 is a healthy replica."""
-    other = {"node": "n2", "role": "replica", "in_sync": True, "can_take_over": True, "lag_bytes": 0, "note": ""}
-    own = other | {"node": "n1", "role": role, "lag_bytes": lag}
-    replication = {"synchronous": True, "max_lag_bytes": None, "degraded": False, "commits_wait": commits_wait}
-    return [service_status("db", "running", node="n1", instances=[other, own], replication=replication) | fields]
+def listing(role: str, **fields: Any) -> list[Any]:
+    """Return a service whose instance on n1, which is the local node, has `role`. That of n2 is a healthy replica."""
+    instance = {"node": "n1", "role": role, "in_sync": True, "can_take_over": True, "lag_bytes": 0, "note": ""}
+    other = instance | {"node": "n2", "role": "replica", "serves": True}
+    return [service_status("db", "running", instances=[other, instance | fields])]
 
 
 async def served_roles(name: str = "db") -> list[str]:
@@ -25,16 +24,13 @@ async def served_roles(name: str = "db") -> list[str]:
 
 
 CASES = {
-    "primary": (listing("primary"), ["primary"]),
-    "paused primary": (listing("primary", state="paused"), ["primary"]),
-    "stopping primary": (listing("primary", state="stopping"), []),
-    "commits wait": (listing("primary", commits_wait=True), []),
-    "commits may wait": (listing("primary", commits_wait=None), []),
-    "promoted without the lock": (listing("primary", node="n3"), []),
-    "streaming replica": (listing("replica", lag=0, node="n3"), ["replica"]),
-    "detached replica": (listing("replica", node="n3"), []),
-    "silent instance": (listing("unknown", lag=0), []),
-    "no instance here": (listing("primary", instances=[]), []),
+    "primary": (listing("primary", serves=True), ["primary"]),
+    "commits wait": (listing("primary", serves=False), []),
+    "commits may wait": (listing("primary", serves=None), []),
+    "older daemon": (listing("primary"), []),
+    "streaming replica": (listing("replica", serves=True), ["replica"]),
+    "detached replica": (listing("replica", serves=False), []),
+    "no instance here": (listing("primary", serves=True, node="n3"), []),
     "not replicated": ([service_status("db", "running", node="n1")], []),
     "no quorum": (NoQuorum("no quorum"), []),
     "no component": (NoService("no service failover"), []),
