@@ -83,14 +83,9 @@ def test_a_primary_that_was_restored_in_place_during_a_pause_is_not_promoted(cas
             host.run("rm -r /var/tmp/older")
             db.covey("failover resume db")
         db.wait_for_takeover()
-        discard_if_kept(db, db.owner)
-
-
-def discard_if_kept(db: Case, name: str) -> None:
-    """Wait until a copy has rejoined. If an alert says that it is kept instead, delete it as an admin would."""
-    db.wait(lambda: name in db.cluster.in_sync(db.third) or db.has_alert("service-degraded", "kept"), "the outcome")
-    if db.has_alert("service-degraded", "kept"):
-        db.discard_copy(name)
+        if change == "pg_resetwal":  # Such a copy cannot start as a replica, and is left to the admin.
+            db.wait_for_alert("service-degraded", "wal_level=minimal")
+            db.discard_copy(db.owner)
 
 
 def fail_over_by_hand(db: Case) -> None:
@@ -228,16 +223,19 @@ def test_an_edited_data_directory_does_not_take_the_replicas_away(case: Cases) -
         db.covey(f"cluster apply {BACKUP}/original.yaml")
 
 
-def test_a_replica_that_cannot_listen_on_the_floating_address_does_not_lock_clients_out(case: Cases) -> None:
+def test_a_replica_that_cannot_listen_on_the_floating_address_does_not_lock_clients_out_silently(case: Cases) -> None:
     with case() as db:
         own = [db.hosts.network.address(db.standby, CLUSTER_INTERFACE), db.cluster.address(db.standby)]
         db.configure(f"listen_addresses = '{','.join(own)},{ADDRESS}'", db.standby)
         db.restart_replica(db.standby)
-        db.wait(lambda: db.standby in db.cluster.in_sync(db.third), "the replica")
+        db.cluster.wait_until_redundant()
+        db.wait_for_report("listen_addresses")
         code, output = db.try_covey(f"failover move db --to {db.standby}")
-        assert code == 0 or "listen_addresses" in output
-        db.sql(LOCAL_COMMIT)
-        db.move_to(db.third)
+        if code == 0:
+            db.wait_for_alert("service-down", "listen_addresses")
+            db.move_to(db.third)
+        else:
+            assert "listen_addresses" in output
         db.configure("")
         db.restart_replica(db.standby)
 
@@ -477,16 +475,14 @@ def test_a_slow_archive_gets_every_segment_after_the_primary_has_changed(case: C
         db.wait(lambda: all((db.cluster.backup / name).exists() for name in segments), f"the archive to get {segments}")
 
 
-def test_the_logical_slot_of_a_former_primary_does_not_block_vacuum_silently(case: Cases) -> None:
+def test_the_logical_slot_of_a_former_primary_is_an_alert_until_it_is_dropped(case: Cases) -> None:
     with case() as db:
         db.configure("hot_standby_feedback = on")
         db.sql("SELECT pg_create_logical_replication_slot('orders', 'pgoutput')")
         db.move_to(db.standby)
         db.cluster.wait_until_redundant()
-        slot = "FROM pg_replication_slots WHERE slot_name = 'orders'"
-        if db.sql(f"SELECT slot_name {slot}", db.owner):
-            db.wait_for_alert("service-degraded", "orders")
-            db.sql(f"SELECT pg_drop_replication_slot(slot_name) {slot}", db.owner)
+        db.wait_for_alert("service-degraded", "orders")
+        db.sql("SELECT pg_drop_replication_slot('orders')", db.owner)
         db.wait_for_sql("NOT EXISTS (SELECT FROM pg_replication_slots WHERE catalog_xmin IS NOT NULL)")
 
 

@@ -44,6 +44,8 @@ CONDITIONS = "conditions: {service-degraded: {for: 3s}}\n"
 class CaseCluster(ReplicatedCluster):
     """The hosts have `BACKUP`. The servers have `settings` from before the adoption until the first case ends."""
 
+    wait_timeout_seconds = 100
+
     def __init__(self, variant: Variant, settings: str, version: str) -> None:
         super().__init__(variant, version=version)
         self._settings = settings
