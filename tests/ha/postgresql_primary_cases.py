@@ -226,7 +226,7 @@ def test_a_start_without_the_volume_of_the_log_fails_with_the_reason(first, _sec
     wal = first.driver.data / "pg_wal"
     wal.rename(first.driver.directory / "unmounted")
     wal.symlink_to(first.driver.directory / "absent")
-    with pytest.raises(Failed, match="pg_wal"):
+    with pytest.raises(Failed, match="did not start: FATAL: .*pg_wal"):
         first.call("start_instance")
 
 
@@ -500,6 +500,7 @@ def test_a_server_that_would_not_start_is_unfit(first, _second, _third, file, li
 def test_a_misspelt_parameter_is_the_reason_why_a_replica_cannot_be_dropped(first, _second, _third):
     first.create_primary()
     first.call("configure_primary", first.settings(1, "absent"))
+    first.expect("before the typo", wait_for=("absent",))
     append(first, "work_men = 4MB")
     with pytest.raises(Failed, match="work_men"):
         first.call("configure_primary", first.settings(1))
@@ -550,9 +551,24 @@ def test_an_address_that_the_server_does_not_listen_on_is_reported(first, _secon
     first._options["instances"]["main"]["listen_addresses"] += f",{floating}"
     with socket.create_server((floating, first.driver.port)):
         call_new_worker(first, "start_instance")
-    await_report(first, "warnings", f"does not listen on {floating}")
+    await_report(first, "unfit", f"does not listen on {floating}")
     first.promote(1)
     await_report(first, "refusing", f"does not listen on {floating}")
+
+
+@on_workers
+def test_a_replica_that_lists_an_absent_address_is_unfit_unless_the_list_is_for_all_hosts(first, second, _third):
+    primary = first.create_primary()
+    second.rejoin(primary)
+    for address, field in (("192.0.2.100", "unfit"), (first.driver.address, "warnings")):
+        second._options["instances"]["main"]["listen_addresses"] += f",{address}"
+        second.stop()
+        call_new_worker(second, "start_instance")
+        second.follow(primary)
+        await_report(second, field, "would not listen on 192.0.2.100")
+    append(second, "shared_buffers = 5MB")  # This shows when an inspection has seen the stream.
+    await_report(second, "warnings", "restart is pending")
+    second.expect("with the primary's address in the list", unfit="")
 
 
 @on_workers

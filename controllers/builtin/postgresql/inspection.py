@@ -119,7 +119,7 @@ class Inspector:
         host_faults += self._find_obstacles_to_replicas(state)
         if facts["is_full"] == "f":
             host_faults += self._databases.find_problems(session, rules)
-        _check_listed_addresses(state, findings.refusing if is_primary else findings.warnings, findings.warnings)
+        _check_listed_addresses(state, findings)
         if facts["exempted"] == "t":
             findings.warnings.append(
                 "a role or database lowers synchronous_commit, so a failover can lose its commits: see \\drds in psql"
@@ -194,10 +194,18 @@ class Inspector:
             )
 
 
-def _check_listed_addresses(state: dict[str, str], unbound: list[str], absent: list[str]) -> None:
-    """Report addresses that the server could not bind at its start: those that exist by now, and those that do not."""
+def _check_listed_addresses(state: dict[str, str], findings: Findings) -> None:
+    """Report addresses that the server could not bind at its start: those that exist by now, and those that do not.
+
+    On a replica, an absent address is probably the service's, unless the list is one for all hosts and has their own.
+    """
+    addresses = re.findall(r"[^\s,]+", state["listen"])
+    has_primarys_address = any(f"host='{address}'" in state["source"] for address in addresses)
+    is_replica = state["recovering"] == "t"
+    unbound = findings.unfit if is_replica else findings.refusing
+    absent = findings.unfit if state["source"] and not has_primarys_address else findings.warnings
     advice = "set listen_addresses to '*' and restart PostgreSQL"
-    for address in re.findall(r"[^\s,]+", state["listen"]):
+    for address in addresses:
         try:
             family, kind, _, _, target = socket.getaddrinfo(
                 address, state["port"], type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST

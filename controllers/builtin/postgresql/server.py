@@ -414,7 +414,8 @@ class Server:
             lines = log.read(1 << 20).decode(errors="replace").splitlines()
         errors = [line for line in lines if "FATAL" in line or "PANIC" in line]
         errors.sort(key=lambda line: "the database system is" in line)  # Those only turn clients away.
-        return next(iter(errors or lines[-1:]), "it logged nothing")
+        line = next(iter(errors or lines[-1:]), "it logged nothing")
+        return re.sub(r"^.*?(?=[A-Z]+:  )", "", line)  # The prefix has a time, which would change with each attempt.
 
     def stop(self) -> None:
         """Shut the server down, and return when it has no process."""
