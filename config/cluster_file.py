@@ -68,7 +68,7 @@ class Sections:
         self.written: dict[str, dict[str, Any]] = {}
         parsed, self._findings = self._read(())
         self.entries: dict[str, dict[str, Any]] = {
-            name: dict(getattr(parsed, field)) if parsed else _valid_entries(model, self.written.get(name, {}))
+            name: dict(getattr(parsed, field)) if parsed else self._valid_entries(model, name)
             for field, (name, model) in zip(fields, models.items(), strict=True)
         }
 
@@ -93,10 +93,9 @@ class Sections:
             limits=CLUSTER_FILE_LIMITS,
         )
 
-
-def _valid_entries(model: type[BaseModel], raw_entries: Mapping[str, Any]) -> dict[str, Any]:
-    entries = {}
-    for name, entry in raw_entries.items():
-        with suppress(ValidationError):
-            entries[name] = model.model_validate({} if entry is None else entry)
-    return entries
+    def _valid_entries(self, model: type[BaseModel], section: str) -> dict[str, Any]:
+        entries = {}
+        for name, entry in self.written.get(section, {}).items():
+            with suppress(ValidationError):
+                entries[name] = model.model_validate({} if entry is None else entry, context=self._context)
+        return entries

@@ -15,6 +15,7 @@ from ...bus.rpc.client import Client
 from ...bus.rpc.service import Request
 from ...config.cluster_file import Sections
 from ...config.declared_resources import DeclarationEntry
+from ...config.fields.field_types import ANY_HOST
 from ...config.fields.quantities import AS_WRITTEN
 from ...config.loading.error_locator import Problem
 from ...config.loading.findings import Finding
@@ -87,8 +88,7 @@ class SectionDraft:
 
     async def entries_of(self, section: type[Section]) -> dict[str, Any]:
         """Return the valid entries that the same file has in another section, by name. Its owner reports the others."""
-        parsed = await asyncio.to_thread(Sections, self._file.text, self._file.name, {section.name: section.entry})
-        return parsed.entries[section.name]
+        return (await _read_section(section, self._file)).entries[section.name]
 
     async def declares(self, description: Mapping[str, Any], key: str) -> bool:
         """Return whether the same file declares a resource of this class, which may not exist yet."""
@@ -183,6 +183,12 @@ class Section:
             yield
 
 
+async def _read_section(section: Section | type[Section], file: ClusterFile) -> Sections:
+    """An entry may name files, such as secrets. They are opened only for a caller who may change the section."""
+    context = {ANY_HOST: file.role < section.role}
+    return await asyncio.to_thread(Sections, file.text, file.name, {section.name: section.entry}, context=context)
+
+
 def check_without_cluster(section: type[Section], file: ClusterFile) -> list[Finding]:
     """Return the findings of a section's model and of its `check_file`."""
     parsed = Sections(file.text, file.name, {section.name: section.entry})
@@ -203,7 +209,7 @@ class SectionOwner:
 
     async def plan(self, file: ClusterFile) -> Plan:
         section, name = self._section, self._section.name
-        parsed = await asyncio.to_thread(Sections, file.text, file.name, {name: section.entry})
+        parsed = await _read_section(section, file)
         guard_revision = await revision_of(self._bus, section.guard)
         stored, listed = await read_stored(self._bus, section.prefix), parsed.written.get(name)
         desired = {key: section.encode(entry) for key, entry in parsed.entries[name].items()}

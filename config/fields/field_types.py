@@ -85,7 +85,8 @@ def _validate_path(path: Path, info: ValidationInfo) -> Path:
         )
     resolved = resolve_path(path, (info.context or {}).get("folder", Path.cwd()))
     variable = SHELL_VARIABLE.search(text)
-    if variable and not os.path.lexists(resolved):  # A path that exists is in use under this literal name.
+    # A path that exists is in use under this literal name. With `$X/..`, the check would reveal whether any path does.
+    if variable and not (variable[0] in os.fspath(resolved) and os.path.lexists(resolved)):
         message, replacement = shell_variable_text(variable)
         raise validation_error("bad_variable", message, f"write {replacement}")
     return resolved

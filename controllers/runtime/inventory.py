@@ -66,6 +66,13 @@ class Inventory:
         register_secrets(cls.attributes, attributes, "controller")
         return Resource(cls.name, attributes_for_code(cls, valid_key), resource_key[1], attributes, poll)
 
+    def has_found(self, cls: ClassDescription, key: dict[str, Any]) -> bool:
+        """Return whether a resource with this key was discovered, reported or defined, and is not gone."""
+        valid_key = checked_key(cls, key)
+        known = self._known.get((cls.name, resource_id(self._node(), valid_key)))
+        # An id has only 48 bits of the key's hash, so a caller could construct another key with the same id.
+        return known is not None and known.key == valid_key
+
     def deadline(self, resource: Resource, action: str = "") -> float | None:
         """Return the resource's own timeout for an action or, without one, for a read."""
         deadlines = self._known.get((resource.class_name, resource.id), _ResourceState()).deadlines

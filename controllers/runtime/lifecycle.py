@@ -75,6 +75,11 @@ def removable(method: Callable[[Any, str], bool]) -> Callable[[Any, str], bool]:
     return _mark_hook(method, "removable")
 
 
+def untrusted_arguments(method: Callable[..., None]) -> Callable[..., None]:
+    """Mark a quick `method(resource, action, arguments)` that raises for arguments that only an admin may pass."""
+    return _mark_hook(method, "untrusted_arguments")
+
+
 def single_threaded(controller: ControllerClass) -> ControllerClass:
     """Run all methods of this controller class, including `__init__`, on one thread.
 
@@ -147,6 +152,11 @@ class Lifecycle:
         """Return whether the controller implements `undefine` for a class."""
         is_implemented = type(self._controller).undefine is not Controller.undefine
         return is_implemented and all(method(name) for method in _find_hooks(self._controller, "removable"))
+
+    def check_untrusted_arguments(self, resource: Resource, action: str, arguments: dict[str, Any]) -> None:
+        """Raise CoveyError if the controller takes these arguments of an action only from an admin."""
+        for method in _find_hooks(self._controller, "untrusted_arguments"):
+            method(resource, action, arguments)
 
     async def discovery_deadline(self, deadline: float) -> float | None:
         """Return the controller's own discovery timeout, if it has one."""

@@ -259,10 +259,13 @@ class ControllerService:
         """Return a resource's current `attributes`, with `findings` for discarded values.
 
         Here and in the methods that change a resource, `stored` holds the persistent values that the Resource Manager
-        knows. It is ignored unless a component sends it.
+        knows. It is ignored unless a component sends it. Below the role admin, only discovered keys can be read.
         """
         bound, controller, executor = self._require_loaded()
         description = self._find_class(bound, cls)
+        # A controller runs as the daemon's user, and may take a key for a path or put it in a command.
+        if request.role < Role.ADMIN and not self._inventory.has_found(description, key):
+            raise ResourceNotFound(f"no {cls} with this key has been discovered", f"see `covey resource ls {cls}`")
         resource = self._inventory.resource(description, key, stored if request.role >= Role.COMPONENT else None)
         resource = replace(resource, probe=True) if probe else resource
         deadline = _limit_timeout(self._inventory.deadline(resource) or CALL_TIMEOUT_SECONDS, request)
@@ -344,11 +347,13 @@ class ControllerService:
         arguments: dict[str, Any] | None = None,
         stored: dict[str, Any] | None = None,
         run: str = "",
+        below_admin: bool = False,
     ) -> ReportedResult:
         """Run an action and return its `result`, with `findings` for discarded values.
 
         `run` identifies it for progress and cancellation. `secret_fields`, if present, names the result fields that
-        taps and the action history must hide although they are not declared sensitive.
+        taps and the action history must hide although they are not declared sensitive. `below_admin` means that a user
+        without the role admin has chosen the arguments.
         """
         bound, controller, _ = self._require_loaded()
         description = self._find_class(bound, cls)
@@ -360,6 +365,8 @@ class ControllerService:
         converted = arguments_for_code(description, declared, normalized)
         for form in (normalized, converted):
             register_secrets(declared.arguments, form, "caller")
+        if below_admin:
+            self._lifecycle.check_untrusted_arguments(resource, name, normalized)
         deadline = _limit_timeout(self._inventory.deadline(resource, name) or declared.deadline, request)
         if bound.describes:
             result = await self._operate(name, controller.run, resource, name, converted, run=run, deadline=deadline)

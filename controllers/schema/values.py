@@ -22,6 +22,7 @@ from ...config.fields.quantity_text import parse_bytes, parse_seconds
 from ...config.fields.unit_conversion import accepted_units, conversion_factor
 from ...config.known_secrets import REDACTED, scrub
 from ...config.loading.yaml_scalars import BOOLEANS, octal_warning
+from ...config.secret_text import hide_private_keys
 from ...config.suggestions import closest_match
 from .classes import NUMERIC, STRUCTURED, Field
 from .content import FOUND_PREFIX, is_content_reference
@@ -410,7 +411,7 @@ _NORMALIZERS: dict[str, Callable[[Any, str], Any]] = {
 def format_value(value: Any) -> str:
     """Format a value for a message: truncated if scalar, otherwise only its type."""
     if isinstance(value, (bool, int, float, str)) or value is None:
-        text = repr(value) if value is not None else "null"
+        text = repr(hide_private_keys(value)) if value is not None else "null"
     else:
         text = f"a value of type {type(value).__name__}"
     return text if len(text) <= 80 else scrub(text)[:79] + "…"

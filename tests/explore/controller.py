@@ -12,6 +12,9 @@ from .host import BROKEN, UNITS, Host
 
 SLOW_CHANGE_SECONDS = 12.0
 
+UNDISCOVERED = "undiscovered"
+"""A key that no host has. A read of it sets the flag of this name."""
+
 _NAME = {"type": "string", "kind": "persistent"}
 _WRITABLE = {"kind": "persistent", "writable": True}
 
@@ -71,6 +74,8 @@ class SimulatedHost(covey.Controller):
 
     async def read(self, resource: covey.Resource) -> dict[str, Any]:
         name = resource.key["Name"]
+        if name == UNDISCOVERED:
+            self._host.set_flag(UNDISCOVERED, True)
         if resource.class_name == "Sensor":
             return {"Level": 99 if self._host.has("hot") else 20}
         if resource.class_name == "Unit":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Annotated, Any
@@ -12,6 +11,7 @@ import covey
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field
 
+from ....config.secret_text import is_literal_secret
 from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import call_registry
 from ..interface import DeviceProblem, call_failover
@@ -25,7 +25,6 @@ MAX_PARAMETERS = 64
 
 _DEFAULT = Device((), "")
 _DURATIONS = ("after", "timeout", "monitor")
-_SECRET_NAME = re.compile(r"(.*_)?(password|passwd|secret|secret_?key|api_?key|token|community)")
 _RESERVED = ("action", "nodename", "help", "version")
 """With `help` or `version`, an agent exits with 0 without doing anything."""
 
@@ -97,6 +96,10 @@ class FencingSection(covey.Section):
             draft.error((), f"there would be {len(draft.after)} devices; the limit is {MAX_DEVICES}")
             return
         changed = {name: msgspec.convert(draft.after[name], Device) for name in draft.changed if name in draft.entries}
+        for name in sorted(draft.after.keys() - changed.keys()):  # An earlier release may have accepted these.
+            for parameter, value in msgspec.convert(draft.after[name], Device).parameters.items():
+                if is_literal_secret(parameter, value):
+                    draft.warn(f"every local user can read `{parameter}` of the device {name}; use {{file: PATH}}")
         if not changed:
             return
         await call_registry(self._bus).lease_check()
@@ -161,7 +164,7 @@ def _check_entry(name: str, device: Device, nodes: list[str]) -> Iterator[Device
             yield DeviceProblem(path, f"`{parameter}` cannot be set", "covey tells the agent what to do")
         elif parameter in ("plug", "port") and (plugs or len(device.nodes) > 1):
             yield DeviceProblem(path, f"`{parameter}` would apply to all nodes", "write `nodes: {NODE: PLUG}`")
-        elif isinstance(value, str) and _SECRET_NAME.fullmatch(parameter):
+        elif is_literal_secret(parameter, value):
             yield DeviceProblem(path, "a secret must be stored in a separate file", "write {file: PATH}")
         elif isinstance(value, str) and not value.isprintable():
             yield DeviceProblem(path, "a value must be one line of printable text")

@@ -70,7 +70,11 @@ class FailoverSection(covey.Section):
         classes += draft.classes
         owners = {ref.identity: name for name in definitions.keys() - changed for ref in definitions[name].resources}
         await mirror.load_cluster()
-        inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
+        inspections: dict[str, Inspection | None] = {}
+        if draft.role < self.role:  # The nodes look for the units and the programs that the file names.
+            draft.warn("the services were not checked on the nodes, which needs the role admin")
+        else:
+            inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
         await _check_versions(draft, mirror, {name: definitions[name].version for name in changed})
         fenceable = {node for device in (await draft.entries_of(FencingSection)).values() for node in device.nodes}
         for name in changed:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ....config.secret_text import PRIVATE_KEY_START
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
 from ...interfaces.cluster_file import ContentSource
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 TOO_LARGE = f"is larger than {MAX_CONTENT_BYTES // 1024} KiB"
 
-PRIVATE_KEY_PATTERN = re.compile(rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY( BLOCK)?-----")
+PRIVATE_KEY_PATTERN = re.compile(PRIVATE_KEY_START.encode())
 _MODE_PATTERN = re.compile("[0-7]{3,5}")
 _READABLE_BY_OTHERS = 0o004
 

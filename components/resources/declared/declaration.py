@@ -47,6 +47,8 @@ class Trigger(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     key: str = ""
     action: str
     arguments: dict[str, Any] = {}
+    by_operator: bool = False
+    """Whether an operator has chosen the arguments. Only `Declaration.triggers` sets it."""
 
     def __str__(self) -> str:
         return f"{self.action} of {self.cls} {self.key}".strip()
@@ -87,6 +89,14 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     def needs_rollouts(self) -> bool:
         """Whether it has a key that a release without rollouts would ignore."""
         return bool(self.per_node or self.after or self.on_change or self.rollout)
+
+    @property
+    def triggers(self) -> tuple[Trigger, ...]:
+        """`on_change`, marked with who has chosen the arguments, since an action can be owed beyond its declaration."""
+        return tuple(
+            msgspec.structs.replace(each, by_operator=bool(each.arguments) and not self.approval)
+            for each in self.on_change
+        )
 
     def lacks_approval(self, description: ClassDescription) -> bool:
         """Return whether a class requires the role admin, and no admin is known to have applied this."""

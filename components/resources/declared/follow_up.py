@@ -6,6 +6,7 @@ import asyncio
 import threading
 from contextlib import suppress
 
+from ....bus.messages import Role
 from ....config.known_secrets import scrub
 from ....controllers.api.base import Node
 from ....controllers.commands.subprocesses import environment, run_command
@@ -69,7 +70,8 @@ async def run_action(trigger: Trigger, names: list[str], is_retry: bool, surroun
     observation = surroundings.observe(trigger.cls)
     action = observation.description.action(trigger.action) if observation.description else None
     defaults = {UNLESS_STOPPED: True} if action and action.argument(UNLESS_STOPPED) else {}
-    change = ChangeRequest("run", trigger.cls, resource_id, defaults | trigger.arguments, trigger.action, as_text=True)
+    arguments, role = defaults | trigger.arguments, Role.OPERATOR if trigger.by_operator else None
+    change = ChangeRequest("run", trigger.cls, resource_id, arguments, trigger.action, as_text=True, role=role)
     managed = [each for each in observation.managed if each.key == to_key_text(trigger.cls, trigger.key)]
     if paused := [each.service for each in managed if each.state.get("paused")]:
         raise Refused(f"the failover service {paused[0]} is paused")

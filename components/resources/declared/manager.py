@@ -178,7 +178,9 @@ class DeclaredResources:
 
     async def _with_unlisted(self, planner: ClassPlanner, observation: Observation) -> Observation:
         """Add the resources that their controller would discover if they were declared."""
-        entries = [each for each in planner.entries.values() if observation.attributes(each.id) is None]
+        # A node of an older release lets an operator plan any class, and a controller must not read that user's keys.
+        approved = [each for each in planner.entries.values() if each.declaration.approval]
+        entries = [each for each in approved if observation.attributes(each.id) is None]
         targets = {each.id: each.target for each in entries if each.target and not observation.problem}
         found = await read_unlisted(self._context.bus, observation.description, targets)
         return replace(observation, attributes=lambda identity: found.get(identity, observation.attributes(identity)))
@@ -186,11 +188,19 @@ class DeclaredResources:
     async def _find_missing_units(self, after: Mapping[str, Declaration]) -> list[DeclaredChange]:
         """Return the units that `on_change` names, and that neither exist nor have a declared file."""
         files = {str(each.values.get("Path")).rpartition("/")[2] for each in after.values()}
-        triggers = [trigger for each in after.values() for trigger in each.on_change if trigger.cls == UNIT_CLASS]
-        units = {to_key_text(UNIT_CLASS, trigger.key).removeprefix("Name=") for trigger in triggers} - files
-        targets = {unit: Target({"Name": unit}, {}, {}) for unit in units}
-        found = await read_unlisted(self._context.bus, self._surroundings.observe(UNIT_CLASS).description, targets)
+        observation = self._surroundings.observe(UNIT_CLASS)
+        named = [
+            (to_key_text(UNIT_CLASS, trigger.key).removeprefix("Name="), each.approval)
+            for each in after.values()
+            for trigger in each.on_change
+            if trigger.cls == UNIT_CLASS
+        ]
+        # A unit that only an operator names does not become a resource, so it counts as missing unless it is one.
+        units = {unit for unit, approval in named if approval or observation.find(unit)}
+        targets = {unit: Target({"Name": unit}, {}, {}) for unit in units - files}
+        found = await read_unlisted(self._context.bus, observation.description, targets)
         missing = [unit for unit, state in found.items() if state is None or state.get("LoadState") == "not-found"]
+        missing += sorted({unit for unit, _ in named} - units - files)
         return [DeclaredChange("", UNIT_CLASS, unit, "missing", "") for unit in missing]
 
     def start_over(self) -> None:

@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from ....config.known_secrets import scrub
+from ....config.secret_text import hide_private_keys
 from ....config.text_diff import differing_excerpts
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....controllers.schema.conformance import checked_changes
@@ -324,7 +325,7 @@ class ClassPlanner:
     def _replace_actions(self, now: float, record: Record, entry: Entry | None) -> None:
         """Stop retrying the failing actions of a replaced declaration, since they may be the mistake."""
         if entry is not None:
-            record.owed, record.error = list(entry.declaration.on_change), ""
+            record.owed, record.error = list(entry.declaration.triggers), ""
             self._open(now, entry)
         elif record.attempts.failures >= PATIENT_ATTEMPTS:
             record.owed, record.error = [], ""
@@ -637,6 +638,7 @@ def _describe_difference(name: str, actual: Any, wanted: Any) -> str:
         return f"{name} now gives another result"
     if isinstance(wanted, list | dict) or is_content_reference(wanted) or str(actual).startswith(FOUND_PREFIX):
         return f"{name} is not as declared"
+    actual, wanted = hide_private_keys(actual), hide_private_keys(wanted)
     if (
         isinstance(actual, str)
         and isinstance(wanted, str)

@@ -82,7 +82,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
 
     def open(self, now: float, declaration: Declaration, version: str, is_guarded: bool) -> None:
         """Begin to apply a declaration, or continue with a further change. Its check is owed."""
-        self.phase, self.version, self.on_change = "open", version, declaration.on_change
+        self.phase, self.version, self.on_change = "open", version, declaration.triggers
         self.is_guarded |= is_guarded
         self.check = declaration.rollout if declaration.rollout and declaration.rollout.check else None
         self.attempts = Attempts(now)

@@ -137,7 +137,7 @@ async def plan_removals(
                 role=file.role,
                 settings=settings.get(classes[cls][0].controller, 0),
                 after=before[name].after,
-                on_change=before[name].on_change,
+                on_change=before[name].triggers,
             )
             added.setdefault((name, resource), removal).nodes.append(number)
     if added:

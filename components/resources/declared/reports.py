@@ -8,6 +8,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....config.known_secrets import scrub
+from ....config.secret_text import hide_private_keys
 from ....config.text_diff import is_long_text, unified_diff
 from ....controllers.schema.queries import Row
 from ....controllers.schema.values import format_value
@@ -110,7 +111,7 @@ def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:
         found, attribute = actual.get(name), observation.description.attribute(name)
         is_text = isinstance(found, str) and attribute is not None and attribute.type == "string"
         if is_text and isinstance(wanted, str) and found != wanted and (is_long_text(found) or is_long_text(wanted)):
-            diffs[name] = unified_diff(scrub(actual[name]), wanted, MAX_NODE_DIFF_LINES)
+            diffs[name] = unified_diff(scrub(hide_private_keys(found)), hide_private_keys(wanted), MAX_NODE_DIFF_LINES)
     return diffs
 
 

@@ -22,6 +22,7 @@ from ...interfaces.resources import DeclaredChange
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored, revision_of
+from ..change_roles import requires_admin
 from ..messages import SERVICE
 from ..rpc.class_variants import ClassVariants
 from .content_store import ContentStore
@@ -165,7 +166,9 @@ class DeclarationSection:
         known = [*self._variants.table.variants(), *file.classes]
         found = await asyncio.to_thread(list, _find_problems(declarations, changed, classes, known, list(nodes)))
         for cls in classes.keys() - file.classes.keys():  # A running controller lacks the settings of this file.
-            if classes[cls] and not any(problem.severity == "error" for problem in found):
+            # A validator runs as the daemon's user, so it gets only what the caller could also define.
+            may_define = file.role >= Role.ADMIN or not any(requires_admin(each) for each, _ in classes[cls])
+            if classes[cls] and may_define and not any(problem.severity == "error" for problem in found):
                 candidates = {name: declarations[name] for name in changed if declarations[name].cls == cls}
                 rejections = await find_rejections(self._bus, classes[cls][0][0], candidates)
                 found += [_problem((name, "values"), message) for name, message in rejections.items()]

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import UNSET
 
 from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Reply, Send
+from ....bus.messages import Role
 from ....controllers.schema.classes import Action, ClassDescription, resource_id, resource_path
 from ....controllers.schema.conformance import (
     check_result,
@@ -222,7 +223,7 @@ class ChangeQueue:
         if query.what == "define":
             if polled is not None:
                 raise ResourceExists(f"{query.cls} '{key_text(change.key)}' already exists", "nothing was defined")
-            arguments = {"cls": query.cls, "key": change.key, "values": change.values}
+            arguments: dict[str, Any] = {"cls": query.cls, "key": change.key, "values": change.values}
             return Change(change.call_id, "define", deadline, arguments)
         if polled is None:
             raise ResourceNotFound(f"there is no {query.cls} with the id {query.id}")
@@ -240,6 +241,8 @@ class ChangeQueue:
                 arguments |= {"name": action.name, "arguments": action_arguments} | (
                     {"run": query.run} if query.run else {}
                 )
+                if query.role is not None and query.role < Role.ADMIN:
+                    arguments["below_admin"] = True
                 deadline = max(polled.resource.deadline(action.name) or action.deadline, self._settings.min_deadline)
                 return Change(change.call_id, "action", deadline, arguments)
 

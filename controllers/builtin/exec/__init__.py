@@ -19,7 +19,7 @@ from ....errors import BadAttribute, PluginError, ResourceExists, Retry, Unsuppo
 from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource
 from ...api.partial_discovery import Undiscovered
 from ...commands.command_options import CommandOptions
-from ...runtime.lifecycle import class_revision, discovery_deadline, removable
+from ...runtime.lifecycle import class_revision, discovery_deadline, removable, untrusted_arguments
 from ...schema.conformance import check_key, check_reported
 from ...schema.values import format_value, normalize
 from ..listed_names import ListedNames
@@ -104,6 +104,7 @@ class Exec(Controller):
         self._classes: dict[str, Any] = {}
         self._file_errors: list[str] = []
         """The errors in the files that were skipped."""
+        self._file_warnings: list[str] = []
         self._listed: dict[str, ListedNames] = {}
         """The keys, as JSON, that `get` has found. They stay listed without a declaration, and can be undefined."""
         self._listed_lock = threading.Lock()
@@ -116,8 +117,9 @@ class Exec(Controller):
 
         documents = []
         for path, file, findings in self.options.read_sources():
-            errors = [finding for finding in findings if finding.severity == "error"]
-            messages = [f"{error.file}:{error.line}:{error.column}: {error.message}" for error in errors]
+            messages = _format_findings(findings, "error")
+            if path != "options":  # The file that contains the inline classes reports their warnings itself.
+                self._file_warnings += _format_findings(findings, "warning")
             for name in file.classes if file is not None else ():
                 if name in self._files:
                     messages.append(f"{path}: the class {name} is already defined in another file")
@@ -138,6 +140,8 @@ class Exec(Controller):
 
         for message in self._file_errors:
             yield Problem(("files",), "bad_value", message)
+        for message in self._file_warnings:
+            yield Problem(("files",), "bad_value", message, severity="warning")
         for name in self._files:
             try:
                 self._static_resources(name)
@@ -205,6 +209,21 @@ class Exec(Controller):
         resource = self._normalize_key(resource)
         result = self._run_command(name, section.command, section.timeout, resource)
         return output.parse_attributes(section, self._classes[name], resource.key, result)
+
+    @untrusted_arguments
+    def _refuse_free_text(self, resource: Resource, action: str, arguments: dict[str, Any]) -> None:
+        """A default is the text of the class's author, so it passes."""
+        from .description import is_free_text
+        from .placeholders import refuse_free_text
+
+        name = resource.class_name
+        free_text = [
+            field.name
+            for field in self._classes[name].action(action).arguments
+            if is_free_text(field.type, field.enum) and arguments.get(field.name) not in (None, field.default)
+        ]
+        command = self._files[name].sections[name].actions[action]
+        refuse_free_text(command, self._normalize_key(resource).key, arguments, free_text)
 
     def run(self, resource: Resource, action: str, arguments: dict[str, Any]) -> dict[str, Any]:
         """Run the action's command and parse the declared result."""
@@ -369,6 +388,10 @@ class Exec(Controller):
         return subprocesses.run_command(
             words, env=env, timeout=timeout, directory=directory, max_output=self.options.max_output
         )
+
+
+def _format_findings(findings: list[Finding], severity: str) -> list[str]:
+    return [f"{each.file}:{each.line}:{each.column}: {each.message}" for each in findings if each.severity == severity]
 
 
 def _normalize_values(values: Mapping[str, Any], field_of: Callable[[str], Any]) -> dict[str, Any]:

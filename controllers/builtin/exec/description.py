@@ -18,10 +18,12 @@ from ....config.loading.expected_types import BOOLEAN, Expected
 from ....config.loading.findings import Finding, quoted
 from ....config.loading.loader import Part, Problem, read, read_bytes
 from ....config.loading.verbatim import Verbatim, VerbatimAt
+from ...schema.classes import NUMERIC
 from ...schema.description import check_description
 from ...schema.description_schema import ClassSection, DescriptionFile, Name, Section
 from ...schema.field_reader import as_list, as_mapping, iter_sections
 from . import placeholders
+from .code_words import code_positions
 
 MANAGING_KEYS = ("get", "define", "set", "undefine")
 """The commands that need format 4. They receive keys and values from declarations, which therefore need an admin."""
@@ -29,7 +31,15 @@ MANAGING_KEYS = ("get", "define", "set", "undefine")
 MANAGED_CLASS_DEFAULTS = {"change_role": "admin", "change_deadline": "1m"}
 
 _SCRIPT_OPTION = re.compile(r"(^|[ /])((ba|da|a|k|z)?sh|su|runuser|python[\d.]*)( .*)? -[a-z]*c( --?)?$", re.DOTALL)
-"""Matches the beginning of a command whose next argument is a script."""
+"""Matches the beginning of a command whose next argument is a script.
+
+Classes with a placeholder there in one of `MANAGING_KEYS` have never loaded. Others have, so they get only a warning.
+"""
+
+
+def is_free_text(type_name: Any, enum: Any) -> bool:
+    """Return whether a value of this type can be any text, as opposed to a number or one of the class's choices."""
+    return not enum and type_name not in (*NUMERIC, "bool", "duration", "timestamp")
 
 
 def _require_program(command: tuple[str, ...]) -> tuple[str, ...]:
@@ -196,6 +206,7 @@ def _check_classes(data: Any) -> Iterator[Problem | VerbatimAt | Expected]:
     for name, section in as_mapping(as_mapping(data).get("classes")).items():
         yield from _check_class(("classes", name), as_mapping(section))
         yield from _check_managing_commands(("classes", name), as_mapping(section), data.get("covey"))
+        yield from _check_code_words(("classes", name), as_mapping(section))
         yield from _typed_values(("classes", name), as_mapping(section))
 
 
@@ -270,16 +281,44 @@ def _check_managing_commands(
             yield Problem(command_path, "missing", text, "write get: [PROGRAM, ARGUMENT]", at_key=True)
         yield from _check_words(command_path, words, keys, persistent if name in ("define", "set") else [])
         for position, word in enumerate(words):
-            is_code = position == 0 or _SCRIPT_OPTION.search(" ".join(map(str, words[:position])))
             for placeholder in placeholders.placeholder_names(word) if isinstance(word, str) else ():
-                variable = f"COVEY_KEY_{placeholder[4:]}" if "." in placeholder else f"COVEY_VALUE_{placeholder}"
-                hint = f'read it from the environment: "${variable}"'
                 if _has_sensitive_part(attributes.get(placeholder)):
                     text = f"{quoted(placeholder)} is sensitive, and every local user can see a command's arguments"
-                    yield Problem((*command_path, position), "bad_value", text, hint)
-                elif is_code:
-                    text = f"the value of {{{placeholder}}} would be run as code"
-                    yield Problem((*command_path, position), "bad_value", text, hint)
+                    yield Problem((*command_path, position), "bad_value", text, _environment_hint(placeholder))
+
+
+def _check_code_words(path: tuple[str | int, ...], section: Mapping[str, Any]) -> Iterator[Problem]:
+    """Report the placeholders whose values would be run as code."""
+    commands, attributes = as_mapping(section.get("exec")), as_mapping(section.get("attributes"))
+    keys = {f"key.{name}": body for name, body in attributes.items()}
+    for name in ("command", *MANAGING_KEYS):
+        yield from _check_command_code((*path, "exec"), (name,), commands.get(name), {**keys, **attributes})
+    for name, command in as_mapping(commands.get("actions")).items():
+        arguments = as_mapping(as_mapping(as_mapping(section.get("actions")).get(name)).get("arguments"))
+        yield from _check_command_code((*path, "exec"), ("actions", name), command, {**keys, **arguments})
+
+
+def _check_command_code(
+    path: tuple[str | int, ...], place: tuple[str, ...], command: Any, fields: Mapping[str, Any]
+) -> Iterator[Problem]:
+    words, is_managing = [str(word) for word in as_list(command)], place[0] in MANAGING_KEYS
+    code = code_positions(words)
+    for position, word in enumerate(words):
+        is_refused = is_managing and (position == 0 or _SCRIPT_OPTION.search(" ".join(words[:position])))
+        for name in dict.fromkeys(placeholders.placeholder_names(word)):
+            text, field = f"the value of {{{name}}} would be run as code", as_mapping(fields.get(name))
+            is_argument = place[0] == "actions" and "." not in name
+            hint = 'pass it after the script, and write "$1" there' if is_argument else _environment_hint(name)
+            if is_refused:
+                yield Problem((*path, *place, position), "bad_value", text, hint)
+            elif position in code and field and is_free_text(field.get("type"), field.get("enum")):
+                text += ", so only an admin can pass it" if is_argument else ""
+                yield Problem((*path, *place, position), "bad_value", text, hint, "warning")
+
+
+def _environment_hint(placeholder: str) -> str:
+    variable = f"COVEY_KEY_{placeholder[4:]}" if "." in placeholder else f"COVEY_VALUE_{placeholder}"
+    return f'read it from the environment: "${variable}"'
 
 
 def _check_actions(

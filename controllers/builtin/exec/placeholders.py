@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ....errors import BadAttribute
+from ....errors import BadAttribute, Denied
 from ...commands.subprocesses import as_text
+from .code_words import code_positions
 
 _PLACEHOLDER = r"\{(?P<name>(?:key\.)?[A-Za-z][A-Za-z0-9_]*)\}"
 _TOKEN = re.compile(rf"\{{\{{|{_PLACEHOLDER}|\{{|\}}+|[^{{}}]+")
 
 _GO_TEMPLATE = re.compile(r"(?<!\{)\{\{-? *(?:[a-z]+ +)?\.[A-Za-z }]")
 _GO_TOKEN = re.compile(rf"\{{\{{(?!(?:end|else)\}})(?P<escaped>[A-Za-z][\w.]*)\}}\}}|\{{\{{|{_PLACEHOLDER}|(?s:.)")
+
+_OPEN_OPTION_NAME = re.compile(r"(-|--[\w-]*)\{")
+"""Matches a word in which a placeholder chooses the option, as opposed to its value."""
 
 
 class Placeholder(NamedTuple):
@@ -54,6 +58,25 @@ def refuse_options(command: Sequence[str], key: Mapping[str, Any], values: Mappi
         if not word.startswith("-") and substitute(word, key, values).startswith("-"):
             message = f"{word} begins with '-', so {command[0]} would take it for an option"
             raise BadAttribute(message, "if the value is right, put `--` before it in the class's command")
+
+
+def refuse_free_text(
+    command: Sequence[str], key: Mapping[str, Any], arguments: Mapping[str, Any], free_text: Collection[str]
+) -> None:
+    """Raise Denied if one of the arguments named in `free_text` would be run as code or taken for an option."""
+    code = code_positions(command)
+    for position, word in enumerate(command):
+        if not (names := [name for name in placeholder_names(word) if name in free_text]):
+            continue
+        if position in code:
+            hint = 'nothing was run; the class must pass it to its script as an argument, such as "$1"'
+            raise Denied(f"the argument {names[0]} would be run as code, which requires the role admin", hint)
+        # A `--` before a program or a script ends the options of the program that runs it, and not its own.
+        is_operand = "--" in command[max(each for each in code if each < position) : position]
+        becomes_option = not word.startswith("-") and substitute(word, key, arguments).startswith("-")
+        if not is_operand and (becomes_option or _OPEN_OPTION_NAME.match(word)):
+            hint = "nothing was run; if the value is right, put `--` before it in the class's command"
+            raise Denied(f"the argument {names[0]} would be taken for an option, which requires the role admin", hint)
 
 
 def format_argument(value: Any) -> str:

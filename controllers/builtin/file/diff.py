@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import difflib
+import io
 import itertools
 
+from ....config.secret_text import hide_private_keys
 from .location import Snapshot
 from .templates import MAX_RENDERED_BYTES, PLACEHOLDER
 
@@ -36,4 +38,5 @@ def format_diff(path: str, found: Snapshot | None, wanted: bytes, public: bytes 
 
 
 def _split(data: bytes) -> list[str]:
-    return [line.decode(errors="backslashreplace") for line in data.splitlines(keepends=True)]
+    text = hide_private_keys(data.decode(errors="backslashreplace"))
+    return io.StringIO(text, newline="").readlines()

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from ....config.secret_text import has_credential
 from ...api.base import Controller, Found, Resource, Retry
 from .options import OcfOptions
 
@@ -42,9 +43,10 @@ class Ocf(Controller):
         for name, entry in self.options.agents.items():
             agent = agents[entry.agent]
             self._instances[name] = Instance(name, agent, self.options, self.node)
-            sensitive.setdefault(agent.class_name, set()).update(
-                entry.sensitive, (name for name, value in entry.parameters.items() if not isinstance(value, str))
-            )
+            secret = [
+                name for name, value in entry.parameters.items() if not isinstance(value, str) or has_credential(value)
+            ]
+            sensitive.setdefault(agent.class_name, set()).update(entry.sensitive, secret)
             if not agent.unusable or agent.class_name not in self._agents_by_class:
                 self._agents_by_class[agent.class_name] = agent
         return {name: agent.describe_class(sensitive[name]) for name, agent in self._agents_by_class.items()}

@@ -14,6 +14,7 @@ from typing import Any
 
 from ....config.fields.field_types import read_secret_file
 from ....config.known_secrets import remember_secret, scrub
+from ....config.secret_text import has_credential
 from ....errors import Cancelled
 from ...api.base import MAX_DEADLINE_SECONDS, Failed, Node, Resource, Retry
 from ...commands import subprocesses
@@ -60,7 +61,7 @@ class Instance:
         self.parameters = {name: value for name, value in self.options.parameters.items() if isinstance(value, str)}
         """The values for the agent, including those that were last read from files."""
         for parameter, value in self.parameters.items():
-            if is_sensitive(parameter, self.options.sensitive):
+            if is_sensitive(parameter, self.options.sensitive) or has_credential(value):
                 remember_secret(value, "option")
 
     def read_parameter_files(self) -> dict[str, str]:

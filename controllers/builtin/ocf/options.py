@@ -14,6 +14,7 @@ from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
 from ....config.loading.verbatim import Verbatim
 from ....config.node import Settings, as_written
+from ....config.secret_text import has_credential
 from ...commands.command_options import CommandOptions
 from ...schema.field_reader import as_list, as_mapping
 
@@ -86,5 +87,6 @@ class OcfOptions(CommandOptions):
         for resource, entry in as_mapping(options.get("agents")).items():
             marked = as_list(as_mapping(entry).get("sensitive"))
             for name, value in as_mapping(as_mapping(entry).get("parameters")).items():
-                if is_sensitive(name, marked) and value != "" and not isinstance(value, dict):
+                is_secret = is_sensitive(name, marked) or has_credential(str(value))
+                if is_secret and value != "" and not isinstance(value, dict):
                     yield "agents", resource, "parameters", name

@@ -1,4 +1,4 @@
-"""A client without a role, and the promise that it can write exactly what the section `applications` lists."""
+"""A client without a role, which can write exactly what the section `applications` lists, and causes nothing else."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from contextlib import suppress
 import covey
 from support.bus.other_users import AS_USER, USER, other_users
 
+from ..controller import CLASSES, UNDISCOVERED
+from ..host import Host
 from ..sites import NODES
 from ..steps import step
 from ..world import Area, World
@@ -41,6 +43,15 @@ class Applications(Area):
                 if is_written != key.startswith(prefixes) and (world.is_calm() or key == KEYS[-1]):
                     kind = "forbidden-write" if is_written else "permitted-write-denied"
                     world.report(kind, f"{key} on {node}, with the prefixes {prefixes}")
+
+    @step("applications", weight=4, site="inline", node=NODES, target=NODES, cls=tuple(CLASSES))
+    async def read_undiscovered_key(self, node: str, target: str, cls: str) -> None:
+        client, key = self._clients[node], {"Name": UNDISCOVERED}
+        for service, method in (("controller.simulated", "read"), ("resources", "show")):
+            with suppress(covey.CoveyError):
+                await client.call(service, method, node=target, cls=cls, key=key)
+        if Host(self.world.site.nodes[target].state).has(UNDISCOVERED):
+            self.world.report("forbidden-read", f"a client of {node} made {target} read an undiscovered {cls}")
 
     async def _try_write(self, node: str, key: str) -> bool:
         try:

@@ -6,10 +6,13 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
 from .....bus.rpc.client import Client
+from .....config.known_secrets import REDACTED
+from .....config.secret_text import hide_private_keys, is_literal_secret
 from .....controllers.schema.content import REFERENCE_PATTERN
 from .....errors import CoveyError
 from ....interfaces.cluster_file import Change
@@ -40,11 +43,25 @@ MAX_DELETIONS = 1000
 
 
 async def show_contents(bus: Client, changes: list[Change]) -> list[Change]:
-    """Return changes with text in place of the references to changed contents, as far as that is possible."""
+    """Return changes with text in place of the references to changed contents, as far as that is possible.
+
+    The result is printed, and often ends up in the log of a pipeline, so it has no private keys or fence passwords.
+    """
     if _find_references(changes):
         with suppress(CoveyError):
-            return await call_resources(bus).content_show(changes=changes)
-    return changes
+            changes = await call_resources(bus).content_show(changes=changes)
+    return [
+        msgspec.structs.replace(each, before=_hide_secrets(each, each.before), after=_hide_secrets(each, each.after))
+        for each in changes
+    ]
+
+
+def _hide_secrets(change: Change, entry: Any) -> Any:
+    """A fence device that an earlier release stored may have a secret among its parameters."""
+    if change.section == "fencing" and entry and "parameters" in entry:
+        secrets = [name for name, value in entry["parameters"].items() if is_literal_secret(name, value)]
+        entry = entry | {"parameters": entry["parameters"] | dict.fromkeys(secrets, REDACTED)}
+    return hide_private_keys(entry)
 
 
 class ContentCollector:
