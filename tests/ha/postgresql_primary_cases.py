@@ -226,7 +226,7 @@ def test_a_start_without_the_volume_of_the_log_fails_with_the_reason(first, _sec
     wal = first.driver.data / "pg_wal"
     wal.rename(first.driver.directory / "unmounted")
     wal.symlink_to(first.driver.directory / "absent")
-    with pytest.raises(Failed, match="did not start: FATAL: .*pg_wal"):
+    with pytest.raises(Failed, match=r"did not start: FATAL: .*pg_wal"):
         first.call("start_instance")
 
 
@@ -660,7 +660,7 @@ def test_the_hash_of_the_password_is_in_no_log_or_statistics(first, _second, _th
 
 
 @on_workers
-def test_the_status_writes_no_wal(first, _second, _third):
+def test_the_status_and_the_inspection_commit_nothing(first, _second, _third):
     first.create_primary()
     transaction = first.driver.sql("SELECT pg_snapshot_xmax(pg_current_snapshot())::text")
     append(first, "shared_buffers = 5MB")
