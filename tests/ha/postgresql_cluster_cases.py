@@ -109,7 +109,7 @@ def test_a_failover_by_hand_keeps_its_commits_when_the_admin_confirms_it(case: C
 
 def test_a_copy_that_was_promoted_by_hand_is_kept_after_a_forced_resume(case: Cases) -> None:
     with case() as db:
-        db.has_one_history = False
+        db.must_recover = False
         fail_over_by_hand(db)
         db.covey("failover resume db --force")
         db.cluster.wait_for_write(lambda write: write.host != db.standby, "another primary")
@@ -252,8 +252,7 @@ def test_a_superuser_that_commits_locally_does_not_prevent_a_takeover(case: Case
 def test_a_server_without_synchronous_commit_is_corrected_although_the_superuser_has_it(case: Cases) -> None:
     with case() as db:
         db.sql("ALTER ROLE postgres SET synchronous_commit = on", undo="ALTER ROLE postgres RESET ALL")
-        db.covey("failover restart db")  # covey's sessions get the role's setting when they connect.
-        db.cluster.wait_until_settled()
+        db.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE client_port = -1")  # covey reconnects.
         db.sql("ALTER SYSTEM SET synchronous_commit = off; SELECT pg_reload_conf()")
         db.wait(lambda: db.client.query("SHOW synchronous_commit", user="app") == ["on"], "the correction")
         db.cluster.wait_until_settled()
@@ -497,6 +496,7 @@ def test_a_test_copy_of_the_replica_does_not_confirm_commits_for_it(case: Cases)
             send_signal(receiver, signal.SIGTERM)
             db.observe(5)
             db.hosts.power_off(db.owner)
+        assert "could not connect to the primary" in db.hosts[db.standby].run("journalctl --unit=copy")
         db.hosts[db.standby].run("systemctl kill --signal=KILL copy; systemctl stop copy; rm -r /var/tmp/copy")
         db.wait_for_takeover_or_alert(db.owner)
 

@@ -114,6 +114,17 @@ def test_the_service_is_upgraded_to_a_new_major_version(case: Cases) -> None:
         db.lose_power()
 
 
+def test_the_database_runs_without_covey_again(case: Cases) -> None:
+    with case() as db:
+        db.must_recover = False
+        db.covey("failover undefine db --yes")
+        commands = read_blocks("postgresql.md", "Run it without covey again")[0]
+        db.hosts[db.owner].run(re.sub(r"\b15\b", VERSION, commands))
+        db.wait_for_commits()
+        acknowledged = {str(write.row) for write in list(db.client.writes)}
+        assert acknowledged <= set(db.sql("SELECT id FROM writes", db.owner))
+
+
 def start_exporters(db: Case) -> None:
     for name in NAMES:
         host, address = db.hosts[name], db.cluster.address(name)

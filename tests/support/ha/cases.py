@@ -44,10 +44,9 @@ CONDITIONS = "conditions: {service-degraded: {for: 3s}}\n"
 class CaseCluster(ReplicatedCluster):
     """The hosts have `BACKUP`. The servers have `settings` from before the adoption until the first case ends."""
 
-    wait_timeout_seconds = 100
-
     def __init__(self, variant: Variant, settings: str, version: str) -> None:
         super().__init__(variant, version=version)
+        self.hosts.image_directory = "/dev/shm"  # Syncs are then cheap, and a power loss still discards the rest.
         self._settings = settings
         self.backup = self.hosts.directory / "backup"
         self.backup.mkdir()
@@ -86,8 +85,8 @@ class Case(ReplicatedRound):
         self.client = cluster.client
         self.sessions = ExitStack()
         self.is_reusable = True
-        self.has_one_history = True
-        """False if the case leaves copies that differ on purpose, and so checks the rows itself."""
+        self.must_recover = True
+        """False if the case leaves no complete service on purpose, and so checks the rows itself."""
         self._first_write = len(self.client.writes) - 1
         self._undo_statements: list[str] = []
 
@@ -265,10 +264,10 @@ class Cases:
             case = Case(cluster)
             with case.sessions:
                 yield case
-            if case.has_one_history:
+            if case.must_recover:
                 case.finish()
             cluster.checker.assert_no_violations()
             print(*cluster.events, sep="\n")
             cluster.events.clear()
-        if not (case.is_reusable and case.has_one_history):
+        if not (case.is_reusable and case.must_recover):
             self._clusters.discard()

@@ -88,6 +88,8 @@ class Hosts:
         self.network = Network(SUBNETS)
         self._cleanup.callback(self.network.close)
         self.directory = self.network.directory
+        self.image_directory = "."
+        """Where each host's disk images are, in its own mount namespace and relative to its directory."""
         self._hosts: dict[str, SystemdHost] = {}
 
     def __getitem__(self, name: str) -> SystemdHost:
@@ -106,11 +108,15 @@ class Hosts:
             self._cleanup.callback(self._hosts[name].power_off)
             # Only the host's own mount namespace has this mount, so the loop device is released together with it.
             for disk in self._disks:
+                image = self._image(disk)
                 namespaces.run(
-                    f"""cd {directory}; truncate -s 4G {disk}.img; mkfs.ext4 -q -m 0 -N 16384 -J size=8 {disk}.img
-                    mkdir {disk}; mount -o loop {disk}.img {disk}; rmdir {disk}/lost+found"""
+                    f"""cd {directory}; truncate -s 4G {image}; mkfs.ext4 -q -m 0 -N 16384 -J size=8 {image}
+                    mkdir {disk}; mount -o loop {image} {disk}; rmdir {disk}/lost+found"""
                 )
             self.power_on(name)
+
+    def _image(self, disk: str) -> str:
+        return f"{self.image_directory}/{disk}.img"
 
     def disk(self, name: str, disk: str) -> Path:
         """Return the path at which this process can reach a host's disk `state` or `data`."""
@@ -178,17 +184,17 @@ class Hosts:
     def snapshot_disk(self, name: str) -> None:
         """Copy a host's data disk as a hypervisor does."""
         with self.frozen_disk(name, "data"):
-            self.network.hosts[name].run(f"cd {self.directory / name}; cp data.img snapshot.img")
+            self.network.hosts[name].run(f"cd {self.directory / name}; cp {self._image('data')} snapshot.img")
 
     def revert_disk(self, name: str) -> None:
         """Replace the data disk of a host that is powered off with its snapshot."""
-        self._remount(name, "data", meanwhile="mv snapshot.img data.img")
+        self._remount(name, "data", meanwhile=f"mv snapshot.img {self._image('data')}")
 
     def _remount(self, name: str, disk: str, meanwhile: str = "") -> None:
         self.network.hosts[name].run(
             f"""cd {self.directory / name}; until umount {disk}; do sleep 0.1; done
             {meanwhile}
-            mount -o loop {disk}.img {disk}; touch {disk}"""
+            mount -o loop {self._image(disk)} {disk}; touch {disk}"""
         )
 
     def _connect_all(self, name: str, connected: bool) -> None:
