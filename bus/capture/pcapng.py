@@ -112,6 +112,8 @@ def read(file: BinaryIO) -> Iterator[Block]:
     offset = 0
     ticks: list[int] = []  # Ticks per second, for each interface of the section.
     while header := _read_exactly(file, 8):
+        if offset == 0 and not _SECTION.to_bytes(4).startswith(header[:4]):
+            raise InvalidFile("not a pcapng file", "`covey tap --write FILE` makes one")
         if len(header) < 8:
             yield Cut()
             return
@@ -124,8 +126,6 @@ def read(file: BinaryIO) -> Iterator[Block]:
             order = "<" if magic == _MAGIC.to_bytes(4, "little") else ">"
             if int.from_bytes(magic, "little" if order == "<" else "big") != _MAGIC:
                 raise _corrupt_error(offset, "missing byte-order magic")
-        elif offset == 0:
-            raise InvalidFile("not a pcapng file", "`covey tap --write FILE` makes one")
         else:
             magic = b""
         kind, total = struct.unpack(f"{order}II", header)

@@ -22,7 +22,8 @@ def check(file: str, strict: bool) -> int:
     """Validate a cluster file without a cluster, and list what could not be checked.
 
     It uses the plugins that are installed here, needs no privileges, and runs nothing that the file names. A class,
-    response or other name that only the cluster can have is a warning. Exits with code 10 on errors.
+    response or other name that only the cluster can have is a warning. Exits with code 10 on errors. Use - to read
+    standard input.
     """
     from ...components.dcm.cluster_file.offline_check import OfflineCheck
     from ...config.loading.findings import render_findings

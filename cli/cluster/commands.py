@@ -274,7 +274,7 @@ def balance(file: str, plan: bool, at: Any) -> int:
 
     A pool is a list of nodes that are defined in several clusters. FILE sets the minimum number of them that each
     cluster needs, and when. Nodes move only from a cluster with a surplus to one with a shortfall. Offline nodes and
-    registry servers never move.
+    registry servers never move. Use - to read standard input.
 
     Run this in a cluster in which all pool nodes are defined; they may currently be online elsewhere. --apply moves one
     node at a time and stops at the first failure (exit code 1) without undoing earlier moves. It is safe to repeat.

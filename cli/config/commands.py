@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from ..core.command_types import CommandGroup
+from ..core.file_arguments import input_name
 from ..core.output import Block, Fields, Table, print_note
 from ..core.session import print_local_result
 
@@ -108,7 +109,7 @@ def _check(file: str, deep: bool, fix: bool) -> int:
         return (
             [render_findings(findings)]
             if findings
-            else [f"{file}: ok" + (f", with {drop_ins} in conf.d" if drop_ins else "")]
+            else [f"{input_name(file)}: ok" + (f", with {drop_ins} in conf.d" if drop_ins else "")]
         )
 
     return print_local_result([finding.as_dict() for finding in findings], render, code=10 if failed else 0)
@@ -130,7 +131,7 @@ def show(file: str, origin: bool) -> int:
     readable.
 
     --origin adds each setting's file position and the variables it uses, or `cluster` or `default`, and marks the
-    settings that override the cluster. Exits with code 10 if the file is invalid.
+    settings that override the cluster. Exits with code 10 if the file is invalid. Use - to read standard input.
     """
     from .daemon_view import as_daemon
 

@@ -39,7 +39,8 @@ class Command(click.Command):
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Example" if len(self.examples) == 1 else "Examples"):
             for example in self.examples:
-                formatter.write_text(example)
+                # `write_text` would wrap the line, and a shell runs the first half of a pasted example on its own.
+                formatter.write(f"{' ' * formatter.current_indent}{example}\n")
 
 
 class CommandGroup(click.Group):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from typing import Any
 
 import click
@@ -39,19 +41,32 @@ def input_name(file: str) -> str:
     return "standard input" if file == "-" else file
 
 
+def read_input(file: str, size: int = -1) -> bytes:
+    """Read up to `size` bytes of a file, or of standard input for `-`. Raises InvalidFile.
+
+    A person who pipes a file into a command must still be asked its questions. So after `-`, if the questions would
+    appear on a terminal, that terminal replaces the exhausted standard input.
+    """
+    try:
+        with click.open_file(file, "rb") as source:  # This leaves standard input open.
+            data: bytes = source.read(size)
+    except OSError as error:
+        message = f"cannot read {input_name(file)}: {error.strerror or error}"
+        raise InvalidFile(message, "pass a file, or - for standard input") from None
+    if file == "-" and sys.stderr.isatty():
+        sys.stdin = os.fdopen(sys.stderr.fileno(), closefd=False)
+    return data
+
+
 def read_text(file: str) -> str:
-    """Read a text file, or standard input for `-`; raises InvalidFile."""
+    """Like `read_input`, for a text."""
     from ...config.loading.yaml_text import encoding_of
 
-    name = input_name(file)
+    name, data = input_name(file), read_input(file, MAX_TEXT_BYTES + 1)
+    if len(data) > MAX_TEXT_BYTES:
+        raise InvalidFile(f"{name} is larger than {MAX_TEXT_BYTES >> 20} MiB", "split it into smaller files")
+    mark, encoding = encoding_of(data)
     try:
-        # A command may still ask a question, so standard input must stay open. `open_file` closes only real files.
-        with click.open_file(file, "rb") as source:
-            data: bytes = source.read(MAX_TEXT_BYTES + 1)
-        if len(data) > MAX_TEXT_BYTES:
-            raise InvalidFile(f"{name} is larger than {MAX_TEXT_BYTES >> 20} MiB", "split it into smaller files")
-        mark, encoding = encoding_of(data)
         return data.removeprefix(mark).decode(encoding)
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or "not valid UTF-8"
-        raise InvalidFile(f"cannot read {name}: {reason}", "pass a file, or - for standard input") from None
+    except ValueError:
+        raise InvalidFile(f"cannot read {name}: not valid UTF-8", "save it as UTF-8") from None

@@ -537,7 +537,8 @@ def run(scenario: str, directory: Path | None) -> int:
     \b
     {do: COMMAND, on: NODE, code: EXIT_CODE, shows: TEXT, within: TIME}
 
-    The first failing step ends the run with exit code 1 and leaves the lab's files for inspection.
+    The first failing step ends the run with exit code 1 and leaves the lab's files for inspection. Use - to read
+    standard input.
     """
     import asyncio
     import shutil

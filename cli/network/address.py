@@ -31,7 +31,7 @@ def ls() -> int:
     return run_query(lambda session: session.dcm().address_ls(), _render_table)
 
 
-@command.subcommand("define", examples=["covey address define 10.1.0.7/16 --node 7"])
+@command.subcommand("define", examples=["covey address define 10.1.0.7/16 --node n3"])
 @click.argument("address", metavar="ADDRESS/BITS")
 @click.option(
     "--node", type=NODE, metavar="NODE", required=True, help="Number or name of the node that has the address."

@@ -317,7 +317,7 @@ def define(
     """
     interactive = sys.stdin.isatty() or (token == "-" and sys.stderr.isatty())
     if token == "-":
-        token = sys.stdin.readline()
+        token = sys.stdin.buffer.readline().decode(errors="replace")
 
     async def request(session: Session, **options: bool) -> DefinedNode:
         import msgspec

@@ -11,9 +11,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-import sys
 from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
 from typing import Any, Literal, TypedDict, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -24,6 +22,7 @@ from ...config.loading.findings import printable, render_findings
 from ...config.loading.loader import Check, Problem, read_bytes
 from ...config.loading.yaml_tree import Limits
 from ...errors import CoveyError, InvalidFile
+from ..core.file_arguments import input_name, read_input
 from ..core.output import print_warning
 from ..core.yaml_output import dump_yaml
 
@@ -136,15 +135,7 @@ def _refuse_truncated(name: str, data: bytes) -> None:
 
 def _read_input(file: str) -> tuple[str, bytes]:
     """Return a file's name for messages, and its bytes up to one past the limit."""
-    try:
-        if file == "-":
-            return "standard input", sys.stdin.buffer.read(LIMITS.bytes + 1)
-        with Path(file).open("rb") as stream:
-            return file, stream.read(LIMITS.bytes + 1)
-    except OSError as error:
-        raise InvalidFile(
-            f"cannot read {file}: {error.strerror or error}", "pass a file, or - for standard input"
-        ) from None
+    return input_name(file), read_input(file, LIMITS.bytes + 1)
 
 
 def _parse(name: str, data: bytes, model: type[M], check: Check) -> M:

@@ -17,7 +17,7 @@ import click
 
 from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, NoVerb, Refused, UsageError
 from ..core.command_types import standalone_command
-from ..core.file_arguments import FileName
+from ..core.file_arguments import FileName, read_input
 from ..core.options import Settings, settings
 from ..core.output import (
     Block,
@@ -138,7 +138,7 @@ def _read_backup(file: str) -> tuple[Any, int]:
 
     if file != "-":
         return files.read(Path(file)), Path(file).stat().st_size
-    data = sys.stdin.buffer.read()
+    data = read_input(file)
     return files.read_from(io.BytesIO(data), "standard input"), len(data)
 
 

@@ -203,7 +203,10 @@ def _by_priority(names: list[str], declared: Declarations) -> list[str]:
 
 @command.subcommand(
     "show",
-    examples=["covey resource show FileSystem /var --node n1", "covey resource show Host n2 --fresh -o json"],
+    examples=[
+        "covey resource show FileSystem /var --node n1",
+        "covey resource show GpuDevice 0 --node n2 --fresh -o json",
+    ],
 )
 @click.argument("name", metavar="CLASS")
 @click.argument("key")

@@ -341,6 +341,8 @@ def _read_recording(file: str) -> list[Any]:
             samples.append(json.loads(line))
         except ValueError:
             raise InvalidFile(f"{input_name(file)}:{number}: invalid JSON", RECORDING_HINT) from None
+    if not samples:
+        raise InvalidFile(f"{input_name(file)} is empty", RECORDING_HINT)
     return samples
 
 

@@ -33,7 +33,7 @@ command = CommandGroup(
 def define(file: str) -> int:
     """Define the responses and conditions in a YAML file.
 
-    Equivalent to `covey condition define`.
+    Equivalent to `covey condition define`. Use - to read standard input.
     """
     return define_file(file)
 

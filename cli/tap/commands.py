@@ -163,7 +163,8 @@ class Speed(Converter):
 def play(file: str, program: tuple[str, ...], select: str, speed: float, node: str | None, into: str | None) -> int:
     """Replay the events in a recording with their original order and timing.
 
-    Requests are never replayed. In the final summary, `shown` counts the published events.
+    Requests are never replayed. In the final summary, `shown` counts the published events. Use - as FILE to read
+    standard input.
 
     By default, events go to a private, temporary bus. PROGRAM is started with COVEY_STATE pointing to that bus, so
     `covey.connect()` uses it. Playback starts once PROGRAM has subscribed and ends with the event `replay.end`. The

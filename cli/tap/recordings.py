@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...errors import CoveyError, Refused
+from ..core.file_arguments import input_name
 from ..core.output import print_note, print_warning
 from .view import CallAll, Gap, View
 
@@ -143,6 +144,6 @@ def read_messages(path: str) -> Iterator[RecordedMessage]:
                 else:
                     print_warning("the recording is truncated or still being written")
         except InvalidFile as error:
-            raise InvalidFile(f"{path}: {error.message}", error.hint) from None
+            raise InvalidFile(f"{input_name(path)}: {error.message}", error.hint) from None
     if not has_content:
-        raise InvalidFile(f"{path}: the file has no messages", "record with `covey tap --write FILE`")
+        raise InvalidFile(f"{input_name(path)}: the file has no messages", "record with `covey tap --write FILE`")

@@ -51,6 +51,7 @@ class Player:
         """Open the recording and select a node (None: the first); raises InvalidFile or NotFound."""
         from .body_filter import RecordedTap
 
+        self.reads_standard_input = file == "-"
         self._view = view
         self._speed = speed
         self._messages = read_messages(file)
@@ -167,7 +168,8 @@ async def _play_to_program(
         count = await player.play(publish)
         broker.replay("replay", END_TOPIC, msgspec.msgpack.encode({"events": count}))
 
-    program = await asyncio.create_subprocess_exec(*command, env={**os.environ, "COVEY_STATE": directory})
+    stdin = asyncio.subprocess.DEVNULL if player.reads_standard_input else None  # It would consume the recording.
+    program = await asyncio.create_subprocess_exec(*command, stdin=stdin, env={**os.environ, "COVEY_STATE": directory})
     playing, exited = asyncio.create_task(play()), asyncio.create_task(program.wait())
     try:
         await asyncio.wait({playing, exited}, return_when=asyncio.FIRST_COMPLETED)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
 import pytest
 from covey.cli.root import COMMANDS_BY_TASK, root
+from support.command_tree import LEAVES, TREE
 
 ROOT = Path(__file__).resolve().parents[3]
 GROUPS = {
@@ -36,24 +36,11 @@ GROUPS = {
     "config": "check show schema",
     "bus": "services status",
     "log": "audit show",
+    "tap": "read play snap hist dissector",
 }
 STANDALONE_COMMANDS = (
     "lock components call publish subscribe ping tap top web metrics reload doctor support-bundle explain version"
 )
-
-
-def walk(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
-    yield path, command
-    if isinstance(command, click.Group):
-        context = click.Context(command, info_name=path)
-        for name in command.list_commands(context):
-            subcommand = command.get_command(context, name)
-            assert subcommand is not None, f"{path} {name} is listed but cannot be loaded"
-            yield from walk(subcommand, f"{path} {name}")
-
-
-TREE = dict(walk(root, "covey"))
-LEAVES = {path: command for path, command in TREE.items() if not isinstance(command, click.Group)}
 
 
 def test_command_tree_matches_the_expected_list() -> None:
@@ -73,16 +60,15 @@ def test_help_lists_every_command_once_under_a_task() -> None:
 @pytest.mark.parametrize("path", sorted(TREE))
 def test_every_command_has_help_and_examples(path: str) -> None:
     command = TREE[path]
-    context = click.Context(command, info_name=path)
+    context = click.Context(command, info_name=path, terminal_width=50)
     text = command.get_help(context)
     assert command.help, f"{path} has no help"
     assert len(command.help.split()) > 4, f"the help of {path} is too short"
     if path in LEAVES:
         examples = getattr(command, "examples", [])
-        assert examples, f"{path} has no example"
+        assert any(path.removeprefix("covey ") in example for example in examples), f"{path} has no example"
         for example in examples:
-            assert " ".join(path.split()[1:]) in example
-            assert example in text
+            assert f"  {example}" in text.splitlines(), "an example must be on one line, so that it can be pasted"
 
 
 def is_command(line: str) -> bool:

@@ -10,7 +10,12 @@ import covey
 @click.argument("name", required=False)
 @click.option("--add", default=1, show_default=True, help="Amount to add.")
 def tally(name: str | None, add: int) -> None:
-    """Increment the cluster-wide counter NAME. Without NAME, list all counters."""
+    """Increment the cluster-wide counter NAME. Without NAME, list all counters.
+
+    \b
+    covey tally visits --add 2
+    covey tally
+    """
     for counter, total in asyncio.run(ask(name, add)).items():
         click.echo(f"{counter}  {total}")
 
