@@ -69,14 +69,21 @@ async def run_command(
     directory: Path,
     at_prompt: Callable[[], Awaitable[object]] | None = None,
 ) -> Outcome:
-    """Run `covey WORDS`. With `at_prompt`, it has a terminal, and its question is confirmed once that has returned."""
+    """Run `covey WORDS`. With `at_prompt`, it has a terminal, and its question is confirmed once that has returned.
+
+    The words `< FILE` make that file its standard input instead, and then it cannot ask.
+    """
     with ExitStack() as stack:
         stdout, stderr = (stack.enter_context(tempfile.TemporaryFile()) for _ in range(2))
-        keyboard = terminal = None
-        if at_prompt is not None:
-            keyboard, terminal = (stack.enter_context(os.fdopen(end, "r+b", buffering=0)) for end in os.openpty())
+        keyboard = stdin = None
+        if "<" in words:
+            index = words.index("<")
+            stdin = stack.enter_context((directory / words[index + 1]).open("rb"))
+            words = [*words[:index], *words[index + 2 :]]
+        elif at_prompt is not None:
+            keyboard, stdin = (stack.enter_context(os.fdopen(end, "r+b", buffering=0)) for end in os.openpty())
         argv = ["covey", "-o", "json", "--timeout", f"{TIMEOUT_SECONDS}s", *words]
-        process = fork_server_for(words).start(argv, environment, stdout, stderr, directory, input=terminal)
+        process = fork_server_for(words).start(argv, environment, stdout, stderr, directory, input=stdin)
         stack.callback(process.wait)
         stack.callback(process.kill)
         remaining_seconds = float(INTERRUPT_AFTER_SECONDS)

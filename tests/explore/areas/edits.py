@@ -166,7 +166,9 @@ class Edits(Area):
             return
         rollback = await world.covey(f"cluster rollback {version} --plan")
         document = {section: {} for section in self._initial} | dump.data
-        outcome = await self._change(f"cluster apply {self._write(document)} --prune")
+        # Only the present settings go through standard input, because they delete nothing and so raise no question.
+        redirection = "" if back or files else "- < "
+        outcome = await self._change(f"cluster apply {redirection}{self._write(document)} --prune")
         if rollback.code == 0 and world.is_calm_since(started_at - 60):
             expected = _names(rollback.data["changes"]) if back else set()
             if outcome is None or (outcome.code == 0 and _names(outcome.data["changes"]) != expected):
