@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import click
 
@@ -137,7 +137,7 @@ def read_messages(path: str) -> Iterator[RecordedMessage]:
     has_content = False
     with click.open_file(path, "rb") as file:
         try:
-            for item in read(file):
+            for item in read(cast("BinaryIO", file)):
                 has_content = True
                 if isinstance(item, RecordedMessage):
                     yield item
