@@ -103,7 +103,7 @@ def _wait_option(until: str) -> Callable[[Callable[..., int]], Callable[..., int
 @click.argument("file")
 @yes_option
 def define(file: str, yes: bool) -> int:
-    """Define or update the services in a YAML file.
+    """Define or update the services in a YAML file, or with `-` in standard input.
 
     Each service is probed on all nodes and then started on one. Changing the resources of a running service restarts
     those after the first difference. On a terminal, it asks before it interrupts a service. Use `covey failover ls` to
