@@ -230,12 +230,7 @@ def test_a_replica_that_cannot_listen_on_the_floating_address_does_not_lock_clie
         db.restart_replica(db.standby)
         db.cluster.wait_until_redundant()
         db.wait_for_report("listen_addresses")
-        code, output = db.try_covey(f"failover move db --to {db.standby}")
-        if code == 0:
-            db.wait_for_alert("service-down", "listen_addresses")
-            db.move_to(db.third)
-        else:
-            assert "listen_addresses" in output
+        db.assert_refused(f"failover move db --to {db.standby}", "listen_addresses")
         db.configure("")
         db.restart_replica(db.standby)
 
@@ -428,6 +423,14 @@ def test_servers_that_are_stopped_and_started_by_hand_during_a_pause_are_left_al
         db.wait_for_restart()
         db.observe()
         assert not db.hosts.database_processes(db.standby)
+        db.covey("failover resume db")
+
+
+def test_a_node_with_a_copy_is_not_renamed_during_a_pause(case: Cases) -> None:
+    with case() as db:
+        db.must_not_restart = True
+        db.covey("failover pause db")
+        db.assert_refused(f"node modify {db.standby} --name first", "db")
         db.covey("failover resume db")
 
 

@@ -231,14 +231,15 @@ class Case(ReplicatedRound):
         for name in NAMES:
             cluster.switches.power_on(name)
         self.wait_for_commits(1)
+        cluster.wait_until_redundant()
+        if not self.must_not_restart:  # The cases come much faster than failures expire.
+            self.wait(lambda: cluster.call(self.third, "failover", "clear", name=SERVICE), "`failover clear`")
         cluster.wait_until_settled()
         cluster.check_data()
         if self.must_not_restart:
             cluster.checker.check_undisturbed(self._first_write)
         for statements in reversed(self._undo_statements):
             self.sql(statements)
-        if not self.must_not_restart:  # The cases come much faster than failures expire.
-            cluster.call(self.third, "failover", "clear", name=SERVICE)
         lasting = {"service-down", "service-degraded", "service-blocked"}
         self.wait(lambda: not lasting & cluster.alerts.active().keys(), "the alerts to end")
 
