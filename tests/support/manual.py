@@ -140,11 +140,18 @@ def _run_script(script: list[str], directory: Path, environment: dict[str, str])
             code: int | str = shell.wait(240)
         except subprocess.TimeoutExpired:
             code = "none (timed out)"
-            os.killpg(shell.pid, signal.SIGTERM)  # the EXIT trap stops the lab
-            with suppress(subprocess.TimeoutExpired):
-                shell.wait(60)
-        with suppress(ProcessLookupError):
-            os.killpg(shell.pid, signal.SIGKILL)
-        shell.wait()
+        finally:
+            _end_process_group(shell)
         output.seek(0)
         assert code == 0, f"exit code {code}\n{output.read()}"
+
+
+def _end_process_group(shell: subprocess.Popen[bytes]) -> None:
+    """End a script, also after Ctrl-C, which does not reach its session."""
+    if shell.poll() is None:
+        os.killpg(shell.pid, signal.SIGTERM)  # Its EXIT trap stops the lab.
+        with suppress(subprocess.TimeoutExpired):
+            shell.wait(60)
+    with suppress(ProcessLookupError):
+        os.killpg(shell.pid, signal.SIGKILL)
+    shell.wait()
