@@ -10,7 +10,7 @@ import os
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import psutil
@@ -18,6 +18,8 @@ import psycopg
 import pytest
 from covey.controllers.api.replication import PrimarySettings
 from covey.controllers.builtin.postgresql import directory
+from covey.controllers.builtin.postgresql.instance import Instance
+from covey.controllers.builtin.postgresql.rejoin import rejoin
 from covey.errors import Failed, Retry
 from support.postgresql import PASSWORD, needs_postgresql, on_instances
 from support.postgresql_replicas import (
@@ -31,6 +33,7 @@ from support.postgresql_replicas import (
     diverge,
     fill_segments,
     monitoring,
+    read_options,
     refusal,
     running_by_hand,
 )
@@ -304,6 +307,28 @@ def test_nodes_with_unusual_names_get_slots_of_their_own(first, second, _):
     first.write(2)
 
 
+@pytest.mark.parametrize("change", ["BEGIN; LOCK rows; COMMIT", "VACUUM (TRUNCATE false) rows"])
+@on_instances
+def test_queries_that_hold_up_replay_delay_neither_a_promotion_nor_following(first, second, third, change):
+    primary = create_primary(first, "max_standby_streaming_delay = -1")
+    with ExitStack() as stack:
+        for replica in (second, third):
+            data_id = replica.rejoin(primary)
+            reader = stack.enter_context(closing(connect(replica)))
+            reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM rows")
+        first.driver.sql("UPDATE rows SET number = 1")
+        first.driver.sql(change)
+        first.write(2)
+        for replica in (second, third):
+            replica.catch_up(first)
+            status = replica.status()
+            assert status.replayed < status.position[1]
+        first.kill()
+        third.follow(second.promote(2, data_id))
+        second.write(3)
+        second.expect_rows("after a failover", 1, 2, 3)
+
+
 # --- rewinding and cloning ----------------------------------------------------------------------------------------
 
 
@@ -406,10 +431,10 @@ def test_an_interrupted_clone_is_not_started_and_the_next_has_the_settings_of_it
     configure(second, "work_mem = 7MB")
     second.call("stop_instance")
     with ThreadPoolExecutor() as pool:
-        rejoin = pool.submit(second.call, "rejoin", primary)
+        call = pool.submit(second.call, "rejoin", primary)
         for process in block_until(lambda: find_program(second, "pg_basebackup")):
             process.kill()
-        assert isinstance(rejoin.exception(), Failed)
+        assert isinstance(call.exception(), Failed)
     second.expect("after an interrupted clone", data_id="", role="stopped")
     with pytest.raises(Failed):
         second.call("start_instance")
@@ -422,7 +447,7 @@ def test_a_clone_may_stall_for_longer_than_wal_sender_timeout(first, second, _):
     primary = create_primary(first, "wal_sender_timeout = 1s")
     first.driver.sql("CREATE TABLE ballast AS SELECT generate_series(1, 500000)")
     with ThreadPoolExecutor() as pool, connect(first) as client:
-        rejoin = pool.submit(second.call, "rejoin", primary)
+        call = pool.submit(second.call, "rejoin", primary)
         block_until(lambda: client.execute("SELECT FROM pg_replication_slots WHERE active").rowcount)
         processes = find_program(second, "pg_basebackup")
         assert processes
@@ -431,7 +456,7 @@ def test_a_clone_may_stall_for_longer_than_wal_sender_timeout(first, second, _):
         time.sleep(2)  # The stall is the fault.
         for process in processes:
             process.resume()
-        rejoin.result()
+        call.result()
 
 
 @on_instances
@@ -498,6 +523,19 @@ def test_a_copy_is_rewound_after_two_quick_switchovers(first, second, third):
     first.rejoin(third.promote(3))
     assert control_inode(first) == control
     first.expect_rows("after a rewind", 1, 3)
+
+
+@on_instances
+def test_clones_that_fall_behind_before_they_stream_raise_an_alert(first, second, _):
+    primary = create_primary(first, "max_slot_wal_keep_size = 1MB")
+    instance = Instance(read_options(second), second.name)
+    rejoin(instance, primary)
+    remove_old_wal(first)
+    second.call("start_instance")
+    assert "max_slot_wal_keep_size" in refusal(second, primary).message
+    second.call("stop_instance")
+    rejoin(instance, primary)
+    assert "raise max_slot_wal_keep_size" in " ".join(instance.monitor.status().alerts)
 
 
 # --- the archive, slots and settings ------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ import pytest
 from covey.controllers.api.replication import Primary
 from covey.controllers.builtin.postgresql.directory import DataDirectory
 from covey.controllers.builtin.postgresql.monitor import Monitor
-from covey.controllers.builtin.postgresql.options import PostgresqlOptions
+from covey.controllers.builtin.postgresql.options import InstanceOptions, PostgresqlOptions
 from covey.controllers.builtin.postgresql.server import Server
 from covey.controllers.kit.replication_contract import Instance
 from covey.errors import Diverged
@@ -98,10 +98,15 @@ def running_by_hand(server: Database) -> Iterator[None]:
         server.run("pg_ctl", "stop", "-D", server.data, "-m", "immediate")
 
 
+def read_options(instance: Instance) -> InstanceOptions:
+    """Return the options with which the controller manages an instance."""
+    return PostgresqlOptions.model_validate(instance.driver.options()).instances["main"]
+
+
 @contextmanager
 def monitoring(instance: Instance) -> Iterator[Monitor]:
     """Yield a monitor that lasts, as a worker's does. What it finds in the background is in a later status."""
-    options = PostgresqlOptions.model_validate(instance.driver.options()).instances["main"]
+    options = read_options(instance)
     monitor = Monitor(Server(options, DataDirectory(options.data, instance.name)))
     try:
         yield monitor

@@ -33,6 +33,18 @@ DETACHED = {
 QUIET = {"wal_retrieve_retry_interval": "1h"}
 """For a replica that stays detached. It logs each look for more WAL, and a reload or a promotion makes it look."""
 
+_CONFLICTS = ("relation", "BufferPin", "RecoveryConflictSnapshot", "RecoveryConflictTablespace")
+"""What a replica's startup process waits for while a query is in its way. Only a lock shows which query that is."""
+
+_END_CONFLICTS = """
+SELECT pg_terminate_backend(client.pid) FROM pg_stat_activity AS client, pg_stat_activity AS startup
+WHERE startup.backend_type = 'startup' AND client.backend_type = 'client backend' AND client.application_name <> 'covey'
+    AND (startup.wait_event ~ '^(BufferPin|RecoveryConflict)' AND client.xact_start IS NOT NULL
+        OR EXISTS (SELECT FROM pg_locks AS wanted JOIN pg_locks AS held USING (database, relation)
+            WHERE wanted.pid = startup.pid AND NOT wanted.granted AND held.pid = client.pid))
+"""
+"""pg_blocking_pids finds nothing for the startup process."""
+
 _PASSFILE = "covey.pgpass"
 _SENDER_OPTIONS = "-c tcp_user_timeout=10s"
 
@@ -74,13 +86,23 @@ class Instance:
             next(attempts)
             self.server.disk.check()
             state = self.monitor.await_state()
-            if state["startup"] == PAUSED:  # A paused replica neither drops a stream nor opens one.
-                with self.server.connect() as session:
-                    session.rows("SELECT pg_wal_replay_resume()")
-            elif state["receiver"] == "waiting":  # Between two timelines, it ignores a change of primary_conninfo.
+            if self.release_replay(state):
+                continue
+            if state["receiver"] == "waiting":  # Between two timelines, it ignores a change of primary_conninfo.
                 self.server.terminate("walreceiver")
             elif not state["receiver"] and self.monitor.has_replayed(pid, state):
                 return state
+
+    def release_replay(self, state: dict[str, str]) -> bool:
+        """End a pause of the replay, or the queries that hold it up, and return whether there was such an obstacle.
+
+        Until it has replayed all that it has, a replica neither changes its stream nor finishes a promotion.
+        """
+        if state["startup"] not in (PAUSED, *_CONFLICTS):
+            return False
+        with self.server.connect() as session:
+            session.rows("SELECT pg_wal_replay_resume()" if state["startup"] == PAUSED else _END_CONFLICTS)
+        return True
 
     def follow(self, primary: Primary) -> None:
         identity = self._data.identity()
@@ -95,7 +117,9 @@ class Instance:
             return
         # A replica that stays attached resumes by itself, even if the primary admits no session for the checks.
         is_resuming = has_target and identity.term == primary.term and state["received"]
-        if not is_resuming:
+        if is_resuming:
+            self.release_replay(state)
+        else:
             self.server.apply(DETACHED)
             state = self._await_detached()
         try:
@@ -156,6 +180,7 @@ class Instance:
         replayed, busy_at = 0, time.monotonic()
         for _ in poll():
             state = self.monitor.await_state()
+            self.release_replay(state)
             previous, replayed = replayed, parse_lsn(state["replayed"])
             if replayed != previous:
                 busy_at = time.monotonic()

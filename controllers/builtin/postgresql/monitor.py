@@ -76,6 +76,8 @@ class Monitor:
     def __init__(self, server: Server) -> None:
         self.inspector = Inspector(server)
         self.archiver = Archiver(server)
+        self.unused_copies = 0
+        """How many copies this process has made since one last streamed."""
         self._server = server
         self._data = server.data
         self._lock = threading.Lock()
@@ -95,6 +97,8 @@ class Monitor:
             return InstanceStatus(role="stopped", unfit=f"{self._data.path} cannot be read: {error.strerror}")
         warnings = (*self._unit_warnings(), *self._server.disk.warnings())
         alerts = tuple(self.archiver.poll())
+        if self.unused_copies > 1:
+            alerts += ("a new copy was replaced before it could stream: raise max_slot_wal_keep_size on the primary",)
         status = InstanceStatus(role="stopped", warnings=warnings, alerts=alerts, **asdict(identity))
         pid = self._server.postmaster()
         if not pid or not identity.data_id:
@@ -137,6 +141,8 @@ class Monitor:
 
     def _add_state(self, status: InstanceStatus, state: dict[str, str]) -> InstanceStatus:
         if state["recovering"] == "t":
+            if state["receiver"] == "streaming":
+                self.unused_copies = 0
             position = self._replica_position(status.pid, state)
             replayed = parse_lsn(state["replayed"]) if position else None
             return replace(status, position=position, replayed=replayed, streaming=state["receiver"] == "streaming")

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import re
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from ....errors import Failed, Unsupported
 from ...api.replication import PrimarySettings
@@ -26,6 +27,9 @@ _FALLBACK_FILE = "covey.conf"
 _SHUT_DOWN_AS_PRIMARY_STATE = 1
 _PRODUCTION_STATE = 6
 """Values of `DBState` in pg_control."""
+
+_REPLAY_CHECK_SECONDS = 0.5
+"""How often a promotion looks for queries that hold it up. Most promotions end before the first look."""
 
 _EMPTY_COMMIT = "SELECT pg_logical_emit_message(true, 'covey', '')"
 
@@ -75,12 +79,17 @@ class PrimaryRole:
                 self._serve_replicas(session, settings, errors)
 
     def _await_promotion(self) -> None:
+        checked_at = time.monotonic()
         for _ in poll():
             if not self.server.postmaster():
                 raise Failed(f"the server in {self._data.path} has stopped during its promotion", "see its log")
             if self._data.state() == _PRODUCTION_STATE and self.server.is_ready():
                 return
             self.server.disk.check()
+            if time.monotonic() - checked_at > _REPLAY_CHECK_SECONDS and self.server.is_ready():
+                checked_at = time.monotonic()
+                with suppress(Refused):
+                    self._instance.release_replay(self.monitor.await_state())
 
     def restart_primary(self, settings: PrimarySettings) -> None:
         if not self.server.processes():

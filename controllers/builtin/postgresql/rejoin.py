@@ -62,6 +62,7 @@ class _Rejoin:
         self._data.set_parameters(DETACHED)
         self._data.finish_rejoin(term)
         self._aside.discard_config()
+        self._instance.monitor.unused_copies += 1
 
     def _check_directory(self, has_data: bool) -> None:
         """Raise Failed if the directory may hold the only copy of something, or if a new copy could not start."""
