@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+from covey.errors import Unsupported
 from support.postgresql import needs_postgresql
 from support.postgresql_servers import (
     append,
@@ -74,3 +76,19 @@ def test_files_that_would_not_load_are_reported_and_a_restart_keeps_unlogged_row
     begin_waiting_write(first, 2)
     assert first.driver.sql("SELECT number FROM cache") == [7]
     assert read_text(first, "SHOW shared_buffers") == "5MB"
+
+
+@on_workers
+def test_no_start_lets_commits_go_ahead_for_lack_of_wal_senders(first, _second, _third):
+    first.create_primary()
+    append(first, "max_wal_senders = 0")
+    first.wait_until("report the setting", lambda status: "max_wal_senders to 0" in status.unfit)
+    first.stop()
+    with pytest.raises(Unsupported):
+        first.call("restart_primary", first.settings(2, "absent"))
+    first.start()
+    first.promote(2, "absent")
+    begin_waiting_write(first, 2)
+
+    append(first, "default_transaction_read_only = on")
+    first.wait_until("report that nobody can commit", lambda status: "read_only" in status.refusing)

@@ -112,7 +112,7 @@ class Inspector:
         is_primary = state["recovering"] == "f"
         facts = session.rows(_FACTS_QUERY)[0]
         rules = self._data.read(self._data.path / state["hba"])
-        self._check_parameters(session, findings, is_primary)
+        self._check_parameters(session, findings, state)
         findings.unfit += self._find_rule_errors(state["hba"], rules, facts["hba"])
         # A restart of the primary may be the cure, and failover does not restart an instance that is unfit.
         host_faults = findings.alerts if is_primary else findings.unfit
@@ -143,12 +143,18 @@ class Inspector:
             findings.alerts.append(f"the role {ROLE} has lost rights, so replicas cannot reconnect: leave it to covey")
         return findings
 
-    def _check_parameters(self, session: Session, findings: Findings, is_primary: bool) -> None:
+    def _check_parameters(self, session: Session, findings: Findings, state: dict[str, str]) -> None:
         """Compare the files, the command line and the running values."""
+        is_primary = state["recovering"] == "f"
         entries = session.rows(_FILES_QUERY)
         if error := self._find_start_error(entries):
             findings.unfit.append(f"PostgreSQL would not start with its present files: {error}")
         in_files = {entry["name"]: entry["setting"] for entry in entries}
+        if in_files.get("max_wal_senders") == "0" != state["senders"]:
+            findings.unfit.append("its files set max_wal_senders to 0, with which commits would not wait for replicas")
+        if in_files.get("default_transaction_read_only", "").lower() in ("on", "true", "yes", "1"):
+            read_only = findings.refusing if is_primary else findings.unfit
+            read_only.append("its files set default_transaction_read_only")
         rows = session.rows(_SETTINGS_QUERY)
         if pending := [row["name"] for row in rows if row["source"] != "command line"]:
             findings.warnings.append(f"a restart is pending for {', '.join(pending)}")

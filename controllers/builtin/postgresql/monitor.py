@@ -148,7 +148,8 @@ class Monitor:
             return replace(status, position=position, replayed=replayed, streaming=state["receiver"] == "streaming")
         if not state["segment"]:  # The promotion ended during the query.
             return replace(status, role="primary")
-        is_durable = state["commit_level"] in DURABLE_COMMIT_LEVELS
+        # PostgreSQL ignores synchronous_standby_names if it has no WAL senders.
+        is_durable = state["commit_level"] in DURABLE_COMMIT_LEVELS and state["senders"] != "0"
         return replace(
             status,
             role="primary",

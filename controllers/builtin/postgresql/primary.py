@@ -52,11 +52,15 @@ class PrimaryRole:
     def promote(self, settings: PrimarySettings) -> None:
         """Every server starts as a standby, which cannot lower a limit. That takes a run as a primary in between."""
         self._promote(settings)
-        if self.server.has_raised_limits() and not self.monitor.status().unfit:
+        if self.server.has_raised_limits() and not self.monitor.status().unfit and self._would_wait():
             self.server.stop()
             self.server.record_limits()
             self._instance.start()
             self._promote(settings)
+
+    def _would_wait(self) -> bool:
+        """Return whether commits would wait for replicas after a start. Without WAL senders, they never do."""
+        return self.server.configured("max_wal_senders") != "0"
 
     def _promote(self, settings: PrimarySettings) -> None:
         self.server.disk.require()
@@ -64,6 +68,8 @@ class PrimaryRole:
         if state["recovering"] == "f":
             self.configure_primary(settings)
             return
+        if settings.wait_for and state.get("senders") == "0":
+            raise Failed("max_wal_senders is 0, so commits would not wait for replicas", "raise it")
         if not state["names"]:  # Only a restart proves that a replica which covey did not start will wait.
             self.server.stop()
             self._instance.start()
@@ -96,6 +102,8 @@ class PrimaryRole:
             is_recovery_requested = self.server.role() == "replica" or (self._data.path / "recovery.signal").exists()
             if is_recovery_requested or self._data.state() != _SHUT_DOWN_AS_PRIMARY_STATE:
                 raise Unsupported(f"the server in {self._data.path} was not shut down cleanly as a primary")
+            if not self._would_wait():
+                raise Unsupported("only a start as a standby raises max_wal_senders")
             self._data.store_term(settings.term)
             parameters = _format_parameters(settings)
             if self.server.configured("synchronous_commit") not in DURABLE_COMMIT_LEVELS:
