@@ -13,6 +13,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 from urllib.parse import quote, quote_plus
 
+from .secret_text import hide_private_keys
+
 REDACTED = "<redacted>"
 """The placeholder for a hidden value."""
 
@@ -80,7 +82,9 @@ def forget_all() -> None:
 
 
 def scrub(text: str) -> str:
-    """Replace each known secret with the placeholder. Scrubbing the result again does not change it."""
+    """Replace each known secret, and each private key, with a placeholder. Scrubbing the result changes nothing."""
+    if "PRIVATE KEY" in text:
+        text = hide_private_keys(text)
     if not _pools:
         return text
     with _lock:

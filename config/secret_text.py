@@ -8,6 +8,9 @@ from typing import Any
 
 PRIVATE_KEY_START = r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY(?: BLOCK)?-----"
 
+MAX_INSPECTED_CHARACTERS = 2000
+"""How much of a line is searched for names, which takes quadratic time."""
+
 _PRIVATE_KEY = re.compile(rf"{PRIVATE_KEY_START}.*?(?:-----END [A-Z0-9 ]*PRIVATE KEY(?: BLOCK)?-----|\Z)", re.DOTALL)
 
 _CREDENTIAL = re.compile(rf"://[^/@:\s]*:[^/@\s]+@|\bpassword *= *\S|{PRIVATE_KEY_START}", re.IGNORECASE)
@@ -20,6 +23,12 @@ _FENCE_SECRET_NAME = re.compile(
 def is_literal_secret(parameter: str, value: object) -> bool:
     """Return whether the parameter of a fence agent is a secret that is written out, and not read from a file."""
     return isinstance(value, str) and bool(_FENCE_SECRET_NAME.fullmatch(parameter) or has_credential(value))
+
+
+def shows_secret(line: str) -> bool:
+    """Return whether a line of YAML has a private key, or a literal value of something like a password."""
+    names = re.findall(r"""([\w-]+)["']?: +[^\s{\[]""", line[:MAX_INSPECTED_CHARACTERS])
+    return re.search(PRIVATE_KEY_START, line) is not None or any(map(_FENCE_SECRET_NAME.fullmatch, names))
 
 
 def has_credential(text: str) -> bool:

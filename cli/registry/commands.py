@@ -281,6 +281,8 @@ MAX_INPUT_BYTES = 1 << 22
 
 
 def _read_standard_input() -> str:
+    if sys.__stdin__ is None:
+        raise UsageError("standard input is closed", "pipe the value in, or pass '' for an empty one")
     data = sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
     if len(data) > MAX_INPUT_BYTES:
         raise UsageError(

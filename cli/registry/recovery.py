@@ -118,6 +118,8 @@ def backup(file: str, check: bool, consistency: Consistency) -> int:
 def _backup_to_standard_output(consistency: Consistency) -> int:
     from ...components.registry import administration as files
 
+    if sys.__stdout__ is None:
+        raise UsageError("standard output is closed", "redirect it, or pass a file name")
     if sys.stdout.isatty():
         raise UsageError("a backup is binary data and is not written to a terminal", "redirect it, or pass a file name")
     if settings().output not in (None, "table"):

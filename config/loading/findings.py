@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
+from ..secret_text import shows_secret
 from .fixes import BREAKS, Fix, Repair, Span, edit
 
 Severity = Literal["error", "warning"]
@@ -59,12 +60,12 @@ class Finding:
         }
 
     def render(self) -> str:
-        """Format the finding with its source line, carets and hint."""
+        """Format the finding with its source line, carets and hint. A line that has a secret is left out."""
         head = f"{printable(self.file)}:{self.line}:{self.column}: {self.severity}[{self.code}]: "
         lines = [head + printable(self.message)]
         hints = [printable(line) for line in self.hint.splitlines()]
         gutter = max(5, len(str(self.line)))
-        if self.source.strip():
+        if self.source.strip() and not shows_secret(self.source):
             inline_hint = hints.pop(0) if hints and not hints[0].startswith("allowed:") else ""
             text, padding, carets = _excerpt(self.source, self.column, self.width)
             lines.append(f"{self.line:>{gutter}} | {text}")

@@ -362,6 +362,12 @@ def test_a_person_who_pipes_a_file_can_confirm_it(lab: Shell) -> None:
     lab.check("exits 4 covey response show spare")
 
 
+def test_a_closed_stream_is_neither_an_empty_value_nor_a_place_for_a_backup(lab: Shell) -> None:
+    for arguments in ("registry put /app/kept - <&-", "registry backup - >&-"):
+        answer = lab.run(f"{sys.executable} -P -m covey.cli {arguments}")
+        assert (answer.code, "is closed" in answer.err) == (USAGE, True), answer
+
+
 def test_a_script_is_warned_of_an_interruption(lab: Shell) -> None:
     for key, template in zip("ba", WITHOUT_INPUT.values(), strict=True):  # This ends with the service as it was.
         lab.check(

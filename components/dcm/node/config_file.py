@@ -30,7 +30,8 @@ from .plugin_status import COMPONENTS, CONTROLLERS
 log = logging.getLogger(__name__)
 
 _NAMES_DATA_FILES = re.compile(
-    r"controllers\.(ocf\.options\.agents\.|exec\.options\.classes\.\w+\.exec\.(discover|get|define|set|undefine)$)"
+    r"controllers\.(ocf\.options\.agents\."
+    r"|exec\.options\.classes\.\w+\.exec\.(discover|get|define|set|undefine|actions\.\w+)$)"
 )
 """The options of programs that read their files anew for each run. Many of those are state, like /etc/passwd."""
 

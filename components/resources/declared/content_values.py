@@ -137,7 +137,7 @@ def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource])
     for place in resolved.places:
         holders = _holders(resolved.entries[place.name]).values()
         modes = [str(holder.get("Mode")) for holder in holders]
-        if place.value in with_key:
+        if place.value in with_key or PRIVATE_KEY_PATTERN.search(repr(place.holder).encode()):
             reason = "it holds a private key"
         elif any(has_reference(list(holder.values())) for holder in holders):
             continue  # The entry takes its secrets from files on the nodes, which explains a strict mode.

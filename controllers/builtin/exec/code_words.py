@@ -51,6 +51,9 @@ _SCRIPT_OPTIONS = {
 
 _LONG_SCRIPT_OPTIONS = "command|eval|execute|expression|file|property|session-command|shell|split-string"
 
+_LONG_FLAGS = re.compile(r"--((clear|init|keep)-groups|no-[\w-]+|reset-env)")
+"""Long options of wrappers that are known to take no value."""
+
 _JOINING = ("ssh", "watch")
 """These wrappers join the program and its arguments into the script of a shell."""
 
@@ -65,6 +68,8 @@ def code_positions(command: Sequence[str]) -> set[int]:
     """Return the positions of the words that are code."""
     programs, code = {0}, set[int]()
     for start, word in enumerate(command):
+        if start - 1 in code and is_shell_script(command, start - 1):
+            continue
         name = _program_name(word)
         # An unknown wrapper may come first, so an interpreter with an option counts wherever it is.
         has_option = "".join(command[start + 1 : start + 2]).startswith("-")
@@ -77,6 +82,16 @@ def code_positions(command: Sequence[str]) -> set[int]:
             if name in _JOINING:
                 code.update(range(program, len(command)))
     return code
+
+
+def is_shell_script(command: Sequence[str], position: int) -> bool:
+    """Return whether a word is the script of `sh -c`. The next word is then only its `$0`, even if that is `--`."""
+    for start, word in enumerate(command[:position]):
+        is_shell = _program_name(word) in _SHELLS
+        has_script = any(re.fullmatch(r"-[A-Za-z]*c[A-Za-z]*", option) for option in command[start:position])
+        if is_shell and has_script and position == max(_find_operands(command, start, "Oo"), default=0):
+            return True
+    return False
 
 
 def _find_scripts(command: Sequence[str], start: int) -> Iterator[int]:
@@ -107,7 +122,7 @@ def _find_operands(command: Sequence[str], start: int, value_options: str, skipp
         is_value = position > start + 1 and takes_value.fullmatch(previous)
         if is_value or word.startswith(("-", "+")) or (takes_assignments and re.match(r"\w+=", word)):
             continue
-        uncertain += bool(re.fullmatch(r"--[\w-]+", previous))
+        uncertain += bool(re.fullmatch(r"--[\w-]+", previous) and not _LONG_FLAGS.fullmatch(previous))
         if skipped:
             skipped -= 1
             continue

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from ....errors import BadAttribute, Denied
 from ...commands.subprocesses import as_text
-from .code_words import code_positions
+from .code_words import code_positions, is_shell_script
 
 _PLACEHOLDER = r"\{(?P<name>(?:key\.)?[A-Za-z][A-Za-z0-9_]*)\}"
 _TOKEN = re.compile(rf"\{{\{{|{_PLACEHOLDER}|\{{|\}}+|[^{{}}]+")
@@ -72,10 +72,13 @@ def refuse_free_text(
             hint = 'nothing was run; the class must pass it to its script as an argument, such as "$1"'
             raise Denied(f"the argument {names[0]} would be run as code, which requires the role admin", hint)
         # A `--` before a program or a script ends the options of the program that runs it, and not its own.
-        is_operand = "--" in command[max(each for each in code if each < position) : position]
+        runner = max(each for each in code if each < position)
+        is_script = is_shell_script(command, runner)
+        is_operand = "--" in command[runner + (2 if is_script else 1) : position]
         becomes_option = not word.startswith("-") and substitute(word, key, arguments).startswith("-")
         if not is_operand and (becomes_option or _OPEN_OPTION_NAME.match(word)):
-            hint = "nothing was run; if the value is right, put `--` before it in the class's command"
+            remedy = "write a file as ./NAME" if is_script else "put `--` before it in the class's command"
+            hint = f"nothing was run; if the value is right, {remedy}"
             raise Denied(f"the argument {names[0]} would be taken for an option, which requires the role admin", hint)
 
 

@@ -113,6 +113,17 @@ def test_text_is_refused_as_an_option(line: str, value: str) -> None:
         refuse(line, value)
 
 
+@pytest.mark.parametrize("shell", ["sh -c", "bash -lc", "sudo bash -o pipefail -c", "sh -c --"])
+def test_the_name_of_a_script_ends_no_options_and_is_no_program(shell: str) -> None:
+    with pytest.raises(Denied, match="taken for an option"):
+        refuse(f"{shell} script -- {{X}}", "-r")
+    refuse(f"{shell} script sh -- {{X}}", "-r")
+
+
+def test_the_arguments_of_a_program_under_setpriv_are_data() -> None:
+    refuse("setpriv --reuid=33 --clear-groups tool {X}", "two words")
+
+
 @pytest.mark.parametrize("line", ["rm -- {X}", "sudo -- rm -f -- {X}", "rm ./{X}", "grep --regexp={X}", "grep -e{X}"])
 def test_a_leading_dash_passes_where_it_begins_no_option(line: str) -> None:
     refuse(line, "-r")
