@@ -378,7 +378,7 @@ def test_a_transaction_with_many_savepoints_does_not_prevent_a_start(case: Cases
 def test_a_replica_takes_over_from_a_primary_whose_crash_recovery_takes_long(case: Cases, killed: str) -> None:
     with case() as db, db.stalled_recovery(db.owner):
         if killed == "backend":
-            send_signal(db.processes(db.owner, " app ")[:1], signal.SIGKILL)
+            db.processes(db.owner, " app ")[0].kill()
         else:
             db.crash(db.owner)
         db.wait_for_takeover()
@@ -416,6 +416,7 @@ def test_a_frozen_receiver_of_the_last_replica_is_replaced(case: Cases) -> None:
 
 def test_servers_that_are_stopped_and_started_by_hand_during_a_pause_are_left_alone(case: Cases) -> None:
     with case() as db:
+        db.is_reusable = False  # The new server is outside the host's control group, where later cases look for it.
         db.covey("failover pause db")
         db.as_postgres(db.standby, f"pg_ctl stop -D {DATA}")
         db.wait_for_commits()
