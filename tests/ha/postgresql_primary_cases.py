@@ -734,3 +734,19 @@ def test_a_replica_that_lacks_a_locale_or_a_library_is_unfit(first, second, _thi
         session.execute(damage)
     await_report(second, "unfit", reason)
     await_report(first, "alerts", reason)
+
+
+@on_workers
+def test_a_primary_that_an_admin_lets_commit_alone_counts_as_promoted_by_hand(first, _second, _third):
+    first.create_primary()
+    for wait_for in (["absent"], [], ["absent"]):
+        first.call("configure_primary", first.settings(2, *wait_for))
+        assert not first.status().promoted_by_hand
+    first.driver.sql("ALTER SYSTEM SET synchronous_standby_names = ''")
+    first.driver.sql("SELECT pg_reload_conf()")
+    first.write(2)
+    first.kill()
+    first.start()
+    assert first.status().promoted_by_hand
+    first.promote(3)
+    assert not first.status().promoted_by_hand

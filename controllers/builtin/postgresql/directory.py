@@ -29,6 +29,9 @@ SHUTTING_DOWN_STATE = 3
 CLONE = "covey.clone"
 """The subdirectory of the data directory, and of `pg_wal`, that receives a clone."""
 
+FALLBACK_FILE = "covey.conf"
+"""Repeats the settings that protect a primary's commits, since `ALTER SYSTEM RESET ALL` removes them elsewhere."""
+
 PROBE = "covey.probe"
 """The file that is written to test a disk."""
 
@@ -123,10 +126,19 @@ class DataDirectory:
             stored = json.loads(text)
             if (stored["place"], stored["origin"]) == (place, origin):
                 role = stored.get("role")
-                by_hand = role == "promoted by hand" or (role == "replica" and not is_standby)
+                has_served_alone = role == "replica" or (role == "primary" and self._was_told_to_commit_alone())
+                by_hand = role == "promoted by hand" or (has_served_alone and not is_standby)
                 return Identity(stored["data_id"], origin, stored["term"], shutdown, by_hand)
         derived = hashlib.sha256(f"{self._node} {origin} {place} {text}".encode()).hexdigest()[:16]
         return Identity() if self.is_rejoining() else Identity(derived, origin, 0, shutdown)
+
+    def _was_told_to_commit_alone(self) -> bool:
+        """Return whether somebody has emptied the list of replicas. covey empties the one in its own file first."""
+        empty = "synchronous_standby_names = ''"
+        if empty not in self.read(self.path / "postgresql.auto.conf").splitlines():
+            return False
+        fallback = self.read(self.path / FALLBACK_FILE)
+        return bool(fallback) and empty not in fallback
 
     def store_term(self, term: int, role: _Role = "primary") -> None:
         """Raise the stored term, and record the role that the copy has in it."""

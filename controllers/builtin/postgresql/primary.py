@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from ....errors import Failed, Unsupported
 from ...api.replication import PrimarySettings
 from .access import GRANTS, MARK, ROLE, ROLE_ATTRIBUTES, ROLE_IS_INTACT, with_replica_rules
-from .directory import quote_parameter
+from .directory import FALLBACK_FILE, quote_parameter
 from .instance import DETACHED, Instance
 from .monitor import DURABLE_COMMIT_LEVELS, NOBODY, format_standby_names, is_set_by_hand
 from .session import Refused, Session, literal, poll
@@ -21,8 +21,6 @@ log = logging.getLogger(__name__)
 
 _RETENTION = {"max_slot_wal_keep_size": "4GB", "wal_keep_size": "128MB"}
 """The value of each parameter that nobody has set."""
-
-_FALLBACK_FILE = "covey.conf"
 
 _SHUT_DOWN_AS_PRIMARY_STATE = 1
 _PRODUCTION_STATE = 6
@@ -76,7 +74,7 @@ class PrimaryRole:
         self._data.store_term(settings.term)
         with self.monitor.inspector.changing() as errors:
             self._write_rules(state["hba"], settings, errors)
-            self.server.apply(_format_parameters(settings))
+            self.server.apply(self._prepare_parameters(settings))
             if self.monitor.await_state()["commit_level"] not in DURABLE_COMMIT_LEVELS:
                 self.server.apply({"synchronous_commit": "on"})
             self.server.begin_promotion()
@@ -105,7 +103,7 @@ class PrimaryRole:
             if not self._would_wait():
                 raise Unsupported("only a start as a standby raises max_wal_senders")
             self._data.store_term(settings.term)
-            parameters = _format_parameters(settings)
+            parameters = self._prepare_parameters(settings)
             if self.server.configured("synchronous_commit") not in DURABLE_COMMIT_LEVELS:
                 parameters["synchronous_commit"] = "on"
             self.server.start_as_primary(parameters)
@@ -129,18 +127,24 @@ class PrimaryRole:
             if settings.wait_for and state["names"] in ("", NOBODY):
                 self._make_commits_wait(state["names"])
             # Waiting commits may have used up the connections. They are released before this needs a new one.
-            with self.server.reload(_format_parameters(settings)) as session:
+            with self.server.reload(self._prepare_parameters(settings)) as session:
                 # Commits that wait for a removed replica are released only when another one confirms something.
                 session.rows(f"SET LOCAL synchronous_commit = local; {_EMPTY_COMMIT}")
                 if session.setting("synchronous_commit") not in DURABLE_COMMIT_LEVELS:
                     self.server.reload({"synchronous_commit": "on"}).close()
                 self._serve_replicas(session, settings, errors)
 
+    def _prepare_parameters(self, settings: PrimarySettings) -> dict[str, str]:
+        """Return a primary's parameters. An empty list counts as an admin's unless the fallback has it too."""
+        if not settings.wait_for and (self._data.path / FALLBACK_FILE).exists():
+            self._write_fallback_file(settings)
+        return DETACHED | {"synchronous_standby_names": format_standby_names(settings.wait_for)}
+
     def _replace_list_without_session(self, settings: PrimarySettings) -> None:
         """Release commits that fill all connections. A first list is not set, since it needs `_make_commits_wait`."""
         if self.server.configured("synchronous_standby_names") not in ("", NOBODY):
             self._data.store_term(settings.term)
-            self.server.signal(_format_parameters(settings))
+            self.server.signal(self._prepare_parameters(settings))
 
     def _make_commits_wait(self, names: str) -> None:
         """Commits begin to wait only when the checkpointer has read the setting, and only a waiting one shows that."""
@@ -177,22 +181,24 @@ class PrimaryRole:
         except OSError as error:
             log.warning("ALTER SYSTEM RESET ALL would keep commits from waiting for replicas: %s", error)
 
-    def _write_fallback(self, settings: PrimarySettings) -> None:
-        """Repeat the settings that protect commits in an included file, which `ALTER SYSTEM RESET ALL` leaves alone."""
-        fallback = self._data.path / _FALLBACK_FILE
+    def _write_fallback_file(self, settings: PrimarySettings) -> None:
+        fallback = self._data.path / FALLBACK_FILE
         text = f"synchronous_standby_names = {quote_parameter(format_standby_names(settings.wait_for))}\n"
         raised_level = "synchronous_commit = 'on'\n"
         if raised_level in self._data.read(self._data.path / "postgresql.auto.conf") + self._data.read(fallback):
             text += raised_level
         self._data.write(fallback, text)
 
+    def _write_fallback(self, settings: PrimarySettings) -> None:
+        """Repeat the settings that protect commits in an included file, which `ALTER SYSTEM RESET ALL` leaves alone."""
+        self._write_fallback_file(settings)
         includer = self.server.config / "postgresql.conf"
         if not includer.exists():
             return
         # A file of its own is better, since configuration management may restart a server whose main file has changed.
         if re.search(r"^include_dir\W+conf\.d'", self._data.read(includer), re.MULTILINE):
-            includer = self.server.config / "conf.d" / _FALLBACK_FILE
-        name = _FALLBACK_FILE if includer.parent == self._data.path else str(fallback)
+            includer = self.server.config / "conf.d" / FALLBACK_FILE
+        name = FALLBACK_FILE if includer.parent == self._data.path else str(self._data.path / FALLBACK_FILE)
         include = f"include_if_exists = {quote_parameter(name)} {MARK}"
         lines = self._data.read(includer).splitlines()
         if lines[-1:] != [include]:  # Later lines would override it.
@@ -231,10 +237,6 @@ class PrimaryRole:
             parameters.pop("max_slot_wal_keep_size", None)
         if parameters:
             self.server.reload(parameters).close()
-
-
-def _format_parameters(settings: PrimarySettings) -> dict[str, str]:
-    return DETACHED | {"synchronous_standby_names": format_standby_names(settings.wait_for)}
 
 
 @contextmanager
