@@ -750,3 +750,18 @@ def test_a_primary_that_an_admin_lets_commit_alone_counts_as_promoted_by_hand(fi
     assert first.status().promoted_by_hand
     first.promote(3)
     assert not first.status().promoted_by_hand
+
+
+@on_workers
+def test_a_failing_archiver_is_an_alert_until_it_works(first, _second, _third):
+    first.create_primary()
+    append(first, "archive_mode = on\narchive_command = 'false'")
+    first.stop()
+    first.start()
+    first.promote(2)
+    await_report(first, "alerts", "PostgreSQL cannot archive")
+    append(first, "archive_command = 'true'")
+    first.driver.sql("SELECT pg_reload_conf()")
+    first.write(2)
+    first.driver.sql("SELECT pg_switch_wal()")
+    await_health(first)

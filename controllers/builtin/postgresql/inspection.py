@@ -35,7 +35,8 @@ WHERE error IS NOT NULL OR name !~ '^(synchronous_standby_names|primary_.*|wal_r
 """The entries of the configuration files, without those that covey changes with each role."""
 
 _SETTINGS_QUERY = """
-SELECT name, setting, source FROM pg_settings WHERE source = 'command line' OR pending_restart AND source <> 'override'
+SELECT name, setting, source FROM pg_settings
+WHERE source = 'command line' OR pending_restart AND source <> 'override' AND name !~ '^recovery_target'
 """
 
 _FACTS_QUERY = f"""
@@ -45,6 +46,8 @@ SELECT {ROLE_IS_INTACT} AS role_is_intact,
         WHERE entry ~* '^synchronous_commit=(?!on|true|yes|1|remote_apply)') AS exempted,
     EXISTS (SELECT FROM pg_replication_slots WHERE NOT temporary AND slot_name !~ '^covey_')
         AND current_setting('max_slot_wal_keep_size') <> '-1' AS shares_limit,
+    (SELECT last_failed_wal FROM pg_stat_archiver WHERE current_setting('archive_mode') <> 'off'
+        AND last_failed_time > coalesce(last_archived_time, '-infinity')) AS unarchived,
     count(*) >= current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
         - coalesce(current_setting('reserved_connections', true), '0')::int AS is_full,
     bool_or(wait_event = 'SyncRep' AND state_change < now() - interval '5 s') AS commits_wait
@@ -135,6 +138,8 @@ class Inspector:
             findings.refusing.append("all of max_connections are in use: end some sessions, or raise it")
         if facts["commits_wait"] == "t" and not state["names"]:
             findings.refusing.append("commits wait for a removed replica until the checkpointer is no longer busy")
+        if facts["unarchived"]:
+            findings.alerts.append(f"PostgreSQL cannot archive {facts['unarchived']}: see its log")
         findings.alerts += self._setup_errors
         is_managed = self._data.identity().term > 0
         if is_managed and not admits_replicas(rules):
