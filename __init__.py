@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from .config.fields.quantities import between as between
     from .config.known_secrets import register_secret as register_secret
     from .config.loading.verbatim import Verbatim as Verbatim
+    from .config.secret_text import is_literal_secret as is_literal_secret
     from .config.suggestions import closest_match as closest_match
     from .controllers.api.base import Controller as Controller
     from .controllers.api.base import Found as Found
@@ -132,6 +133,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("cancelled", "progress"), "controllers.api.progress"),
     "closest_match": "config.suggestions",
     "register_secret": "config.known_secrets",
+    "is_literal_secret": "config.secret_text",
     **dict.fromkeys(("CommandResult", "run_command"), "controllers.commands.subprocesses"),
     "content_reference": "controllers.schema.content",
     **dict.fromkeys(("InstanceStatus", "Primary", "PrimarySettings", "Replicable"), "controllers.api.replication"),

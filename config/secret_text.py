@@ -21,7 +21,7 @@ _FENCE_SECRET_NAME = re.compile(
 
 
 def is_literal_secret(parameter: str, value: object) -> bool:
-    """Return whether the parameter of a fence agent is a secret that is written out, and not read from a file."""
+    """Return whether a setting is a secret that is written out, judged by its name and its text."""
     return isinstance(value, str) and bool(_FENCE_SECRET_NAME.fullmatch(parameter) or has_credential(value))
 
 

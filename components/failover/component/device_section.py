@@ -11,7 +11,6 @@ import covey
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field
 
-from ....config.secret_text import is_literal_secret
 from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import call_registry
 from ..interface import DeviceProblem, call_failover
@@ -98,7 +97,7 @@ class FencingSection(covey.Section):
         changed = {name: msgspec.convert(draft.after[name], Device) for name in draft.changed if name in draft.entries}
         for name in sorted(draft.after.keys() - changed.keys()):  # An earlier release may have accepted these.
             for parameter, value in msgspec.convert(draft.after[name], Device).parameters.items():
-                if is_literal_secret(parameter, value):
+                if covey.is_literal_secret(parameter, value):
                     draft.warn(f"every local user can read `{parameter}` of the device {name}; use {{file: PATH}}")
         if not changed:
             return
@@ -164,7 +163,7 @@ def _check_entry(name: str, device: Device, nodes: list[str]) -> Iterator[Device
             yield DeviceProblem(path, f"`{parameter}` cannot be set", "covey tells the agent what to do")
         elif parameter in ("plug", "port") and (plugs or len(device.nodes) > 1):
             yield DeviceProblem(path, f"`{parameter}` would apply to all nodes", "write `nodes: {NODE: PLUG}`")
-        elif is_literal_secret(parameter, value):
+        elif covey.is_literal_secret(parameter, value):
             yield DeviceProblem(path, "a secret must be stored in a separate file", "write {file: PATH}")
         elif isinstance(value, str) and not value.isprintable():
             yield DeviceProblem(path, "a value must be one line of printable text")

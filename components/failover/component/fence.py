@@ -16,7 +16,6 @@ from xml.etree import ElementTree
 import covey
 from pydantic import TypeAdapter, ValidationError
 
-from ....config.secret_text import is_literal_secret
 from ..model.fencing import FenceCommand
 from ..model.messages import Device
 
@@ -119,7 +118,8 @@ async def run_agent(device: Device, metadata: Metadata, node: str, action: str) 
             parameters[name] = value
         else:
             parameters[name] = await asyncio.to_thread(read_secret, value["file"])
-        if not isinstance(value, str) or is_literal_secret(name, value):  # An earlier release may have stored one.
+        # An earlier release may have stored a secret as a literal value.
+        if not isinstance(value, str) or covey.is_literal_secret(name, value):
             secrets.append(parameters[name])
     lines = "".join(f"{name}={value}\n" for name, value in (parameters | {"action": action}).items())
     result = await _run([_locate(device.agent)], device.timeout, lines)
