@@ -9,7 +9,6 @@ from typing import Any
 import covey
 import pytest
 from covey.bus.messages import Role
-from covey.components.failover.component import device_section
 from covey.components.resources.rpc import change_router
 from covey.components.sections.plan import ClusterFile
 from covey.components.sections.section import SectionOwner
@@ -150,7 +149,7 @@ def test_a_fence_secret_is_refused_and_one_that_is_stored_is_hidden(cluster, tmp
     with pytest.raises(InvalidFile, match="a separate file"):
         apply(node, with_secret)
     with pytest.MonkeyPatch.context() as earlier_release:
-        earlier_release.setattr(device_section, "is_literal_secret", lambda name, value: False)
+        earlier_release.setattr("covey.is_literal_secret", lambda name, value: False)
         apply(node, with_secret)
     assert "every local user can read" in str(apply(node, with_secret)["warnings"])
     corrected = apply(node, {"fencing": {"bmc": devices.entry("bmc", ["n1"])}}, plan=True)
