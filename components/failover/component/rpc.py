@@ -545,7 +545,8 @@ class FailoverService:
         if has_changed:
             detail = f"to {about['to']}" if "to" in about else "for a restart" if "restart" in about else ""
             await self._record(request, name, what, detail)
-        return await self._until(name, lambda _: True)
+        mirror = await self._load()  # The change may have removed all that was left of an undefined service.
+        return explain.row(mirror.situation(name), mirror.essential)
 
     async def _store(self, name: str, change: Callable[[Situation], State]) -> bool:
         """Change a service's state by compare-and-swap, and return whether the new one differs."""
