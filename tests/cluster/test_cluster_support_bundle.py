@@ -139,7 +139,7 @@ def plant(cluster: Cluster, directory: Path) -> list[str]:
         arguments = f"Pin={PLANTED['argument']}", f"Note={PLANTED['app']}", "--node", node.name
         assert PLANTED["app"] in node.covey("resource", "run", "Vault", "v", "Leak", *arguments).err
         valid = node.file.read_text()
-        node.file.write_text(f"{valid}password: {PLANTED['quoted']}: x\n")
+        node.file.write_text(f"{valid}pin: {PLANTED['quoted']}: x\n")
         assert PLANTED["quoted"] in node.covey("reload").err
         node.file.write_text(valid)
         secrets += [node.prepared()["token"], *re.findall(r"secret: (\w+)", node.key.read_text())]
