@@ -733,7 +733,7 @@ def test_a_support_bundle_covers_the_nodes_of_each_release(tmp_path: Path) -> No
             join(nodes[0], node)
         nodes[0].call("registry", "put", key="/app/planted", value=planted)
         for node in nodes:
-            node.file.write_text(f"{node.file.read_text()}password: Zq7quoted-value: x\n")
+            node.file.write_text(f"{node.file.read_text()}pin: Zq7quoted-value: x\n")
             assert "Zq7quoted-value" in node.covey("reload").err
         for node in nodes:
             assert node.covey("support-bundle", str(tmp_path / node.name)).code == 0
