@@ -396,6 +396,18 @@ def test_a_primary_that_fails_at_each_start_hands_over_without_flooding_its_log(
         db.hosts[db.owner].run(f"rm {DATA}/pg_wal; mv {DATA}.wal {DATA}/pg_wal")
 
 
+def test_a_primary_that_crashes_while_its_daemon_is_down_leaves_the_next_timeline_to_its_successor(case: Cases) -> None:
+    with case() as db:
+        host, histories = db.hosts[db.owner], f"ls {DATA}/pg_wal/*.history"
+        before = host.run(histories)
+        with suspended(db.covey_processes(DAEMON_MODULE)):
+            host.run("systemctl stop --no-block covey; systemctl kill --kill-who=main -s KILL covey")
+        db.crash(db.owner)
+        db.wait_for_takeover()
+        assert host.run(histories) == before
+        host.run("systemctl start covey")
+
+
 def test_a_promotion_that_hangs_does_not_keep_the_other_replica_from_serving(case: Cases) -> None:
     with case() as db:
         db.configure("recovery_end_command = 'sleep 1000'", db.standby)

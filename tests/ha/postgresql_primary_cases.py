@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import functools
+import ipaddress
 import os
 import shutil
 import signal
@@ -11,6 +12,7 @@ import socket
 import subprocess
 import threading
 from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
 
 import psutil
 import psycopg
@@ -34,6 +36,9 @@ from support.waiting import block_until
 pytestmark = needs_postgresql
 
 needs_root = pytest.mark.skipif(os.getuid() != 0, reason="needs root")
+needs_no_huge_pages = pytest.mark.skipif(
+    any(int(file.read_text()) for file in Path("/proc/sys/vm").glob("nr_*hugepages")), reason="the host has huge pages"
+)
 
 
 def find_process(instance, title):
@@ -481,6 +486,7 @@ def test_waiting_commits_that_fill_all_connections_are_reported_and_released(fir
         ("postgresql.conf", "shared_preload_libraries = absent", 'could not access file "absent"'),
         ("postgresql.conf", "wal_level = minimal", "wal_level"),
         ("postgresql.conf", "ssl = on", "server.crt"),
+        pytest.param("postgresql.conf", "huge_pages = on", "huge_pages", marks=needs_no_huge_pages),
         ("pg_hba.conf", "host all all nowhere/99 trust", "cannot load"),
     ],
 )
@@ -554,6 +560,17 @@ def test_an_address_that_the_server_does_not_listen_on_is_reported(first, _secon
     await_report(first, "unfit", f"does not listen on {floating}")
     first.promote(1)
     await_report(first, "refusing", f"does not listen on {floating}")
+
+
+@on_workers
+def test_a_host_name_in_listen_addresses_is_checked_like_its_address(first, _second, _third):
+    """The resolver takes a single number for the name of the address with that value, so no name server is asked."""
+    first.driver.create()
+    floating = first.driver.address.rpartition(".")[0] + ".254"
+    first._options["instances"]["main"]["listen_addresses"] = str(int(ipaddress.ip_address(floating)))
+    call_new_worker(first, "start_instance")
+    first.promote(1)
+    await_report(first, "alerts", f"replicas cannot reach {first.driver.address}")
 
 
 @on_workers
@@ -723,6 +740,7 @@ def test_a_server_whose_files_are_removed_is_reported_at_once(first, _second, _t
     [
         ("UPDATE pg_database SET datcollate = 'xx_XX' WHERE datname = 'shop'", "incompatible with operating system"),
         ("UPDATE pg_proc SET probin = '$libdir/absent' WHERE proname = 'plpgsql_validator'", "$libdir/absent"),
+        ("UPDATE pg_proc SET probin = '/etc/passwd' WHERE proname = 'plpgsql_validator'", "could not load library"),
     ],
 )
 @on_workers

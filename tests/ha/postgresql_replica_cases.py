@@ -233,6 +233,30 @@ def test_a_replica_whose_promotion_was_interrupted_follows_another(first, second
 
 
 @on_instances
+def test_of_two_copies_that_were_promoted_at_the_same_offset_one_reports_that_as_the_fork(first, second, third):
+    primary = create_primary(first)
+    for replica in (second, third):
+        replica.rejoin(primary)
+    first.write(2)
+    first.stop()
+    for replica in (second, third):
+        replica.call("start_instance")
+    _, fork = second.status().position
+    assert third.status().position == second.status().position
+    second.promote(2)
+    second.write(3)
+    second.kill()
+    primary = third.promote(3)
+    third.write(4)
+
+    second.call("start_instance")
+    assert refusal(second, primary).details["fork"] == fork
+    second.rejoin(primary)
+    second.catch_up(third)
+    second.expect_rows("after rejoin", 1, 2, 4)
+
+
+@on_instances
 def test_copies_that_are_ahead_of_the_new_primary_report_the_fork_and_are_rewound(first, second, third):
     primary = create_primary(first)
     for replica in (second, third):

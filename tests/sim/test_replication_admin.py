@@ -229,3 +229,13 @@ def test_nothing_new_is_stored_while_a_node_is_older():
     assert (world.roster.confirmed, world.roster.shutdown) == ({}, None)
     world.hosts["n3"].version = 4
     wait(world, lambda: world.roster.confirmed.keys() == world.hosts.keys())
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_guard_without_its_daemon_promotes_again_only_if_no_other_copy_could_serve(nodes):
+    world = redundant(nodes)
+    host = world.hosts["n1"]
+    host.daemon = None
+    host.database.crash()
+    wait(world, lambda: primary(world))
+    assert (primary(world), lost(world)) == (f"n{nodes}", [])

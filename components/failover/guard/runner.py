@@ -46,9 +46,9 @@ class Runner:
     """One service on one node.
 
     `definition` may be replaced by one with the same resources. A running service changes over to `upcoming`, which
-    has others. While `on_hold` is set, a stopped service does not start. `doubted` resources have never been seen
-    active here, nor stopped, because their probes cannot be read. `correctable` ones have newer settings than those
-    that their stops use.
+    has others. While `on_hold` is set, a stopped service does not start. `has_daemon` says whether the node's daemon is
+    connected to the guard. `doubted` resources have never been seen active here, nor stopped, because their probes
+    cannot be read. `correctable` ones have newer settings than those that their stops use.
     """
 
     def __init__(
@@ -66,6 +66,7 @@ class Runner:
         self.phase: Phase = "probing"
         self.failures = failures or Failures(order.epoch)
         self.on_hold = False
+        self.has_daemon = True
         self.upcoming: Definition | None = None
         self.doubted: set[ResourceRef] = set()
         self.correctable: Collection[ResourceRef] = ()
@@ -406,8 +407,13 @@ class Runner:
             if not self._in_time(now):  # The lease of the last order is long over.
                 self.order = msgspec.structs.replace(self.order, deadline=None, expires=None)
             self._rest(now, "found")
-        elif self._may_start(now) and not self.on_hold:
+        elif self._may_start(now) and not self.on_hold and not self._must_leave_promotion_to_spare:
             self._begin_start()
+
+    @property
+    def _must_leave_promotion_to_spare(self) -> bool:
+        """Replicas learn of a primary through its daemon. Without that, a promotion would only fork the log."""
+        return self.order.has_spare and not self.has_daemon
 
     def _when_found(self, now: float) -> None:
         if self.order.mode == "leave":

@@ -55,6 +55,7 @@ class Guard:
             self._wake.clear()
             now = covey.lease_clock()
             for service in self._services.values():
+                service.runner.has_daemon = self._client is not None
                 service.advance(now)
             self._feed(now)
             self._report(now)

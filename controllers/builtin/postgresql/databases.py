@@ -7,7 +7,7 @@ import time
 from ....errors import Failed
 from .access import PASSWORDLESS_METHODS, find_owner_method
 from .server import Server
-from .session import Refused, Session
+from .session import Refused, Session, literal
 
 FIRST_CHECK_SECONDS = 3.0
 """A takeover begins with a new controller, and must not wait for these checks."""
@@ -18,12 +18,13 @@ RECHECK_SECONDS = 10.0
 
 _DATABASES = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit > -2 ORDER BY 1"
 
-_MISSING_LIBRARY = """
-SELECT min(probin) FROM pg_proc JOIN pg_depend ON (classid, objid, deptype) = (pg_proc.tableoid, pg_proc.oid, 'e'),
-    replace(probin, '$libdir', (SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR')) AS path
-WHERE path ~ '^/' AND current_setting('dynamic_library_path') = '$libdir'
-    AND coalesce((pg_stat_file(path, true)).size, (pg_stat_file(path || '.so', true)).size) IS NULL
+_LIBRARIES = """
+SELECT DISTINCT probin FROM pg_proc JOIN pg_depend ON (classid, objid, deptype) = (pg_proc.tableoid, pg_proc.oid, 'e')
+WHERE probin <> '' ORDER BY 1
 """
+"""The libraries of the extensions. Only loading one shows whether the libraries that it needs in turn are there."""
+
+_LOAD_ERRORS = ("could not access file", "could not load library", "incompatible library")
 
 
 class Databases:
@@ -50,9 +51,10 @@ class Databases:
     def _check(self, name: str) -> str:
         try:
             with self._server.connect(name) as session:
-                library = session.value(_MISSING_LIBRARY)
+                for row in session.rows(f"SET lc_messages = 'C'; {_LIBRARIES}"):
+                    session.rows(f"LOAD {literal(row['probin'])}")
         except Refused as error:
             return error.message
-        except Failed:  # A busy database or a locked catalog says nothing about this host.
-            return ""
-        return f"the library {library} is not installed" if library else ""
+        except Failed as error:  # A busy database or a locked catalog says nothing about this host.
+            return error.message if any(text in error.message for text in _LOAD_ERRORS) else ""
+        return ""

@@ -14,6 +14,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import chain
+from pathlib import Path
 
 from ....errors import Failed
 from .access import PASSWORDLESS_METHODS, ROLE, ROLE_IS_INTACT, admits_replicas, find_owner_method
@@ -78,6 +80,7 @@ class Inspector:
         self._due_at = 0.0
         self._is_changing = False
         self._comparison = Background(COMPARISON_INTERVAL_SECONDS)
+        self._resolution = Background(RETRY_SECONDS)
         self._setup_errors: list[str] = []
         self._tried_entries: list[dict[str, str]] = []
         self._tried_at = 0.0
@@ -97,6 +100,7 @@ class Inspector:
         """Return recent findings. If a query fails, the earlier ones stay, and its error is an alert."""
         if self._subject != (pid, state["recovering"]):
             self._subject, self._findings, self._due_at = (pid, state["recovering"]), Findings(), 0.0
+            self._resolution = Background(RETRY_SECONDS)
         if self._is_changing or time.monotonic() < self._due_at:
             return self._findings
         self._due_at = time.monotonic() + INTERVAL_SECONDS
@@ -119,10 +123,12 @@ class Inspector:
         findings.unfit += self._find_rule_errors(state["hba"], rules, facts["hba"])
         # A restart of the primary may be the cure, and failover does not restart an instance that is unfit.
         host_faults = findings.alerts if is_primary else findings.unfit
-        host_faults += self._find_obstacles_to_replicas(state)
+        listed = re.findall(r"[^\s,]+", state["listen"])
+        addresses = self._resolution.poll(lambda: _resolve(listed)) or listed
+        host_faults += self._find_obstacles_to_replicas(state, addresses)
         if facts["is_full"] == "f":
             host_faults += self._databases.find_problems(session, rules)
-        _check_listed_addresses(state, findings)
+        _check_listed_addresses(state, addresses, findings)
         if facts["exempted"] == "t":
             findings.warnings.append(
                 "a role or database lowers synchronous_commit, so a failover can lose its commits: see \\drds in psql"
@@ -163,6 +169,10 @@ class Inspector:
         rows = session.rows(_SETTINGS_QUERY)
         if pending := [row["name"] for row in rows if row["source"] != "command line"]:
             findings.warnings.append(f"a restart is pending for {', '.join(pending)}")
+        if pending and in_files.get("huge_pages") == "on" and "huge_page_size" not in in_files:
+            needed = int(session.setting("shared_memory_size_in_huge_pages"))
+            if needed > _count_huge_pages():  # The trial allocates no memory, so it cannot show this.
+                findings.unfit.append(f"its files set huge_pages to on, and the host has fewer than {needed} of them")
         repeated = {*in_files, *self._server.overrides(), *(() if is_primary else LIMITS)}
         if lost := [row["name"] for row in rows if row["source"] == "command line" and row["name"] not in repeated]:
             findings.alerts.append(
@@ -193,24 +203,39 @@ class Inspector:
         if not is_writable and not admits_replicas(rules):
             yield f"covey cannot add its rules to {path}: give its directory to {owner}"
 
-    def _find_obstacles_to_replicas(self, state: dict[str, str]) -> Iterator[str]:
+    def _find_obstacles_to_replicas(self, state: dict[str, str], addresses: list[str]) -> Iterator[str]:
         if state["senders"] == "0":
             yield "max_wal_senders is 0, so replicas cannot connect: raise it and restart PostgreSQL"
         if int(state["port"]) != self._server.options.port:
             yield f"the server has port {state['port']}, not {self._server.options.port}: correct the option `port`"
-        if self.address and not _listens_on(state["listen"], self.address):
+        if self.address and not _listens_on(addresses, self.address):
             yield (
                 f"listen_addresses is '{state['listen']}', so replicas cannot reach {self.address}: "
                 "add that address and restart PostgreSQL"
             )
 
 
-def _check_listed_addresses(state: dict[str, str], findings: Findings) -> None:
+def _count_huge_pages() -> int:
+    return sum(int(file.read_text()) for file in Path("/proc/sys/vm").glob("nr_*hugepages"))
+
+
+def _resolve(entries: list[str]) -> list[str]:
+    """Replace the host names of listen_addresses with their addresses. A name without any stays, as does localhost."""
+    addresses = []
+    for entry in entries:
+        try:
+            found = [] if entry in ("*", "localhost") else socket.getaddrinfo(entry, None, type=socket.SOCK_STREAM)
+        except (OSError, UnicodeError):
+            found = []
+        addresses += [str(target[0]) for *_, target in found] or [entry]
+    return addresses
+
+
+def _check_listed_addresses(state: dict[str, str], addresses: list[str], findings: Findings) -> None:
     """Report addresses that the server could not bind at its start: those that exist by now, and those that do not.
 
     On a replica, an absent address is probably the service's, unless the list is one for all hosts and has their own.
     """
-    addresses = re.findall(r"[^\s,]+", state["listen"])
     has_primarys_address = any(f"host='{address}'" in state["source"] for address in addresses)
     is_replica = state["recovering"] == "t"
     unbound = findings.unfit if is_replica else findings.refusing
@@ -230,10 +255,10 @@ def _check_listed_addresses(state: dict[str, str], findings: Findings) -> None:
                 absent.append(f"the server would not listen on {address} if that moved to this host: {advice}")
 
 
-def _listens_on(setting: str, address: str) -> bool:
-    """Return whether listen_addresses may include an address. Host names other than localhost are not resolved."""
+def _listens_on(entries: list[str], address: str) -> bool:
+    """Return whether listen_addresses may include an address, as `*` or a name that is not resolved may."""
     wanted = ipaddress.ip_address(address)
-    for entry in filter(None, re.split(r"[\s,]+", setting.replace("localhost", "127.0.0.1,::1"))):
+    for entry in chain.from_iterable(("127.0.0.1", "::1") if entry == "localhost" else (entry,) for entry in entries):
         try:
             listed = ipaddress.ip_address(entry)
         except ValueError:

@@ -162,10 +162,13 @@ class Instance:
         stored = max(parse_lsn(state["received"]), parse_lsn(state["replayed"]))
         ours, theirs = Log.local(self._data.wal, source.segment_bytes), source.log()
         their_history = theirs.history(source.timeline)
-        common = min(stored, fork_offset(ours.history(ours.timeline(stored)), their_history), source.offset())
-        our_bytes, their_bytes = ours.bytes_before(common), theirs.bytes_before(common)
-        if our_bytes and their_bytes and our_bytes != their_bytes:
-            raise Diverged("this copy has other writes than the primary, on a timeline of the same number", fork=0)
+        our_history = ours.history(ours.timeline(stored))
+        common = min(stored, fork_offset(our_history, their_history), source.offset())
+        if ours.agrees_with(theirs, common) is False:
+            # Two servers that are promoted at the same offset take the same number, and differ only from there on.
+            start = max((end for _, end in our_history if end < common), default=0)
+            fork = start if ours.agrees_with(theirs, start) else 0
+            raise Diverged("this copy has other writes than the primary, on a timeline of the same number", fork=fork)
         if not theirs.reaches_back_to(common) and theirs.begins_anew():
             raise Diverged("pg_resetwal was run on the primary, which may lack writes of this copy", fork=0)
         if stored > common and self._replays_beyond(common):

@@ -131,6 +131,7 @@ class PrimaryRole:
                 # Commits that wait for a removed replica are released only when another one confirms something.
                 session.rows(f"SET LOCAL synchronous_commit = local; {_EMPTY_COMMIT}")
                 if session.setting("synchronous_commit") not in DURABLE_COMMIT_LEVELS:
+                    log.warning("synchronous_commit was lowered, so commits did not wait for replicas; it is on again")
                     self.server.reload({"synchronous_commit": "on"}).close()
                 self._serve_replicas(session, settings, errors)
 

@@ -94,7 +94,7 @@ class _Rejoin:
     def _rehearse_rewind(self) -> None:
         ours, theirs = Log.local(self._data.wal, self._source.segment_bytes), self._source.log()
         fork = fork_offset(ours.history(ours.timeline()), theirs.history(self._source.timeline))
-        if fork == UNENDED or not ours.bytes_before(fork) or ours.bytes_before(fork) != theirs.bytes_before(fork):
+        if fork == UNENDED or not ours.agrees_with(theirs, fork):
             raise Failed("the two logs have no known point of divergence")
         self._source.require_senders(1)
         if self._data.state() not in SHUT_DOWN_STATES:

@@ -74,8 +74,12 @@ class Log:
         entries = re.findall(r"^(\d+)\t(\S+)", text, re.MULTILINE)
         return [*((int(number), parse_lsn(end)) for number, end in entries), (timeline, UNENDED)]
 
-    def bytes_before(self, offset: int) -> bytes | None:
-        """Return the last bytes before an offset, or None if their segment is gone."""
+    def agrees_with(self, other: Log, offset: int) -> bool | None:
+        """Return whether two logs have the same last bytes before an offset, or None if either lacks their segment."""
+        ours, theirs = self._bytes_before(offset), other._bytes_before(offset)
+        return ours == theirs if ours and theirs else None
+
+    def _bytes_before(self, offset: int) -> bytes | None:
         start = (offset - 1) // self._segment_bytes * self._segment_bytes
         if start not in self._files:
             return None

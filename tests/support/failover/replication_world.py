@@ -128,7 +128,9 @@ class Guard:
         self._runner.obey(order)
         self._wake_at = 0.0
 
-    def run(self) -> None:
+    def run(self, has_daemon: bool) -> None:
+        if has_daemon != self._runner.has_daemon:
+            self._runner.has_daemon, self._wake_at = has_daemon, 0.0
         for _ in range(10):
             for call in [call for call in self._calls if call.due_at <= self._world.now]:
                 self._resume(call)
@@ -359,7 +361,7 @@ class World:
             if host.daemon:
                 host.daemon.run()
             if host.guard:
-                host.guard.run()
+                host.guard.run(has_daemon=host.daemon is not None)
         for primary in self.databases.primaries:
             if primary.node in self.written:
                 primary.write()
