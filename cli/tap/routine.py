@@ -33,6 +33,7 @@ _CHECKS = {
     "dcm": (
         *("cluster_status", "contributions", "controller_is_current", "doctor_report", "features", "health", "local"),
         *("network_traffic", "node_assess", "plugins", "drift_report", "settings_status"),
+        *("doctor_brief", "health_brief"),
         *("address_ls", "section.conditions.dump", "section.resources.dump"),
         "reload",  # The drift report asks for its plan.
     ),
@@ -41,7 +42,7 @@ _CHECKS = {
     "registry": ("get", "ls", "status", "traffic"),
     "resources": (
         *("class", "controllers", "declared", "declared_local", "findings", "health_alerts_local", "rollout_status"),
-        "undecided_local",
+        *("undecided_local", "rollout_findings"),
     ),
 }
 

@@ -251,7 +251,12 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
     @verb()
     async def findings(self) -> list[Finding]:
         """Check conditions, responses, orphans, class versions and the rollout for `covey doctor`."""
-        return [*await self._check_conditions_and_classes(), *await self._declared.rollouts.findings()]
+        return [*await self._check_conditions_and_classes(), *await self.rollout_findings()]
+
+    @verb(Role.COMPONENT)
+    async def rollout_findings(self) -> list[Finding]:
+        """Check only the rollout, which takes no request to the other nodes."""
+        return await self._declared.rollouts.findings()
 
     @verb(Role.OPERATOR)
     async def rollout_retry(self, request: Request) -> RolloutStatus:

@@ -31,6 +31,8 @@ DISK_USE_LIMITS = (0.9, 0.8)
 QUOTA_USE_LIMITS = (0.8, 0.99)
 """The used fraction of the registry's quota from which to report a warning and an error."""
 
+CRASH_HINT = "see its log and the crash records in `core/` in the cluster's folder"
+
 NEW_ADDRESSES_HINT = (
     "if they have new addresses too, list their names or new addresses in `cluster.servers` in the node file"
 )
@@ -56,6 +58,10 @@ class Survey(msgspec.Struct, frozen=True):
     def name_of(self, number: int) -> str:
         """Return a node's name, or its number if this node does not know the definition."""
         return self.names.get(number, f"node {number}")
+
+    def online_nodes(self) -> list[int]:
+        """Return the nodes that say they are online. Without a quorum that may be out of date, so none counts."""
+        return [each.number for each in self.health if each.state == "online" and self.status.quorate]
 
     def with_node_name(self, finding: Finding) -> Finding:
         """Return a finding with the name of its node, if it has one."""
@@ -523,16 +529,20 @@ def _address_hint(node: Health, survey: Survey) -> str:
     return f"correct its YAML, or: covey node modify {node.name} {options} --port {node.port}"
 
 
+def _check_crash_loops(survey: Survey) -> Iterator[Finding]:
+    for health in survey.health:
+        for loop in health.crash_loops:
+            yield Finding("doctor.crash_loop", "warning", health.number, f"on {health.name}, {loop}", CRASH_HINT)
+
+
 def _check_hosts(survey: Survey) -> Iterator[Finding]:
     for health in survey.health:
         yield from check_disk_space(health.number or None, health.name, health.free, health.used)
         yield from check_file_limit(health.number or None, health.name, health.open_files)
         yield from health.unit_findings
-        hint = "see its log and the crash records in `core/` in the cluster's folder"
-        for loop in health.crash_loops:
-            yield Finding("doctor.crash_loop", "warning", health.number, f"on {health.name}, {loop}", hint)
         for name, reason in sorted(health.crashed.items()):
-            yield Finding("doctor.crash", "warning", health.number, f"{name} on {health.name} crashed: {reason}", hint)
+            message = f"{name} on {health.name} crashed: {reason}"
+            yield Finding("doctor.crash", "warning", health.number, message, CRASH_HINT)
         for name, reason in health.plugins if health.state == "online" else ():
             hint = f"`covey plugin why {name}` there"
             yield Finding(
@@ -559,13 +569,14 @@ def check_file_limit(node: int | None, subject: str, limit: int) -> Iterator[Fin
         yield Finding("doctor.open_files", "warning", node, message, open_files.HINT)
 
 
-DOCTOR_CHECKS: tuple[Callable[[Survey], Iterator[Finding]], ...] = (
-    _check_responses,
+BRIEF_CHECKS = (_check_responses, _check_registry, _check_quota, _check_crash_loops)
+"""The checks whose findings raise a built-in alert, or show that its state is unknown. They need only brief reports."""
+
+DOCTOR_CHECKS = (
+    *BRIEF_CHECKS,
     _check_single_cluster,
     _check_node_states,
-    _check_registry,
     _check_disk_latency,
-    _check_quota,
     _check_reachability,
     _check_networks,
     _check_interface_mtus,
@@ -577,8 +588,10 @@ DOCTOR_CHECKS: tuple[Callable[[Survey], Iterator[Finding]], ...] = (
 )
 
 
-def run_doctor(survey: Survey) -> list[Finding]:
-    """Run all checks and return the findings, errors first."""
-    findings = [finding for check in DOCTOR_CHECKS for finding in check(survey)]
+def run_doctor(
+    survey: Survey, checks: Iterable[Callable[[Survey], Iterator[Finding]]] = DOCTOR_CHECKS
+) -> list[Finding]:
+    """Run the checks and return the findings, errors first."""
+    findings = [finding for check in checks for finding in check(survey)]
     # The severities sort as text, which puts "error" before "warning".
     return sorted(findings, key=lambda finding: (finding.severity, finding.node or 0, finding.code, finding.message))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import msgspec
@@ -14,11 +14,13 @@ from ....bus.rpc.service import verb
 from ....bus.transport.prefix_table import Prefixes
 from ....bus.transport.traffic import host_of
 from ....config.host.adapter_selection import is_fixed
-from ....errors import CoveyError, Timeout
+from ....errors import CoveyError, NoVerb, Timeout
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport, call_finding_source
 from ...interfaces.networks import Distance
+from ...interfaces.resources import call_resources
 from ...sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
+from ..cluster_file.drift.handlers import DriftHandlers
 from ..health import checks, probes, systemd_unit, udp_paths
 from ..health.confirmation import confirm_failures
 from ..hosting.declaration import YIELDING_SECTIONS
@@ -47,7 +49,7 @@ class DoctorHandlers:
         status: Callable[[], Awaitable[ClusterStatus]],
         measure: Callable[[], Awaitable[list[Distance]]],
         host: ComponentHost,
-        drift: Callable[[Collection[int], Collection[int]], Awaitable[tuple[list[Finding], list[str]]]],
+        drift: DriftHandlers,
     ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
@@ -63,10 +65,29 @@ class DoctorHandlers:
         """Return this node's health, including its connectivity to the next nodes by number."""
         return await self._local_health()
 
+    @verb(Role.COMPONENT)
+    async def health_brief(self) -> Health:
+        """Return only this node's state and crash loops, for `doctor_brief`."""
+        local_node, replica = self._local_node, self._local_node.replica
+        number, name = (replica.node.number, replica.node.name) if replica else (0, local_node.name)
+        crash_loops = await asyncio.to_thread(find_crash_loops, local_node.cluster_layout.core) if replica else ()
+        return Health(number, name, NodeReport(), self._daemon.machine.state, crash_loops=crash_loops)
+
     @verb()
     async def doctor(self) -> list[Finding]:
         """Check the whole cluster. Errors come first."""
         return (await self.doctor_report()).findings
+
+    @verb(Role.COMPONENT)
+    async def doctor_brief(self) -> DoctorReport:
+        """Like `doctor_report`, but run only the checks that the built-in conditions need. None probes the network."""
+        checked: dict[str, bool] = {}
+        survey, rollout_findings, plugin_findings = await asyncio.gather(
+            self._survey(brief=True), self._resource_findings(checked, brief=True), self._plugin_findings(checked)
+        )
+        failures, unchecked_declarations = await self._drift.declaration_findings(survey.online_nodes())
+        findings = [*checks.run_doctor(survey, checks.BRIEF_CHECKS), *rollout_findings, *failures, *plugin_findings]
+        return DoctorReport([survey.with_node_name(finding) for finding in findings], checked, unchecked_declarations)
 
     @verb(Role.COMPONENT)
     async def doctor_report(self) -> DoctorReport:
@@ -79,9 +100,8 @@ class DoctorHandlers:
             self._plugin_findings(checked),
         )
         findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey), *resource_findings]
-        # Without a quorum, a node's own claim to be online may be out of date.
-        online = [each.number for each in survey.health if each.state == "online" and survey.status.quorate]
-        drift, unchecked_declarations = await self._drift([each.number for each in survey.health], online)
+        responding = [each.number for each in survey.health]
+        drift, unchecked_declarations = await self._drift.findings(responding, survey.online_nodes())
         findings += drift
         findings += [
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
@@ -123,13 +143,13 @@ class DoctorHandlers:
             return []
         return [finding for findings in await asyncio.gather(*map(query, services)) for finding in findings]
 
-    async def _resource_findings(self, checked: dict[str, bool]) -> list[Finding]:
+    async def _resource_findings(self, checked: dict[str, bool], brief: bool = False) -> list[Finding]:
         """Return the Resource Manager's warnings. The other checks report why it is not running."""
         if self._daemon.machine.state != "online" or not (await self._status()).quorate:
             return []
         try:
-            source = call_finding_source(self._local_node.bus, service="resources", timeout=RESOURCES_TIMEOUT_SECONDS)
-            findings = await source.findings()
+            resources = call_resources(self._local_node.bus, timeout=RESOURCES_TIMEOUT_SECONDS)
+            findings = await (resources.rollout_findings() if brief else resources.findings())
         except Timeout as error:
             message = f"conditions and resources could not be checked: {error.message}"
             return [Finding("doctor.condition", "warning", None, message, "run `covey condition ls`")]
@@ -138,16 +158,16 @@ class DoctorHandlers:
         checked["resources"] = True
         return findings
 
-    async def _survey(self) -> checks.Survey:
+    async def _survey(self, brief: bool = False) -> checks.Survey:
         """Collect the facts that the checks evaluate, from all nodes at once."""
         replica = self._local_node.replica
         names = {number: node.name for number, node in sorted(replica.nodes.nodes.items())} if replica else {}
         own_number = replica.node.number if replica else 0
         own_health, status, hops, results = await asyncio.gather(
-            self._local_health(),
+            self.health_brief() if brief else self._local_health(),
             self._status(),
-            self._measure_hops(),
-            asyncio.gather(*(self._query_health(number) for number in names if number != own_number)),
+            self._measure_hops(brief),
+            asyncio.gather(*(self._query_health(number, brief) for number in names if number != own_number)),
         )
         # The type of each result tells its outcome; see `_query_health`.
         health = (own_health, *(result for result in results if isinstance(result, Health)))
@@ -156,12 +176,12 @@ class DoctorHandlers:
         networks, subnets = self._address_topology()
         return await confirm_failures(
             checks.Survey(own_number, names, health, silent, status, elsewhere, networks, subnets, hops),
-            lambda number: self._local_health() if number == own_number else self._query_health(number),
+            lambda number: self._local_health() if number == own_number else self._query_health(number, brief),
         )
 
-    async def _measure_hops(self) -> tuple[Distance, ...]:
+    async def _measure_hops(self, brief: bool) -> tuple[Distance, ...]:
         """Return the hop counts to the other subnetworks, or nothing if measuring takes too long."""
-        if self._local_node.replica is not None:
+        if self._local_node.replica is not None and not brief:
             with suppress(TimeoutError):
                 async with asyncio.timeout(HEALTH_TIMEOUT_SECONDS):
                     return tuple(await self._measure())
@@ -177,14 +197,18 @@ class DoctorHandlers:
         subnet_names = {host: subnet.name for host, subnet in subnets.items()}
         return network_names, subnet_names
 
-    async def _query_health(self, number: int) -> Health | tuple[int, str] | int:
+    async def _query_health(self, number: int, brief: bool) -> Health | tuple[int, str] | int:
         """Return another node's health.
 
         If it does not respond, return its number and the error, or only its number if it is in another cluster.
         """
         sent_at = time.time()
+        dcm = call_dcm(self._local_node.bus, node=number, timeout=HEALTH_TIMEOUT_SECONDS)
         try:
-            health = await call_dcm(self._local_node.bus, node=number, timeout=HEALTH_TIMEOUT_SECONDS).health()
+            if brief:
+                with suppress(NoVerb):  # Releases before 0.5.0 have only the full report.
+                    return await dcm.health_brief()
+            health = await dcm.health()
         except CoveyError as error:
             return number if await self._rpc.other_cluster(number) else (number, error.message)
         return msgspec.structs.replace(health, skew=probes.clock_skew(health.report.clock, sent_at, time.time()))
@@ -235,10 +259,9 @@ class DoctorHandlers:
         free, used = await asyncio.to_thread(probes.disk_space, local_node.layout.state_dir)
         verdict = machine.verdict
         plugins = self._plugins.list_rows(self._daemon.crashed, machine.running)
-        number, name = (replica.node.number, replica.node.name) if replica else (0, local_node.name)
-        return Health(
-            number=number,
-            name=name,
+        health = await self.health_brief()
+        return msgspec.structs.replace(
+            health,
             report=report,
             state=machine.state,
             reason=machine.reason,
@@ -259,8 +282,7 @@ class DoctorHandlers:
             free=free,
             used=used,
             open_files=probes.open_files_limit(),
-            unit_findings=await asyncio.to_thread(systemd_unit.check_own_unit, number or None, name),
+            unit_findings=await asyncio.to_thread(systemd_unit.check_own_unit, health.number or None, health.name),
             crashed=dict(self._daemon.crashed),
-            crash_loops=await asyncio.to_thread(find_crash_loops, local_node.cluster_layout.core) if replica else (),
             plugins=tuple((row.name, row.reason) for row in plugins if row.state == "failed"),
         )

@@ -8,10 +8,17 @@ from typing import Any
 from ..conditions.evaluation import Evaluator, Reading
 from ..conditions.transitions import AlertTracker, CompiledClass
 from ..local.registry_cache import Resource
-from ..model.condition_definitions import Record, Status
-from ..model.health_classes import CLUSTER_SCOPE
+from ..model.condition_definitions import BUILT_IN_CONDITIONS, Condition, Record, Status
+from ..model.health_classes import CLUSTER_SCOPE, FINDING
 from ..settings import Settings
 from .table import HealthTable
+
+_BRIEF_EVENTS = {"false", *(each.event for each in BUILT_IN_CONDITIONS.values() if each.cls == FINDING)}
+
+
+def needs_all_findings(condition: Condition) -> bool:
+    """Whether a condition may fire on a finding that a brief listing lacks."""
+    return condition.cls == FINDING and condition.event not in _BRIEF_EVENTS
 
 
 class ClusterAlertTracker(AlertTracker):
@@ -32,7 +39,11 @@ class ClusterAlertTracker(AlertTracker):
     def _status_when_absent(self, record: Record) -> Status | None:
         """A finding that was fixed or a node that was undefined is no longer a problem."""
         table = self._tables.get(record.cls)
-        return None if table is None or table.listing.why_unknown(record.key["Name"]) else "rearmed"
+        if table is None or table.listing.why_unknown(record.key["Name"]):
+            return None
+        if table.listing.is_brief and needs_all_findings(self._store.definition(record)[0]):
+            return None
+        return "rearmed"
 
     def _node_of(self, resource: Resource) -> int:
         return self._tables[resource.cls].node_of(resource.id)

@@ -24,11 +24,15 @@ class Row(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """The resources of a class. `why_unknown` says why a name that is not listed may exist anyway, or returns ""."""
+    """The resources of a class. `why_unknown` says why a name that is not listed may exist anyway, or returns "".
+
+    A listing of `Finding` that `is_brief` is complete only for the codes that the built-in conditions test.
+    """
 
     rows: Sequence[Row]
     why_unknown: Callable[[str], str] = lambda name: ""
     failure: str = ""
+    is_brief: bool = False
 
     @classmethod
     def failed(cls, reason: str, rows: Sequence[Row] = ()) -> Listing:

@@ -38,6 +38,7 @@ from ..model.health_classes import (
 from ..peers import Undecided
 from ..settings import Settings
 from .classes import HealthClasses
+from .cluster_alerts import needs_all_findings
 from .election import Election
 from .machine import Assigned, HealthMachine, Listed
 from .own_alerts import OwnAlerts
@@ -84,6 +85,7 @@ class HealthMonitor:
         self._runner.on("log_transition", log_transition)
         self._runner.on("bad_condition", lambda body: log.warning("cannot evaluate %(name)s: %(reason)s", body))
         self._definitions: ConditionsChanged | None = None
+        self._evaluates_all_findings = False
         self._assignment_outdated = asyncio.Event()
         self._is_evaluating = asyncio.Event()
         self._nodes_changed = asyncio.Event()
@@ -143,13 +145,20 @@ class HealthMonitor:
         result: LocalChanges = await self._runner.long_poll(query)
         return result
 
-    async def _read(self, cls: str, since: float) -> HealthTable:
-        """Read a class, unless a successful read began after `since`. Concurrent callers share a read."""
+    async def _read(self, cls: str, since: float, in_background: bool = False) -> HealthTable:
+        """Read a class, unless a successful read began after `since`. Concurrent callers share a read.
+
+        A whole `covey doctor` makes every node probe its neighbours, so it runs only for someone who needs its result.
+        """
         table = self._machine.tables[cls]
         async with self._read_locks[cls]:
-            if self._read_at[cls] <= since or (table.listing.failure and self._read_at[cls] < self._clock() - 1.0):
+            is_watched = self._watched_until[cls] > self._clock()
+            brief = in_background and not is_watched and not self._evaluates_all_findings
+            is_insufficient = table.listing.is_brief and not brief
+            is_retry_due = table.listing.failure and self._read_at[cls] < self._clock() - 1.0
+            if self._read_at[cls] <= since or is_insufficient or is_retry_due:
                 started_at = self._clock()
-                self._runner.feed(Listed(cls, started_at, await self._sources.read(cls)))
+                self._runner.feed(Listed(cls, started_at, await self._sources.read(cls, brief)))
                 self._read_at[cls] = started_at
         return table
 
@@ -161,7 +170,7 @@ class HealthMonitor:
             if not is_evaluated and self._watched_until[cls] <= self._clock():
                 await outdated.wait()
                 continue
-            table = await self._read(cls, self._clock())
+            table = await self._read(cls, self._clock(), in_background=True)
             if cls == NODE_HEALTH and cls in self.classes.available():
                 self._own_alerts.evaluate(self._clock(), *table.rows(self._clock()))
             failures = failures + 1 if table.listing.failure else 0
@@ -239,6 +248,11 @@ class HealthMonitor:
         self._runner.feed(Assigned(tuple(classes), self._definitions))
         for cls in self._machine.evaluated_since.keys() - before:
             self._outdated[cls].set()
+        conditions = [condition for condition, _ in self._definitions.conditions.values()]
+        evaluates_all_findings = any(map(needs_all_findings, conditions))
+        if evaluates_all_findings and not self._evaluates_all_findings:
+            self._outdated[FINDING].set()
+        self._evaluates_all_findings = evaluates_all_findings
         if bool(classes) != self._is_evaluating.is_set():
             log.info("this node %s the cluster-wide conditions", "evaluates" if classes else "no longer evaluates")
         self._sources.maintains_departures = bool(classes)

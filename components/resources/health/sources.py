@@ -53,8 +53,8 @@ class HealthSources:
         if self.quorate is not None or any(member["boot_id"] == self._context.local.boot_id for member in members):
             self.quorate = quorate
 
-    async def read(self, cls: str) -> Listing:
-        """List a class. A failure is part of the result."""
+    async def read(self, cls: str, brief: bool) -> Listing:
+        """List a class. A failure is part of the result. `brief` allows a brief listing of `Finding`."""
         if cls == NODE_HEALTH:
             return await self._read_own_health()
         try:
@@ -69,7 +69,7 @@ class HealthSources:
                 return registry_listing(status.registry, status.node_names())
             if cls == FAILOVER_SERVICE:
                 return await self._read_services(status.nodes)
-            return await self._read_findings(status)
+            return await self._read_findings(status, brief)
         except CoveyError as error:
             return Listing.failed(error.message)
 
@@ -146,13 +146,14 @@ class HealthSources:
                 return service_listing(services, {node.name: node.number for node in nodes})
         return Listing.failed(f"failover does not respond: {errors[0].message}")
 
-    async def _read_findings(self, status: ClusterStatus) -> Listing:
+    async def _read_findings(self, status: ClusterStatus, brief: bool) -> Listing:
         if status.node_state != "online":
             return Listing.failed("this node is not online")
-        report = await call_dcm(self._bus, timeout=DOCTOR_TIMEOUT_SECONDS).doctor_report()
+        dcm = call_dcm(self._bus, timeout=DOCTOR_TIMEOUT_SECONDS)
+        report = await (dcm.doctor_brief() if brief else dcm.doctor_report())
         components = await self._dcm.contributions()
         in_use = [component.name for component in components if await self._is_in_use(component)]
         checked = dict.fromkeys((SERVICE, *in_use), False) | report.checked
         codes = {component.name: component.findings for component in components}
         unchecked = {name: codes.get(name, ()) for name, is_checked in checked.items() if not is_checked}
-        return finding_listing(report.findings, unchecked, report.unchecked_declarations or ())
+        return finding_listing(report.findings, unchecked, report.unchecked_declarations or ())._replace(is_brief=brief)

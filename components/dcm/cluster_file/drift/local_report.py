@@ -45,7 +45,6 @@ class LocalReporter:
         self._enrolment = enrolment
         self._plugins = plugins
         self._dcm = call_dcm(local_node.bus, timeout=CHECK_TIMEOUT_SECONDS)
-        self._resources = call_resources(local_node.bus, timeout=CHECK_TIMEOUT_SECONDS)
 
     async def report(self, nonce: bytes, resources: ResourceCheck) -> Report:
         """Return the report, with proofs of the secrets for `nonce`."""
@@ -73,6 +72,11 @@ class LocalReporter:
             tuple(differences),
             tuple(corrected),
         )
+
+    async def check_declared(self, node: int) -> list[Difference]:
+        """Return the declared resources of any node that differed at its last discovery."""
+        check = self._check_resources("last_discovery", [], node)
+        return await _unknown_on_error("resource", "the declared resources", check)
 
     async def _check_file(self) -> list[Difference]:
         """Compare the node file and the plugins on disk with what runs, by planning a reload without applying it."""
@@ -143,11 +147,14 @@ class LocalReporter:
             differences.append(Difference("controllers", message, "see `covey log show` there"))
         return differences
 
-    async def _check_resources(self, check: ResourceCheck, corrected: list[Correction]) -> list[Difference]:
+    async def _check_resources(
+        self, check: ResourceCheck, corrected: list[Correction], node: int | None = None
+    ) -> list[Difference]:
         """Return the declared resources that differ, and append to `corrected` those that were restored."""
         if self._local_node.replica is None or check == "skip":
             return []
-        response = await self._resources.declared(fresh=check == "rediscover")
+        resources = call_resources(self._local_node.bus, node=node, timeout=CHECK_TIMEOUT_SECONDS)
+        response = await resources.declared(fresh=check == "rediscover")
         corrected += [Correction(each.name, each.at, each.message) for each in response.corrected]
         # Known differences come first, so the limit drops unknown ones first. The line that stands for the omitted ones
         # is then `unknown` only if all of them are.

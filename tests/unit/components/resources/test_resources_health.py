@@ -180,6 +180,15 @@ def test_a_finding_resolves_only_once_it_was_checked(found: Any, name: str, blin
     assert node.history("error", name) == ["fired", "rearmed"]
 
 
+def test_a_brief_listing_resolves_a_built_in_alert_but_not_a_users() -> None:
+    node, name = Evaluating(), "doctor.quota"
+    node.read("Finding", findings((name, None)))
+    node.read("Finding", findings()._replace(is_brief=True))
+    assert (node.history("registry-full", name), node.history("error", name)) == (["fired", "rearmed"], ["fired"])
+    node.read("Finding", findings())
+    assert node.history("error", name) == ["fired", "rearmed"]
+
+
 def test_the_manuals_examples_are_valid_and_each_built_in_condition_is_listed() -> None:
     page = (Path(__file__).parents[4] / "docs/operate/health.md").read_text()
     attributes = {cls: [field_types(description)] for cls, description in load_descriptions().items()}

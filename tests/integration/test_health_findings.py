@@ -1,0 +1,99 @@
+"""The built-in alerts need only a part of `covey doctor`. A user's condition, watch or listing gets all of it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from covey.components.dcm.health import checks, probes
+from covey.components.dcm.rpc import doctor
+from covey.components.resources.model.condition_definitions import BUILT_IN_CONDITIONS
+from covey.testing import Clock, HostedCluster, HostedNode, clock, cluster
+
+__all__ = ["clock", "cluster"]  # fixtures
+
+Start = Callable[..., HostedCluster]
+
+PERIOD_SECONDS = 32
+"""The 30 s between two reads of `Finding`, and time for a read and for recording its alerts."""
+
+
+def firing(node: HostedNode) -> set[str]:
+    return {row["name"] for row in node.call("resources", "condition_ls") if row["fired"]}
+
+
+@pytest.fixture
+def probed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The endpoints that any node has probed."""
+    targets, probe = [], probes.probe_endpoint
+
+    def record(bus: Any, node: int, target: str, request: Any) -> Any:
+        targets.append(target)
+        return probe(bus, node, target, request)
+
+    monkeypatch.setattr(probes, "probe_endpoint", record)
+    return targets
+
+
+def test_built_in_alerts_fire_within_one_period_without_any_probe(
+    cluster: Start, clock: Clock, probed: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = cluster(2)
+    probed.clear()
+    monkeypatch.setattr(doctor, "find_crash_loops", lambda core: ("x",) if core.is_relative_to(second.state) else ())
+    monkeypatch.setattr(checks, "QUOTA_USE_LIMITS", (0.0, 0.0))
+    clock.advance(PERIOD_SECONDS)
+    assert firing(first) == {"component-crashing", "registry-nearly-full", "registry-full"}
+    (record,) = first.call("resources", "condition_show", name="component-crashing")["records"]
+    assert record["key"]["Name"] == "doctor.crash_loop:n2"
+    assert probed == []
+
+
+def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
+    """Before you list another code here, make `doctor_brief` run its check, and test that its alert fires."""
+    events = [condition.event for condition in BUILT_IN_CONDITIONS.values() if condition.cls == "Finding"]
+    codes = {re.findall(r'^Code == "doctor\.(\w+)"(?: && [^|]+)?$', event)[0] for event in events}
+    assert codes == {
+        "backup_failing",
+        "backup_overdue",
+        "crash_loop",
+        "declaration",
+        "fence_device",
+        "quota",
+        "rollout",
+    }
+
+
+def test_a_users_condition_gets_every_finding_in_each_period(
+    cluster: Start, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node,) = cluster(1)
+    monkeypatch.setattr(probes, "open_files_limit", lambda: 10)
+    text = "covey: 1\nconditions:\n  few-files: {class: Finding, event: 'Code == \"doctor.open_files\"'}\n"
+    node.call("resources", "condition_define", text=text)
+    clock.advance("3s")
+    assert firing(node) == {"few-files"}
+    for limit, expected in ((10**6, set()), (10, {"few-files"})):
+        monkeypatch.setattr(probes, "open_files_limit", lambda limit=limit: limit)
+        clock.advance(PERIOD_SECONDS)
+        assert firing(node) == expected
+
+
+def test_a_listing_and_a_watch_get_every_finding(cluster: Start, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    (node,) = cluster(1)
+    monkeypatch.setattr(probes, "open_files_limit", lambda: 10)
+    clock.advance(PERIOD_SECONDS)
+    assert "doctor.open_files:n1" in [
+        row["key"]["Name"] for row in node.call("resources", "ls", cls="Finding")["items"]
+    ]
+
+    watch = node.bus.resources.watch("Finding", select='Code == "doctor.open_files"')
+    assert clock.run(anext(watch)).row.key == {"Name": "doctor.open_files:n1"}
+    for limit, expected in ((10**6, "gone"), (10, "appeared")):
+        monkeypatch.setattr(probes, "open_files_limit", lambda limit=limit: limit)
+        changed_at = clock.now
+        assert clock.run(anext(watch)).type == expected
+        assert clock.now - changed_at <= PERIOD_SECONDS
+    watch.close()
