@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from typing import Protocol
 
 import msgspec
 
@@ -20,7 +21,6 @@ from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, N
 from ...interfaces.networks import Distance
 from ...interfaces.resources import call_resources
 from ...sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
-from ..cluster_file.drift.handlers import DriftHandlers
 from ..health import checks, probes, systemd_unit, udp_paths
 from ..health.confirmation import confirm_failures
 from ..hosting.declaration import YIELDING_SECTIONS
@@ -39,6 +39,15 @@ RESOURCES_TIMEOUT_SECONDS = 10.0
 """Seconds for the Resource Manager's checks, which wait for unreachable nodes."""
 
 
+class DriftChecks(Protocol):
+    """The part of `DriftHandlers` that `covey doctor` uses."""
+
+    async def findings(
+        self, numbers: Collection[int], with_resources: Collection[int]
+    ) -> tuple[list[Finding], list[str]]: ...
+    async def declaration_findings(self, online: Collection[int]) -> tuple[list[Finding], list[str]]: ...
+
+
 class DoctorHandlers:
     """Runs health checks. `status` returns the cluster status, `measure` the hop counts, and `drift` more findings."""
 
@@ -49,7 +58,7 @@ class DoctorHandlers:
         status: Callable[[], Awaitable[ClusterStatus]],
         measure: Callable[[], Awaitable[list[Distance]]],
         host: ComponentHost,
-        drift: DriftHandlers,
+        drift: DriftChecks,
     ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
