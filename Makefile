@@ -1,10 +1,14 @@
 # Every target works in a fresh clone: it creates .venv and installs what it needs.
-PYTHON ?= python3
+# The system's Python is preferred: the Debian package runs on it, and it is a third faster than a build without
+# optimisations, such as pyenv's. Set PYTHON for another interpreter.
+PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
+	&& echo /usr/bin/python3 || echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 # Tests start hundreds of interpreters, which should share cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 INSTALLED := $(VENV)/.installed
+DEMO_INSTALLED := $(VENV)/.demo-installed
 DOCS_TOOLS := $(VENV)/.docs-tools
 SITE := $(VENV)/site
 RELEASES := 52fbf17 6645589 60d644b 60786a9
@@ -57,18 +61,30 @@ help:
 	@echo "make fuzz          fuzz the parsers with atheris, one minute per target (DURATION= in seconds, TARGETS=)"
 	@echo "make clean         remove $(VENV) and all build output"
 
-# Type checkers cannot follow this editable install, so plugin authors get the sources as a stub package (PEP 561).
+# $(call install,REQUIREMENTS) installs them in $(VENV).
 # An existing environment keeps its interpreter, because `venv` with another one would mix the two.
-$(INSTALLED): pyproject.toml
+# Most installed modules are never imported, so pip compiles none. Unlike the option, the variable also reaches the build tools.
+# Type checkers cannot follow this editable install, so plugin authors get the sources as a stub package (PEP 561).
+define install
 	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
-	@echo "Installing covey and its development tools in $(VENV); this takes a minute or two."
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[dev]'
+	PIP_COMPILE=0 $(BIN)/pip install --quiet --disable-pip-version-check $(1)
 	@stubs="$$($(BIN)/python -I -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/covey-stubs" && mkdir -p "$$stubs" && \
 		for part in $(dir $(wildcard */__init__.py)) errors.py testing.py; do ln -sf "$(CURDIR)/$${part%/}" "$$stubs"; done && \
 		ln -sf "$(CURDIR)/__init__.py" "$$stubs/__init__.pyi"
+endef
+
+$(INSTALLED): pyproject.toml
+	@echo "Installing covey and its development tools in $(VENV); this takes about a minute."
+	$(call install,--editable '.[dev]')
+	@touch $@ $(DEMO_INSTALLED)
+
+# The walkthroughs continue in this environment, and `covey plugin test` needs pytest.
+$(DEMO_INSTALLED): pyproject.toml
+	@echo "Installing covey in $(VENV)."
+	$(call install,--editable . pytest)
 	@touch $@
 
-demo: $(INSTALLED)
+demo: $(DEMO_INSTALLED)
 	PATH="$(CURDIR)/$(BIN):$$PATH" bash examples/demo.sh
 
 # Compile once, before the parallel workers start. They report any errors.
@@ -160,9 +176,9 @@ check: $(INSTALLED)
 		--cache-dir=.mypy_cache/webapp -m app -m worker -m shop
 	$(BIN)/pytest -q tests/test_meta.py tests/test_interfaces.py
 
-# Installed separately, so that `make demo` does not wait for Sphinx.
+# Installed separately, so that `make test` does not wait for Sphinx.
 $(DOCS_TOOLS): pyproject.toml | $(INSTALLED)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[docs]'
+	$(call install,--editable '.[docs]')
 	@touch $@
 
 # Always a full build: Sphinx does not repeat warnings for unchanged pages.
