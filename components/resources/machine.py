@@ -104,6 +104,7 @@ class ResourcesMachine:
         self._token = token
         self._format_time = format_time
         self._last_id = 0
+        self._is_tick_due = False
         self._controllers_listed = False
         self._file_controller_waits = False
         self._builtin_versions: Versions = {}
@@ -117,6 +118,8 @@ class ResourcesMachine:
     @property
     def deadline(self) -> float | None:
         """The monotonic time at which `step` must next be called, even without input."""
+        if self._is_tick_due:
+            return 0.0  # The driver then steps once, after the inputs that have already arrived.
         times = [supervisor.deadline for supervisor in self.controllers.values()]
         times += [
             self.writer.deadline,
@@ -151,8 +154,16 @@ class ResourcesMachine:
                     effects.append(Reply(input.request, error, input.cause))
             case _:
                 effects += self._handle_event(now, input)
+        match input:
+            case Asked(question=ChangeRequest()) | Received(message=Changed() | ReadResult()):
+                self._is_tick_due = True  # These come in bursts, which share one pass over all that is pending.
+                return effects
+        return effects + self._tick(now)
+
+    def _tick(self, now: float) -> list[Effect]:
+        self._is_tick_due = False
         self._release_file_controller(now)
-        effects += self.writer.tick(now)
+        effects = self.writer.tick(now)
         effects += self.alerts.tick(now)  # This comes first, because it may request a read.
         for _, supervisor in sorted(self.controllers.items()):
             effects += supervisor.tick(now)

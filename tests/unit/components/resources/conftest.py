@@ -98,6 +98,8 @@ class Rig:
 
     def feed(self, input: Any = None) -> list[Effect]:
         effects = self.machine.step(self.now, input)
+        if self.machine.deadline == 0.0:  # The driver steps again as soon as no further input is waiting.
+            effects += self.machine.step(self.now)
         self.machine.check_invariants()
         for effect in effects:
             if isinstance(effect, Reply):
