@@ -91,6 +91,7 @@ class Convergence:
         self._jobs: list[Job] = []
         self._depends: dict[str, tuple[str, ...]] = {}
         self._ordered: list[str] = []
+        self._linked: list[str] = []  # Those of `_ordered` that may wait for another, or that another may wait for.
         self._stopped: dict[str, list[str]] = {}
 
     def assign(
@@ -180,9 +181,12 @@ class Convergence:
 
     def _sort(self) -> None:
         declarations = {name: entry.declaration for name, entry in self.entries.items()}
-        is_ordered = any(each.after or self._depends.get(each.cls) for each in declarations.values())
-        ordered = stages(declarations, self._depends) if is_ordered else [list(declarations)]
+        classes = {linked for cls, depends in self._depends.items() if depends for linked in (cls, *depends)}
+        names = {linked for name, each in declarations.items() if each.after for linked in (name, *each.after)}
+        names |= {name for name, entry in self.entries.items() if entry.wait or entry.declaration.cls in classes}
+        ordered = stages(declarations, self._depends) if names else [list(declarations)]
         self._ordered = [name for stage in ordered for name in stage]
+        self._linked = [name for name in self._ordered if name in names]
 
     def _follow_order(self) -> None:
         """Tell each entry what it waits for, and require a discovery after another class has changed before it."""
@@ -190,7 +194,7 @@ class Convergence:
         class_waits: dict[str, Wait] = {}
         class_changed_at: dict[str, float] = {}
         failure = self._turn and self._turn.failure
-        for name in self._ordered:
+        for name in self._ordered if failure else self._linked:
             entry = self.entries[name]
             cls, depends = entry.declaration.cls, self._depends.get(entry.declaration.cls, ())
             after = [other for other in entry.declaration.after if other in passed_on]

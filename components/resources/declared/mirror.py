@@ -55,6 +55,7 @@ class DeclarationMirror:
         self._report: Report | None = None
         self._rollout_changes: str | None = None
         self._definition_id = definition_id
+        self._assigned = Node(definition_id, "")  # This node, with the name that it had at the last assignment.
         self._bus = bus
         self._node = node
         self._applied_key = f"{APPLIED_PREFIX}{node}/digests"
@@ -87,7 +88,8 @@ class DeclarationMirror:
 
     def assignment(self, node_name: str) -> Assignment:
         """Return what this node must enforce now."""
-        return self.rollout.assignment(Node(self._definition_id, node_name))
+        self._assigned = Node(self._definition_id, node_name)
+        return self.rollout.assignment(self._assigned)
 
     def withheld(self, node_name: str) -> list[str]:
         """Return the declarations of which this node does not enforce the newest version now."""
@@ -153,13 +155,13 @@ class DeclarationMirror:
         """Return whether the batch may concern this node. The turns of other nodes do not."""
         self.rollout_changed.set()
         entry = self._items.get(PROGRESS_KEY)
-        before, progress = self.rollout.progress, decode_progress(entry and entry.value)
+        before, progress = self.rollout.progress_of(self._assigned), decode_progress(entry and entry.value)
         keys = {change.key for change in batch.changes}
         if batch.is_listing or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY)):
             self.rollout = Rollout(self.declarations, decode_changes(self._rollout_changes), progress)
             return True
         self.rollout.set_progress(progress)
-        return keys != {PROGRESS_KEY} or progress.part_of(self._definition_id) != before.part_of(self._definition_id)
+        return keys != {PROGRESS_KEY} or self.rollout.progress_of(self._assigned) != before
 
     def _update_declaration(self, name: str, value: Any) -> None:
         self.declarations.pop(name, None)

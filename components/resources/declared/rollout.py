@@ -119,11 +119,6 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
         record = self.turns.get(node_id)
         return record.id if record and record.state in ACTIVE else ""
 
-    def part_of(self, node_id: str) -> Hashable:
-        """Return all of the progress on which a node's assignment depends."""
-        record = self.turns.get(node_id)
-        return self.active_turn(node_id) or (record and (record.state, self.unproved))
-
 
 class Rollout:
     """The wanted declarations, and those among them that are being rolled out."""
@@ -132,6 +127,10 @@ class Rollout:
         self.wanted = wanted
         self.changes = {name: change for name, change in changes.items() if name in wanted and progress.is_open}
         self._pending: dict[tuple[str, str], frozenset[str]] = {}
+        self._changes_by_node: dict[str | None, list[str]] = {}  # None stands for all nodes.
+        for name in self.changes:
+            for node_name in wanted[name].nodes or [None]:
+                self._changes_by_node.setdefault(node_name, []).append(name)
         self.set_progress(progress)
 
     def set_progress(self, progress: Progress) -> None:
@@ -157,9 +156,18 @@ class Rollout:
         """Return the declarations for which a node needs a turn in this rollout, even if it has had it."""
         if (node.id, node.name) not in self._pending:
             self._pending[node.id, node.name] = frozenset(
-                name for name, change in self.changes.items() if _needs_turn(self.wanted[name], change, node)
+                name for name in self._changes_for(node) if _needs_turn(self.wanted[name], self.changes[name], node)
             )
         return self._pending[node.id, node.name]
+
+    def progress_of(self, node: Node) -> Hashable:
+        """Return all of the progress on which a node's assignment depends."""
+        state = self._turn_state(node)
+        unproved = self._unproved.intersection(self._changes_for(node))
+        return self.progress.active_turn(node.id) or (state and (state, unproved))
+
+    def _changes_for(self, node: Node) -> list[str]:
+        return self._changes_by_node.get(node.name, []) + self._changes_by_node.get(None, [])
 
     def withheld(self, node: Node) -> list[str]:
         """Return the declarations whose wanted version a node does not enforce now."""
