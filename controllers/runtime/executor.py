@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
+from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any
 
@@ -77,6 +78,9 @@ class Executor:
         self._blocking_call: Call | None = None  # The synchronous call that occupies the loop's thread.
         self._on_loop_thread: dict[int, Call] = {}  # The calls that have begun there.
         self.single_threaded = False
+        self.linger_seconds = 0.0  # How long a call's thread waits for another call. With 0, each gets a new thread.
+        self._idle_threads = threading.Semaphore(0)  # Counts the waiting threads for which no job is queued.
+        self._thread_jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._needs_check = asyncio.Event()  # Set while a call is abandoned, or memory or threads ran out.
         self._exhaustion_reason = ""
         self._has_loop = asyncio.Event()
@@ -175,21 +179,38 @@ class Executor:
         caller_loop = asyncio.get_running_loop()
 
         def work() -> None:
+            call.thread, call.cpu_seconds_at_start = threading.current_thread(), time.thread_time()
+            call.thread.name = f"{self._name}.{label}"
             try:
                 call.result = _materialize(function())
             except BaseException as error:
                 call.error = error
             self._finish(caller_loop, call)
 
-        thread = threading.Thread(target=work, name=f"{self._name}.{label}", daemon=True)
-        call = Call(label, time.monotonic(), asyncio.Event(), lambda: _frame_of_thread(thread), thread)
+        call = Call(label, time.monotonic(), asyncio.Event(), lambda: _frame_of_thread(call.thread), None)
         try:
-            thread.start()
+            if self._idle_threads.acquire(blocking=False):
+                self._thread_jobs.put(work)
+            else:
+                threading.Thread(target=self._run_thread, args=(work,), daemon=True).start()
         except RuntimeError as error:
             self._exhaustion_reason = f"cannot start a thread for {label} while {len(self._abandoned)} calls are hung"
             self._needs_check.set()
             raise Failed(self._exhaustion_reason, "restart the controller") from error
         return call, lambda: None
+
+    def _run_thread(self, job: Callable[[], None]) -> None:
+        job()
+        if not self.linger_seconds:
+            return
+        self._idle_threads.release()
+        while True:
+            try:
+                self._thread_jobs.get(timeout=self.linger_seconds)()
+                self._idle_threads.release()
+            except Empty:
+                if self._idle_threads.acquire(blocking=False):  # Otherwise a call has just counted on this thread.
+                    return
 
     def _start_on_one_thread(self, label: str, function: Callable[[], Any]) -> tuple[Call, Callable[[], None]]:
         """Pause the event loop for the call, so that the method can run a loop of its own."""

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...bus.rpc.component_context import ComponentContext, Local
 from ...bus.rpc.interface import OneWay
+from ...bus.threads import thread_policy
 from ...config.known_secrets import scrub
 from ...errors import CoveyError, PluginError, Timeout
 from ...plugins import log_handlers
@@ -156,6 +157,8 @@ async def load_service(
     candidate = next((candidate for candidate in plugins.loadable(GROUP) if candidate.name == name), None)
     root = find_plugin_root(candidate.value.partition(":")[0]) if candidate else None
     executor = Executor(name, root or find_plugin_root(name))
+    if candidate and candidate.shipped:  # The manual promises a plugin a new thread for each call.
+        executor.linger_seconds = thread_policy.get().linger_seconds
     stack.callback(executor.close)
     dependencies = Dependencies(bus)
     stack.callback(dependencies.close)

@@ -14,7 +14,7 @@ from covey.controllers.runtime import executor as executor_module
 from covey.controllers.runtime.executor import MAX_ABANDONED_CALLS, Executor
 from covey.errors import Failed, Overloaded, PluginError, Retry, Timeout
 from covey.plugins.tracebacks import PluginRoot
-from support.waiting import once_hung
+from support.waiting import once_hung, wait_until
 
 THIS_FILE = Path(__file__)
 PLUGIN_ROOT = PluginRoot(THIS_FILE.name, (THIS_FILE,), (THIS_FILE,))
@@ -333,3 +333,20 @@ async def test_a_blocked_event_loop_needs_a_restart_only_after_the_deadline_of_i
     reason = await executor.wait_until_broken()
     assert call.done() and isinstance(call.exception(), Timeout)
     assert "event loop has been blocked" in reason and f":{line_of('blocks the loop')})" in reason
+
+
+async def test_each_call_gets_a_new_thread_by_default(executor: Executor) -> None:
+    threads = [await executor.call(threading.current_thread, deadline=LONG_DEADLINE_SECONDS) for _ in range(20)]
+    assert len(set(threads)) == 20
+
+
+async def test_lingering_threads_are_reused_and_then_end(executor: Executor) -> None:
+    executor.linger_seconds = LONG_DEADLINE_SECONDS
+    threads = [await executor.call(threading.current_thread, deadline=LONG_DEADLINE_SECONDS) for _ in range(50)]
+    assert len(set(threads)) < 50
+
+    # The barrier needs a thread for each call, so every lingering one gets a call and then the shorter timeout.
+    executor.linger_seconds, barrier = 0.001, threading.Barrier(len(set(threads)) + 2)
+    calls = [executor.call(barrier.wait, deadline=LONG_DEADLINE_SECONDS) for _ in range(barrier.parties)]
+    await asyncio.gather(*calls)
+    await wait_until(lambda: not any(thread.is_alive() for thread in threads))
