@@ -20,8 +20,11 @@ from .loading.yaml_tree import CLUSTER_FILE_LIMITS
 CODE_PREFIX = "cluster."
 
 
-def read_outline(text: str, file: str, sections: Collection[str]) -> tuple[list[str], list[Finding]]:
-    """Return which of the known `sections` a file has, and the findings about its syntax and top level."""
+def read_outline(text: str, file: str, sections: Collection[str], skip: str = "") -> tuple[list[str], list[Finding]]:
+    """Return which of the known `sections` a file has, and the findings about its syntax and top level.
+
+    Errors inside the section `skip` may be missing, and are left to its owner.
+    """
     present: list[str] = []
 
     def collect(values: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
@@ -31,9 +34,12 @@ def read_outline(text: str, file: str, sections: Collection[str]) -> tuple[list[
     fields: dict[str, Any] = {"covey": (Literal[1], Field(examples=[1]))}
     fields |= {f"section_{index}": (Any, Field(default=None, alias=name)) for index, name in enumerate(sections)}
     model = create_model("ClusterFile", __config__=ConfigDict(extra="forbid"), **fields)
+    limits = CLUSTER_FILE_LIMITS._replace(skipped=skip or None)
     _, findings = read_bytes(
-        text.encode(), model, file=file, prefix=CODE_PREFIX, check=collect, literal=True, limits=CLUSTER_FILE_LIMITS
+        text.encode(), model, file=file, prefix=CODE_PREFIX, check=collect, literal=True, limits=limits
     )
+    if findings and skip:  # They may be false, since the skipped section can define anchors for the others.
+        return read_outline(text, file, sections)
     return present, findings
 
 

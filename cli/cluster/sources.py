@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import stat
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -97,7 +98,7 @@ class Sources:
 
 def _read_entries(text: str) -> dict[str, Any]:
     """Return the declarations of a file that may have sources. The node reports the errors of an invalid one."""
-    if "source" not in text or SECTION not in text:
+    if SECTION not in text or not re.search(r"\bsource\b|\\", text):  # An escape sequence could spell the word.
         return {}
     from ...config.loading.findings import Source
     from ...config.loading.yaml_tree import CLUSTER_FILE_LIMITS, child_of, parse, plain

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from yaml.composer import Composer
 from yaml.error import Mark, MarkedYAMLError, YAMLError
+from yaml.events import CollectionEndEvent, CollectionStartEvent, MappingStartEvent
 from yaml.nodes import CollectionNode, MappingNode, Node, ScalarNode, SequenceNode
 from yaml.parser import Parser
 from yaml.reader import Reader
@@ -36,11 +37,12 @@ MAX_ALIAS_NODES = 100_000
 
 
 class Limits(NamedTuple):
-    """Limits on the size of a file."""
+    """Limits on the size of a file. The mapping under the top-level key `skipped` reads as null, which is faster."""
 
     bytes: int = MAX_BYTES
     depth: int = MAX_DEPTH
     nodes: int = MAX_NODES
+    skipped: str | None = None
 
 
 LIMITS = Limits()
@@ -172,21 +174,25 @@ class _Loader(Composer, BaseResolver):
     """A PyYAML composer that limits depth and reports explicit tags."""
 
     peek_event: Callable[[], Any]
+    get_event: Callable[[], Any]
 
     def __init__(
-        self, text: str, max_depth: int, on_tag: Callable[[Mark], None], on_too_deep: Callable[[Mark], None]
+        self, text: str, limits: Limits, on_tag: Callable[[Mark], None], on_too_deep: Callable[[Mark], None]
     ) -> None:
         self.begin(text)
         Composer.__init__(self)
         BaseResolver.__init__(self)
         self.depth = 0
-        self.max_depth = max_depth
+        self.limits = limits
         self.on_tag = on_tag
         self.on_too_deep = on_too_deep
 
     def compose_node(self, parent: Node | None, index: Any) -> Any:
         event = self.peek_event()
-        if self.depth >= self.max_depth:
+        is_skipped = self.depth == 1 and isinstance(index, ScalarNode) and index.value == self.limits.skipped
+        if is_skipped and isinstance(event, MappingStartEvent):
+            return self._skip_mapping()
+        if self.depth >= self.limits.depth:
             self.on_too_deep(event.start_mark)
         if getattr(event, "tag", None) is not None:
             self.on_tag(event.start_mark)
@@ -195,6 +201,15 @@ class _Loader(Composer, BaseResolver):
             return super().compose_node(parent, index)
         finally:
             self.depth -= 1
+
+    def _skip_mapping(self) -> Node:
+        start, open_collections = self.get_event().start_mark, 1
+        while open_collections:
+            event = self.get_event()
+            open_collections += isinstance(event, CollectionStartEvent) - isinstance(event, CollectionEndEvent)
+            if open_collections > self.limits.depth:
+                self.on_too_deep(event.start_mark)
+        return ScalarNode("", "", start, start)
 
     def begin(self, text: str) -> None:
         """Initialize the parser."""
@@ -249,7 +264,7 @@ class _Builder:
     def build(self, loader_class: type[_Loader], text: str) -> tuple[Tree | None, list[Finding]]:
         loader: _Loader | None = None
         try:
-            loader = loader_class(text, self.limits.depth, self._report_tag, self._abort_too_deep)
+            loader = loader_class(text, self.limits, self._report_tag, self._abort_too_deep)
             documents = _documents(loader)
             root = next(documents, (None, None))[1]
             if root is None:

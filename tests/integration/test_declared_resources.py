@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import call, patch
 
 import msgspec
 import pytest
@@ -19,6 +20,8 @@ from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.rpc.reload import ReloadHandlers
 from covey.components.registry.settings import MAX_OPERATIONS
 from covey.components.resources.declared import rollout_plan, section
+from covey.config.loading import yaml_tree
+from covey.controllers.runtime.executor import Executor
 from covey.errors import Busy, InvalidFile, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
@@ -553,3 +556,21 @@ def test_a_failing_declaration_raises_an_alert_until_it_is_known_to_match(world:
     world.faults.clear()
     node.clock.advance("90s")
     assert not is_firing()
+
+
+def test_an_apply_parses_the_declarations_once_and_reports_their_syntax_errors(node: HostedNode) -> None:
+    with patch.object(yaml_tree, "resolve", wraps=yaml_tree.resolve) as resolve:
+        apply(node, account(Home="/srv/once"))
+    assert resolve.call_args_list.count(call("/srv/once")) == 1
+
+    text = "covey: 1\nconditions: {}\nresources:\n  ann: {class: Account, values: {Name: ann, Name: bob, Home: /}}\n"
+    with pytest.raises(InvalidFile) as caught:
+        node.call("dcm", "cluster_apply", text=text)
+    assert [finding["code"] for finding in caught.value.details["findings"]] == ["cluster.duplicate_key"]
+
+
+def test_only_built_in_controllers_reuse_their_threads(world: Any, cluster: Start) -> None:
+    with patch.object(Executor, "call", autospec=True, side_effect=Executor.call) as calls:
+        cluster(controllers={"accounts": {}, "host": {}})[1].clock.advance("2s")
+    reuses = {each.args[0]._name: each.args[0].linger_seconds > 0 for each in calls.call_args_list}
+    assert (reuses["host"], reuses["accounts"]) == (True, False)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -205,20 +205,20 @@ class ClusterFileHandlers:
         require_version(version, conditions.if_version)
         return version
 
-    async def _parse(self, file: ClusterFile, owners: list[Owner]) -> tuple[Collection[str], list[Finding]]:
+    async def _parse(self, file: ClusterFile, owners: list[Owner], skip: str = "") -> tuple[list[str], list[Finding]]:
         """Return the sections that a file has, and the findings of its outline. The owners read the rest."""
         from ....config.cluster_file import read_outline
 
         dormant = self._owners.dormant_sections()
         known = [*(name for owner in owners for name in owner.sections), *dormant]
-        present, findings = await asyncio.to_thread(read_outline, file.text, file.name, known)
+        present, findings = await asyncio.to_thread(read_outline, file.text, file.name, known, skip)
         if unowned := [section for section in present if section in dormant]:
             raise not_running_error(unowned[0])
         return present, findings
 
     async def _plan_file(self, file: ClusterFile, owners: list[Owner]) -> Plan:
         """Merge the plans of the owners of a file's sections into one transaction. Raises InvalidFile, TooLarge."""
-        present, findings = await self._parse(file, owners)
+        present, findings = await self._parse(file, owners, skip="resources")  # That is most of a large file.
         hidden = self._owners.hidden_sections()
         combined = Plan(findings, warnings=[f"{message}; the plugin must rename it" for message in hidden.values()])
         for owner in owners:
@@ -232,6 +232,8 @@ class ClusterFileHandlers:
         if not any(finding.severity == "error" for finding in combined.findings):
             combined.findings += await check_failover_services(self._bus, file, combined)
             combined.findings += await check_declared_units(self._bus, file, combined)
+        else:  # Each owner reports a syntax error with a code of its own. The outline's comes first, and is kept.
+            combined.findings[:0] = (await self._parse(file, owners))[1]
         findings = without_duplicates(combined.findings)
         if any(finding.severity == "error" for finding in findings):
             hint = "; ".join(message for name, message in hidden.items() if name in present)

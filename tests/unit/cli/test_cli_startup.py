@@ -98,3 +98,5 @@ def test_reading_the_sources_of_a_cluster_file_needs_no_models() -> None:
     text = "resources: {motd: {class: File, values: {Content: {source: motd}}}}"
     loaded = subprocess.check_output([sys.executable, "-P", "-c", program, text, "-"], text=True).split()
     assert "yaml" in loaded and "pydantic" not in loaded
+    text = "resources: {motd: {class: File, values: {Content: hello}}}"
+    assert "yaml" not in subprocess.check_output([sys.executable, "-P", "-c", program, text, "-"], text=True).split()
