@@ -305,6 +305,6 @@ def _bad_value(class_name: str, attribute: str, message: str) -> Violation:
 
 def _format_choices(name: str, known: Iterable[str], adjective: str) -> str:
     names = sorted(known)
-    match = closest_match(name, names)
+    match = name and closest_match(name, names)
     listed = f"{adjective}: {', '.join(names)}" if names else f"nothing is {adjective}"
     return f"did you mean {match!r}? {listed}" if match else listed
