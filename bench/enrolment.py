@@ -17,7 +17,7 @@ from typing import Any
 from covey.config import cluster_secret
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
-from targets import grade
+from lib.rounds import grade
 
 FLOOR_SECONDS, GOAL_SECONDS = 15.0, 3.0
 POLL_INTERVAL_SECONDS = 0.02

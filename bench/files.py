@@ -22,9 +22,8 @@ from tempfile import TemporaryDirectory
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
-from lib.rounds import describe_machine, progress_log, summarize
+from lib.rounds import describe_machine, grade, progress_log, summarize
 from support.nodes.debian_cluster import Hosts, debian_cluster, on_all, unavailable
-from targets import grade
 
 FLOOR_RATIO, GOAL_RATIO = 30.0, 100.0
 POLL_SECONDS = 0.01

@@ -1,6 +1,6 @@
-"""Compare covey with its performance targets: the bus against NATS, the registry against etcd, and node memory.
+"""Print the headline figures: the bus against NATS, the registry against etcd, and node memory.
 
-Runs bus.py, registry.py and dcm.py, and prints one table. A floor is the worst acceptable result; a goal is the aim.
+Runs bus.py, registry.py and dcm.py, and prints one table.
 """
 
 from __future__ import annotations
@@ -16,32 +16,31 @@ from typing import Any, NamedTuple
 from lib.rounds import name_list_parser
 
 
-class Target(NamedTuple):
-    """A ratio to another system. Lower is better when the goal is below the floor."""
+class Comparison(NamedTuple):
+    """A ratio to another system. `figure` is a key of `UNITS`."""
 
     title: str
     row: str
     system: str
-    floor: float
-    goal: float
+    figure: str
 
 
-BUS_TARGETS = (
-    Target("round trip / NATS", "round_trip", "covey", 1.15, 0.9),
-    Target("round trip, async handler / NATS", "round_trip", "covey-async", 1.15, 0.9),
-    Target("pipelined, plain handler / NATS", "pipelined", "covey", 4.5, 7),
-    Target("pipelined, async handler / NATS", "pipelined", "covey-async", 2.5, 6),
-    Target("events / NATS", "events", "covey", 2.5, 5),
+UNITS = {"p50": "µs", "rate": "/s"}
+
+BUS_COMPARISONS = (
+    Comparison("round trip / NATS", "round_trip", "covey", "p50"),
+    Comparison("round trip, async handler / NATS", "round_trip", "covey-async", "p50"),
+    Comparison("pipelined, plain handler / NATS", "pipelined", "covey", "rate"),
+    Comparison("pipelined, async handler / NATS", "pipelined", "covey-async", "rate"),
+    Comparison("events / NATS", "events", "covey", "rate"),
 )
-REGISTRY_TARGETS = (
-    Target("put latency / etcd", "put", "covey", 1.4, 0.9),
-    Target("puts per second / etcd", "puts", "covey", 1.6, 3),
+REGISTRY_COMPARISONS = (
+    Comparison("put latency / etcd", "put", "covey", "p50"),
+    Comparison("puts per second / etcd", "puts", "covey", "rate"),
 )
-MEMORY_TARGETS_MB = {"process": (135, 100), "inline": (55, 45)}
-"""Floor and goal in MB, by isolation mode."""
 
 PARTS = ("bus", "registry", "memory")
-LINE_FORMAT = "{:<34}{:>13}{:>13}{:>21}{:>7}{:>6}  {}"
+LINE_FORMAT = "{:<34}{:>13}{:>13}{:>21}  {}"
 
 
 def run_benchmark(script: str, *arguments: str) -> dict[str, Any]:
@@ -51,26 +50,16 @@ def run_benchmark(script: str, *arguments: str) -> dict[str, Any]:
     return result
 
 
-def grade(value: float, floor: float, goal: float) -> str:
-    sign = 1 if goal > floor else -1
-    if sign * value >= sign * goal:
-        return "goal met"
-    return "floor met" if sign * value >= sign * floor else "FLOOR MISSED"
-
-
-def ratio_lines(result: dict[str, Any], targets: tuple[Target, ...], peer: str) -> Iterator[str]:
-    for title, row, system, floor, goal in targets:
+def ratio_lines(result: dict[str, Any], comparisons: tuple[Comparison, ...], peer: str) -> Iterator[str]:
+    for title, row, system, figure in comparisons:
         ratio = result["rows"][row]["ratios"].get(peer, {}).get(system)
         if not ratio:
             yield f"{title:<34}not measured: {'; '.join(result['not_measured'].values())}"
             continue
         systems = result["rows"][row]["systems"]
-        figure, unit = ("p50", "µs") if goal < floor else ("rate", "/s")
-        figures = [f"{systems[name][figure]['median']:,.0f} {unit}" for name in (system, peer)]
-        outcome = grade(ratio["median"], floor, goal) + ("" if result["quiet"] else " (busy host)")
-        yield LINE_FORMAT.format(
-            title, *figures, "{median:.2f} ({min:.2f}-{max:.2f})".format(**ratio), floor, goal, outcome
-        )
+        figures = [f"{systems[name][figure]['median']:,.0f} {UNITS[figure]}" for name in (system, peer)]
+        note = "" if result["quiet"] else "(busy host)"
+        yield LINE_FORMAT.format(title, *figures, "{median:.2f} ({min:.2f}-{max:.2f})".format(**ratio), note)
 
 
 def main() -> None:
@@ -83,24 +72,22 @@ def main() -> None:
     options = parser.parse_args()
     common = (f"--rounds={options.rounds}", f"--seconds={options.seconds}")
 
-    lines = ["", LINE_FORMAT.format("median", "covey", "other", "ratio (min-max)", "floor", "goal", "").rstrip()]
+    lines = ["", LINE_FORMAT.format("median", "covey", "other", "ratio (min-max)", "")]
     if "bus" in options.only:
         result = run_benchmark(
             "bus.py", *common, "--systems=covey,covey-async,nats", "--only=round_trip,pipelined,events"
         )
-        lines += ratio_lines(result, BUS_TARGETS, "nats")
+        lines += ratio_lines(result, BUS_COMPARISONS, "nats")
     if "registry" in options.only:
         result = run_benchmark("registry.py", *common, f"--keys={options.keys}", "--only=put,puts")
-        lines += ratio_lines(result, REGISTRY_TARGETS, "etcd")
+        lines += ratio_lines(result, REGISTRY_COMPARISONS, "etcd")
     if "memory" in options.only:
-        for mode, limits in MEMORY_TARGETS_MB.items():
+        for mode in ("process", "inline"):
             memory_only = ("--idle=0", "--moves=0", "--starts=0")
             result = run_benchmark("dcm.py", f"--isolation={mode}", f"--settle={options.settle}", *memory_only)
             size = result["memory"]["server"][""]
-            lines.append(
-                LINE_FORMAT.format(f"node memory, {mode}", f"{size:g} MB", "", "", *limits, grade(size, *limits))
-            )
-    print("\n".join(lines))
+            lines.append(LINE_FORMAT.format(f"node memory, {mode}", f"{size:g} MB", "", "", ""))
+    print("\n".join(line.rstrip() for line in lines))
 
 
 if __name__ == "__main__":

@@ -60,6 +60,14 @@ def summarize(values: list[float]) -> dict[str, float]:
     return {"median": statistics.median(values), "min": min(values), "max": max(values)}
 
 
+def grade(value: float, floor: float, goal: float) -> str:
+    """Compare a result with the worst acceptable one and with the aim. Lower is better if the goal is lower."""
+    sign = 1 if goal > floor else -1
+    if sign * value >= sign * goal:
+        return "goal met"
+    return "floor met" if sign * value >= sign * floor else "FLOOR MISSED"
+
+
 def ratios_to(row: dict[str, list[dict[str, float]]], figure: str, baseline: str) -> dict[str, dict[str, float]]:
     """Return each system's figure as a multiple of the baseline's, compared round by round."""
     return {

@@ -89,9 +89,8 @@ def test_registry_benchmark_measures_covey_the_disk_and_etcd_if_installed(run: B
     assert report["rows"]["put"]["ratios"]["disk"]["covey"]["median"] > 0
 
 
-def test_targets_grade_latency_downwards_and_throughput_upwards(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(BENCH)
-    grade = runpy.run_path(str(BENCH / "targets.py"))["grade"]
+def test_latency_is_graded_downwards_and_throughput_upwards() -> None:
+    grade = runpy.run_path(str(BENCH / "lib" / "rounds.py"))["grade"]
     expected = ["goal met", "floor met", "FLOOR MISSED"]
     assert [grade(value, floor=2, goal=1) for value in (1, 2, 2.1)] == expected
     assert [grade(value, floor=2, goal=4) for value in (4, 2, 1.9)] == expected
@@ -146,8 +145,9 @@ def test_liveness_benchmark_measures_detection_time(run: Bench) -> None:
 
 @pytest.mark.cluster
 def test_declared_resources_converge_and_a_second_apply_writes_nothing(run: Bench) -> None:
-    report = run("declared.py", "--nodes", "1", "--resources", "40", "--rounds", "1", "--json")
-    assert min(report[figure]["median"] for figure in ("define", "set", "unchanged")) > 0
+    report = run("declared.py", "--nodes=1", "--resources=40", "--rounds=1", f"--against={sys.executable}", "--json")
+    for figure in ("define", "set", "unchanged"):
+        assert min(report[figure]["median"], report[figure]["cpu"]["median"], report[figure]["cpu_ratio"]["median"]) > 0
 
 
 @pytest.mark.cluster
