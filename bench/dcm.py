@@ -27,7 +27,6 @@ from covey.testing import Cluster, Node
 from lib.bus_systems import find_program
 from lib.registry_etcd import start_etcd_members
 from lib.rounds import Log, progress_log
-from targets import MEMORY_TARGETS_MB
 
 Processes = dict[int, str]
 """The names of a node's processes, by process id."""
@@ -39,6 +38,7 @@ SETTLE_SECONDS = 70.0
 """A new cluster is idle only after the links used to define its nodes have closed, which takes 60 s."""
 
 CLUSTER_START_GOAL_SECONDS = 30.0
+MEMORY_GOALS_MB = {"process": 100, "inline": 45}
 
 MOVE_PAUSE_SECONDS = 1.5
 """The other nodes finish reacting to a move within this time."""
@@ -350,7 +350,7 @@ def measure(options: Any, isolation: str, log: Log) -> dict[str, Any]:
             report["move"] = measure_moves(cluster[2 * options.nodes + 1], options.moves, log)
     report["load"], report["cpus"] = round(os.getloadavg()[0], 2), os.cpu_count()
     report["met"] = {
-        "memory": report["memory"]["server"][""] <= MEMORY_TARGETS_MB[isolation][1],
+        "memory": report["memory"]["server"][""] <= MEMORY_GOALS_MB[isolation],
         **{role: by_process[""]["share"] <= GOALS[role] for role, by_process in report["idle"].items()},
     }
     if "move" in report:
@@ -377,7 +377,7 @@ def format_report(report: dict[str, Any]) -> str:
     def grade(goal: str) -> str:
         return "met" if report["met"][goal] else "MISSED"
 
-    costs, limit = report["memory"], MEMORY_TARGETS_MB[report["isolation"]][1]
+    costs, limit = report["memory"], MEMORY_GOALS_MB[report["isolation"]]
     lines = [f"\nisolation {report['isolation']}, a cluster of three, registry servers: {report['servers']}"]
     (other,) = costs.keys() - {"server"}
     for role, by_process in report["idle"].items():

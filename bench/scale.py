@@ -23,7 +23,7 @@ from typing import Any
 import covey
 import psutil
 from covey.cli.lab import layout, processes
-from targets import grade
+from lib.rounds import grade
 
 START_TARGETS_SECONDS = {64: (100.0, 20.0), 128: (400.0, 60.0)}
 """Floor and goal in seconds until all nodes are online."""
