@@ -2,7 +2,8 @@
 
 Idle figures come from a three-node cluster, beside three etcd members. `--chaos N` instead moves a node N times under
 load with random kills, checks that it always ends in exactly one cluster, and counts leaked processes and files.
-`--cluster 3,10,30` measures a simultaneous start of all nodes.
+`--cluster 3,10,30` measures a simultaneous start of all nodes. `--beside PYTHON` compares the idle figures with those
+of another installation, such as a release, whose cluster runs at the same time.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import ctypes
 import json
 import os
 import random
@@ -122,20 +124,30 @@ def read_cpu_usage(processes: Processes) -> dict[tuple[str, str], tuple[float, i
     return usage
 
 
+def read_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process, including that of its threads that have ended."""
+    clock_id = ctypes.c_int()
+    if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock_id)):
+        raise OSError(error, os.strerror(error))
+    return time.clock_gettime(clock_id.value)
+
+
 def measure_idle(nodes: Sequence[Processes], seconds: float) -> list[dict[str, dict[str, float]]]:
     """Return the idle CPU share in percent and the wake-ups per second of each node's processes.
 
     The totals of a node are under "".
     """
     before = [(read_cpu_usage(node), time.monotonic()) for node in nodes]
+    used_before = {pid: read_cpu_seconds(pid) for node in nodes for pid in node}
     time.sleep(seconds)
     results = []
     for node, (earlier, start_time) in zip(nodes, before, strict=True):
         now, elapsed = read_cpu_usage(node), time.monotonic() - start_time
         by_process = {name: {"share": 0.0, "wakes": 0.0} for name in node.values()}
-        for (name, thread), (used, sleeps) in now.items():
-            used_before, sleeps_before = earlier.get((name, thread), (0.0, 0))
-            by_process[name]["share"] += 100 * (used - used_before) / elapsed
+        for pid, name in node.items():
+            by_process[name]["share"] += 100 * (read_cpu_seconds(pid) - used_before[pid]) / elapsed
+        for (name, thread), (_, sleeps) in now.items():
+            _, sleeps_before = earlier.get((name, thread), (0.0, 0))
             by_process[name]["wakes"] += (sleeps - sleeps_before) / elapsed
         by_process[""] = {
             figure: sum(figures[figure] for figures in by_process.values()) for figure in ("share", "wakes")
@@ -187,6 +199,45 @@ def measure_three_nodes(options: Any, isolation: str, log: Log) -> dict[str, Any
                 },
             }
         return {**report, "start": measure_starts(cluster, options.starts, log)} if options.starts else report
+
+
+def compare_idle(options: Any, isolation: str, log: Log) -> dict[str, Any]:
+    """Measure idle clusters of this installation and of another at the same time. A role's figures are medians."""
+    with contextlib.ExitStack() as stack:
+        clusters = {}
+        for name, python in (("this", None), ("other", options.beside)):
+            cluster = Cluster(options.size, isolation=isolation, servers=options.servers, fresh=True, hardware=True)
+            clusters[name] = stack.enter_context(closing(cluster))
+            for node in cluster:
+                node.python = python
+            cluster.up()
+        log(f"both clusters are up ({isolation}); idling for {options.settle + options.idle:.0f} s")
+        time.sleep(options.settle)
+        nodes = []
+        for name, cluster in clusters.items():
+            primary = cluster[1].call("registry", "status")["primary"]
+            roles = dict.fromkeys(range(1, options.servers + 1), "follower") | {primary: "primary"}
+            nodes += [(roles.get(node.number, "client"), name, node.processes()) for node in cluster]
+        totals = measure_idle([processes for _, _, processes in nodes], options.idle)
+        samples: dict[tuple[str, str], list[dict[str, float]]] = {}
+        for (role, name, processes), total in zip(nodes, totals, strict=True):
+            samples.setdefault((role, name), []).append(total[""] | {"memory": read_memory(processes)[""]})
+    compared: dict[str, dict[str, dict[str, float]]] = {}
+    for (role, name), rows in samples.items():
+        medians = {figure: statistics.median(row[figure] for row in rows) for figure in rows[0]}
+        compared.setdefault(role, {})[name] = medians
+    return {"schema": "covey/bench.dcm/2", "isolation": isolation, "nodes": options.size, "compared": compared}
+
+
+def format_comparison(report: dict[str, Any]) -> str:
+    lines = [f"\nisolation {report['isolation']}, {report['nodes']} idle nodes: this installation / the other"]
+    for role, figures in report["compared"].items():
+        this, other = figures["this"], figures["other"]
+        lines.append(
+            f"  {role}: {this['share']:.2f} / {other['share']:.2f} % of a core = {this['share'] / other['share']:.2f}; "
+            f"{this['wakes']:.0f} / {other['wakes']:.0f} wake-ups/s; {this['memory']:.0f} / {other['memory']:.0f} MB"
+        )
+    return "\n".join(lines)
 
 
 # Simultaneous starts
@@ -335,6 +386,8 @@ def _membership_is(number: int, *, inside: bool) -> Callable[[Any], bool]:
 
 
 def measure(options: Any, isolation: str, log: Log) -> dict[str, Any]:
+    if options.beside:
+        return compare_idle(options, isolation, log)
     if options.cluster:
         return measure_cluster_starts([int(size) for size in options.cluster.split(",")], isolation, log)
     report: dict[str, Any] = {"schema": "covey/bench.dcm/2", "isolation": isolation, "nodes": options.nodes}
@@ -361,6 +414,8 @@ def measure(options: Any, isolation: str, log: Log) -> dict[str, Any]:
 
 
 def format_report(report: dict[str, Any]) -> str:
+    if "compared" in report:
+        return format_comparison(report)
     if "clusters" in report:
         overall_grade = "met" if report["met"]["cluster"] else "MISSED"
         lines = [
@@ -438,6 +493,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--servers", type=int, choices=[1, 3], default=1, help="registry servers (default 1)")
     parser.add_argument("--isolation", choices=["process", "inline"], help="default both, for --cluster inline")
     parser.add_argument("--cluster", default="", metavar="SIZES", help="only time whole-cluster starts, e.g. 3,10,30")
+    parser.add_argument("--beside", metavar="PYTHON", help="only compare idle nodes with this interpreter's covey")
+    parser.add_argument("--size", type=int, default=3, help="nodes per cluster for --beside (default 3)")
     parser.add_argument("--chaos", type=int, default=0, metavar="N", help="only run N moves under load, with kills")
     parser.add_argument("--seed", type=int, default=1, help="random seed for --chaos (default 1)")
     parser.add_argument("--json", action="store_true", help="print one JSON object per isolation mode")
