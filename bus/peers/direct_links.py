@@ -21,6 +21,7 @@ import msgspec
 from ...errors import CoveyError, Malformed, UsageError
 from .. import codec
 from ..messages import HELLO, Header, Hello, Kind, NodeInfo, Peer, SubnetRoute
+from ..timers import call_aligned
 from ..transport.keys import Keys
 from ..transport.traffic import Traffic
 from ..transport.trust import Refusal
@@ -107,7 +108,7 @@ class DirectLinks:
             policy=self._authorizer.peer_policy if self._authorizer else None,
             traffic=self.traffic,
         )
-        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
+        self._sweeper = call_aligned(SWEEP_SECONDS, self._sweep)
         self.endpoints: tuple[str, ...] = ()
         try:
             if (error := self.listen(addresses)) and not self.endpoints:
@@ -314,7 +315,7 @@ class DirectLinks:
             return None
 
     def _sweep(self) -> None:
-        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
+        self._sweeper = call_aligned(SWEEP_SECONDS, self._sweep)
         if self._authorizer:
             self._authorizer.sweep()
         if self._listen_error:

@@ -177,9 +177,9 @@ class Link:
 
     def _arm_soon(self) -> None:
         """Set the timer after this loop iteration, since a reply may still carry the acknowledgement."""
-        if not self._arm_scheduled and (
-            self._timer is None or self._timer_deadline > self._loop.time() + ACK_DELAY_SECONDS
-        ):
+        # A link that is up sets no deadline nearer than that of an acknowledgement, so an earlier timer can stay.
+        nearest = ACK_DELAY_SECONDS if self.dialer.state is State.UP else 0.0
+        if not self._arm_scheduled and (self._timer is None or self._timer_deadline > self._loop.time() + nearest):
             self._arm_scheduled = True
             self._loop.call_soon(self._arm)
 
@@ -190,11 +190,16 @@ class Link:
             if self._timer:
                 self._timer.cancel()
                 self._timer = None
-        elif self._timer is None or deadline < self._timer_deadline:
+        elif self._timer is None or deadline < self._timer_deadline or self._is_timer_obsolete(deadline):
             if self._timer:
                 self._timer.cancel()
             self._timer_deadline = deadline
             self._timer = self._loop.call_at(deadline, self._on_timer)
+
+    def _is_timer_obsolete(self, deadline: float) -> bool:
+        """Whether the timer is early and can be postponed. Unless the session is slow, it also samples a transfer."""
+        session = self.dialer.session
+        return deadline > self._timer_deadline and session is not None and session.is_slow
 
     def _on_timer(self) -> None:
         self._timer = None

@@ -21,7 +21,7 @@ import msgspec
 from ...errors import Malformed, Overloaded
 from ..counters import Counters
 from ..messages import Kind
-from ..transport.flow_control import WINDOW_MESSAGES, Window
+from ..transport.flow_control import ACK_AFTER_BYTES, WINDOW_MESSAGES, Window
 from .endpoints import LinkKey
 
 VERSION = 1
@@ -71,11 +71,11 @@ TIMEOUT_AFTER_SUSPICION_SECONDS = 1.5
 ACK_MESSAGES = 64
 """Received messages after which an acknowledgement is sent at once."""
 
-ACK_BYTES = 1024 * 1024
-"""Received bytes after which an acknowledgement is sent at once."""
+ACK_BYTES = ACK_AFTER_BYTES
+"""Received bytes after which an acknowledgement is sent at once. Below this, the peer's window admits any message."""
 
-ACK_DELAY_SECONDS = 0.02
-"""Seconds for which an acknowledgement waits for a message to carry it."""
+ACK_DELAY_SECONDS = 0.3
+"""Seconds for which an acknowledgement waits for a message to carry it. Raft's next heartbeat comes sooner."""
 
 RESEND_INTERVAL_SECONDS = 1.0
 """Seconds between two requests to resend the same missing message."""

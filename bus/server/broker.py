@@ -47,6 +47,7 @@ from ..peers.endpoints import Lane, LinkKey, Output, count_malformed, node_of, s
 from ..peers.inbound import InboundLinks
 from ..peers.join_port import JoinPort
 from ..peers.outbound import Links, endpoint, parse_endpoint
+from ..timers import call_aligned
 from ..transport.inproc import listeners
 from ..transport.keys import Keys, is_key
 from ..transport.traffic import Traffic, service_of
@@ -562,7 +563,7 @@ class Broker:
                 retained.changed = False
 
     def _sweep(self) -> None:
-        self._sweeper = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
+        self._sweeper = call_aligned(SWEEP_SECONDS, self._sweep)
         now = time.monotonic()
         if self.authorizer:
             self.authorizer.sweep()

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from ..timers import call_aligned
 from .descriptor import Descriptor
 from .sockets import LoopSocket
 
@@ -64,7 +65,7 @@ class InputLimit:
         self._delivered[descriptor] = 0
         self._check_soon(descriptor)
         if self._idle_timer is None:
-            self._arm_idle()
+            self._idle_timer = call_aligned(IDLE_CHECK_SECONDS, self._check_all)
 
     def remove(self, descriptor: Descriptor) -> None:
         """Stop watching a connection, before its descriptor is closed."""
@@ -98,13 +99,8 @@ class InputLimit:
             self._loop.add_reader(descriptor.fileno(), self._check_soon, descriptor)
         self._check(active)
 
-    def _arm_idle(self) -> None:
-        """Align the timer, so that an idle process wakes once for all its sockets."""
-        due = (round(self._loop.time() / IDLE_CHECK_SECONDS) + 1) * IDLE_CHECK_SECONDS
-        self._idle_timer = self._loop.call_at(due, self._check_all)
-
     def _check_all(self) -> None:
-        self._arm_idle()
+        self._idle_timer = call_aligned(IDLE_CHECK_SECONDS, self._check_all)
         self._check(list(self._delivered))
 
     def _check(self, descriptors: Collection[Descriptor]) -> None:

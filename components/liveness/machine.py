@@ -119,8 +119,8 @@ class LivenessMachine:
         self._cause = ""  # The trace id of the input being handled.
         self._effects: list[Effect] = []
         self._deadline = now
-        # An optimization, because a node in a large cluster receives 40 heartbeats per second. While this member is not
-        # the leader and has no pending request or suspicion, a heartbeat cannot make any other work due.
+        # An optimization, because a node in a large cluster receives 40 heartbeats per second. While this member has no
+        # pending request or suspicion, and no work as the leader, a heartbeat cannot make any other work due.
         self._heartbeats_skip_tick = False
         self._membership_request_at = now  # When to send the pending join, leave or `Configured` next.
         self._healthy_at: float | None = None  # When the health checks last passed.
@@ -173,13 +173,15 @@ class LivenessMachine:
         self._effects = []
         if isinstance(input, Received):
             handler = self._handlers.get(type(input.message))
-            self._queue_delay = input.waited
+            self._queue_delay, leader_role = input.waited, self.leader_role
             if input.source.service == "liveness" and input.source.node not in (0, self.number):
                 self._any_contact_at = now
             if handler is not None:  # Other components' messages are delivered too, and ignored.
                 handler(input.message, input.source.node or self.number)
+            leader_has_work = leader_role is not None and (not self.leading or bool(leader_role.outbox))
             if (
                 self._heartbeats_skip_tick
+                and not leader_has_work
                 and now < self._deadline
                 and isinstance(input.message, Heartbeat | HeartbeatAck)
             ):
@@ -294,9 +296,10 @@ class LivenessMachine:
         if self._is_primary and self.leader_role is not None:
             times.append(self.leader_role.deadline)
         self._deadline = min(time for time in times if time is not None)
+        role = self.leader_role
         self._heartbeats_skip_tick = (
             self.quorate
-            and self.leader_role is None
+            and (role is None or (role.deadline is None and not role.joiners))
             and self.detector.all_alive
             and not self._reported_suspects
             and not has_request

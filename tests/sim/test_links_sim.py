@@ -13,8 +13,8 @@ from support.bus.links_scenarios import SCENARIOS
 from support.bus.links_world import run_random_faults
 
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "12"))
-RARE = (17, 24)
-"""Seeds that together reach the rare code paths. One test runs both."""
+RARE = (12, 17, 24)
+"""Seeds that together reach the rare code paths. One test runs them all."""
 
 
 @pytest.mark.parametrize("seed", [seed for seed in range(SEEDS) if seed not in RARE])

@@ -22,6 +22,7 @@ from covey.bus.peers.dialer import (
 )
 from covey.bus.peers.session import (
     ACCEPT,
+    ACK_DELAY_SECONDS,
     DATA,
     END,
     END_FULL,
@@ -301,7 +302,11 @@ def test_a_piggybacked_ack_does_not_delay_the_next_ack() -> None:
     acceptor.handle_frames(0.10, ONE, [encode_frame(DATA, 7, 1), *BODY])
     acceptor.send(0.11, KEY, Kind.REPLY, BODY)
     acceptor.handle_frames(0.12, ONE, [encode_frame(DATA, 7, 2), *BODY])
-    assert acceptor.deadline == pytest.approx(0.14)
+    assert acceptor.deadline == pytest.approx(0.12 + ACK_DELAY_SECONDS)
     assert frame_types(
-        [Transmit(effect.frames[1:]) for effect in acceptor.handle_deadline(0.15) if isinstance(effect, Transmit)]
+        [
+            Transmit(effect.frames[1:])
+            for effect in acceptor.handle_deadline(0.13 + ACK_DELAY_SECONDS)
+            if isinstance(effect, Transmit)
+        ]
     ) == [5]
