@@ -7,7 +7,6 @@ value can therefore neither change the structure of the body nor act as a placeh
 from __future__ import annotations
 
 import bisect
-import html
 import json
 import re
 import sys
@@ -60,6 +59,7 @@ def render_body(body: Any, content_type: str, texts: Mapping[str, str], escape_h
 
     In a field with a limit, the longest values are shortened until it fits. The template's own text stays intact.
     """
+    import html  # Every node loads this module, and `html` takes half a megabyte for its table of entities.
 
     def fill(part: str, max_characters: int = sys.maxsize) -> str:
         def replace(match: re.Match[str]) -> str:
