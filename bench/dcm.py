@@ -216,6 +216,8 @@ def compare_idle(options: Any, isolation: str, log: Log) -> dict[str, Any]:
         nodes = []
         for name, cluster in clusters.items():
             primary = cluster[1].call("registry", "status")["primary"]
+            if primary != 1:
+                log(f"{name} cluster has had an election, so its primary is not the node that evaluates the conditions")
             roles = dict.fromkeys(range(1, options.servers + 1), "follower") | {primary: "primary"}
             nodes += [(roles.get(node.number, "client"), name, node.processes()) for node in cluster]
         totals = measure_idle([processes for _, _, processes in nodes], options.idle)

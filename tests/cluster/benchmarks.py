@@ -177,6 +177,13 @@ def test_dcm_benchmark_reports_move_time_and_idle_cost(run: Bench, forked: None)
 
 
 @pytest.mark.cluster
+def test_dcm_benchmark_compares_idle_nodes_with_another_installation(run: Bench, forked: None) -> None:
+    short_run = ("--size", "2", "--settle", "0", "--idle", "1.2")
+    compared = run("dcm.py", "--isolation", "inline", "--beside", sys.executable, *short_run, "--json")["compared"]
+    assert all(compared[role][side]["share"] > 0 for role in ("primary", "client") for side in ("this", "other"))
+
+
+@pytest.mark.cluster
 def test_interrupted_operations_are_applied_fully_or_not_at_all(run: Bench) -> None:
     """`make crash-points` tests all steps, and test_cluster_move.py those of a move."""
     report = run("checks/dcm_crashes.py", "--only", "d12,u3,c3", "--json")

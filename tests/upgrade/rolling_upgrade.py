@@ -17,6 +17,8 @@ from typing import Any
 
 import pytest
 from covey import errors
+from covey.components.dcm.storage.store import write_document
+from covey.components.resources.timestamps import current_timestamp
 from covey.testing import PATIENCE, Node
 from support.failover.devices import Devices
 from support.failover.flags import Flags, has_guard
@@ -39,7 +41,7 @@ from upgrade.mixed_cluster import (
     run_released,
     upgrade,
 )
-from upgrade.releases import RELEASES, V0_1, V0_2, V0_3, before, since
+from upgrade.releases import RELEASES, V0_1, V0_2, V0_3, V0_4, before, since
 
 pytestmark = pytest.mark.cluster
 
@@ -721,6 +723,27 @@ def test_an_upgraded_node_reports_the_health_of_old_nodes_and_their_primary(rele
         block_until(lambda: "rearmed" in notes.read_text(), "the recovery")
         assert notes.read_text().splitlines() == ["n1 fired", "n1 rearmed"]
         assert [row["name"] for row in old.call("resources", "condition_ls")] == ["node-down"]
+
+
+@pytest.mark.parametrize("versions", [(CURRENT, V0_4), (V0_4, CURRENT)], ids="-evaluates-".join)
+def test_the_findings_of_the_other_version_raise_built_in_alerts(versions: tuple[str, str], tmp_path: Path) -> None:
+    def fired(rows: Any) -> set[str]:
+        return {row["name"] for row in rows if row["fired"]}
+
+    expected = {"component-crashing", "declaration-failing"}
+    with nodes_of(*versions, isolation="inline", hardware=True) as cluster:
+        evaluating, other = cluster
+        bootstrap(evaluating)
+        join(evaluating, other)
+        cluster.wait_ready()
+        core = Path(other.call("dcm", "local")["folder"]) / "core"
+        for number in range(3):
+            crash = {"name": "liveness", "at": current_timestamp(), "status": 1}
+            write_document(core / f"{number}.json", "crash", crash)
+        (tmp_path / "plain").touch()
+        file = {"class": "File", "nodes": [other.name], "values": {"Path": f"{tmp_path}/plain/child", "Content": "x"}}
+        evaluating.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "resources": {"impossible": file}}))
+        evaluating.wait("the alerts", lambda rows: expected <= fired(rows), 150, ask=("resources", "condition_ls"))
 
 
 def test_a_support_bundle_covers_the_nodes_of_each_release(tmp_path: Path) -> None:
