@@ -215,10 +215,11 @@ def compare_idle(options: Any, isolation: str, log: Log) -> dict[str, Any]:
         time.sleep(options.settle)
         nodes = []
         for name, cluster in clusters.items():
-            primary = cluster[1].call("registry", "status")["primary"]
-            if primary != 1:
-                log(f"{name} cluster has had an election, so its primary is not the node that evaluates the conditions")
-            roles = dict.fromkeys(range(1, options.servers + 1), "follower") | {primary: "primary"}
+            # The first node evaluates the cluster's conditions, so its role must be the same in both clusters.
+            if cluster[1].call("registry", "status")["primary"] != 1:
+                cluster[1].wait("node 1 to lead", lambda _: True, ask=("registry", "hand_over"), to=1)
+                time.sleep(MOVE_PAUSE_SECONDS)
+            roles = dict.fromkeys(range(1, options.servers + 1), "follower") | {1: "primary"}
             nodes += [(roles.get(node.number, "client"), name, node.processes()) for node in cluster]
         totals = measure_idle([processes for _, _, processes in nodes], options.idle)
         samples: dict[tuple[str, str], list[dict[str, float]]] = {}

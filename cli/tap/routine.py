@@ -33,8 +33,7 @@ _CHECKS = {
     "dcm": (
         *("cluster_status", "contributions", "controller_is_current", "doctor_report", "features", "health", "local"),
         *("network_traffic", "node_assess", "plugins", "drift_report", "settings_status"),
-        *("doctor_brief", "health_brief"),
-        *("address_ls", "section.conditions.dump", "section.resources.dump"),
+        *("address_ls", "section.conditions.dump", "section.resources.dump", "health_brief"),
         "reload",  # The drift report asks for its plan.
     ),
     "failover": ("findings", "ls"),

@@ -143,7 +143,7 @@ async def main(context: DcmContext) -> None:
         HistoryHandlers(rpc, history),
         ClusterHandlers(rpc, undefiner),
         ComponentHandlers(rpc, plugins, host),
-        DoctorHandlers(rpc, plugins, status.cluster_status, networks.network_measure, host, drift),
+        DoctorHandlers(rpc, plugins, status.cluster_status, networks.network_measure, host, drift.findings),
         LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
         ReadinessHandlers(rpc, plugins, host, enrolment.is_forming, shared.pending_reason),

@@ -52,7 +52,7 @@ def test_built_in_alerts_fire_within_one_period_without_any_probe(
 
 
 def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
-    """Before you list another code here, make `doctor_brief` run its check, and test that its alert fires."""
+    """Before you list another code here, make the brief `doctor_report` run its check, and test its alert."""
     events = [condition.event for condition in BUILT_IN_CONDITIONS.values() if condition.cls == "Finding"]
     codes = {re.findall(r'^Code == "doctor\.(\w+)"(?: && [^|]+)?$', event)[0] for event in events}
     assert codes == {

@@ -59,10 +59,6 @@ class Survey(msgspec.Struct, frozen=True):
         """Return a node's name, or its number if this node does not know the definition."""
         return self.names.get(number, f"node {number}")
 
-    def online_nodes(self) -> list[int]:
-        """Return the nodes that say they are online. Without a quorum that may be out of date, so none counts."""
-        return [each.number for each in self.health if each.state == "online" and self.status.quorate]
-
     def with_node_name(self, finding: Finding) -> Finding:
         """Return a finding with the name of its node, if it has one."""
         if finding.node is None or finding.node not in self.names:
@@ -588,10 +584,9 @@ DOCTOR_CHECKS = (
 )
 
 
-def run_doctor(
-    survey: Survey, checks: Iterable[Callable[[Survey], Iterator[Finding]]] = DOCTOR_CHECKS
-) -> list[Finding]:
+def run_doctor(survey: Survey, brief: bool = False) -> list[Finding]:
     """Run the checks and return the findings, errors first."""
+    checks = BRIEF_CHECKS if brief else DOCTOR_CHECKS
     findings = [finding for check in checks for finding in check(survey)]
     # The severities sort as text, which puts "error" before "warning".
     return sorted(findings, key=lambda finding: (finding.severity, finding.node or 0, finding.code, finding.message))

@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from typing import Protocol
 
 import msgspec
 
@@ -39,15 +38,6 @@ RESOURCES_TIMEOUT_SECONDS = 10.0
 """Seconds for the Resource Manager's checks, which wait for unreachable nodes."""
 
 
-class DriftChecks(Protocol):
-    """The part of `DriftHandlers` that `covey doctor` uses."""
-
-    async def findings(
-        self, numbers: Collection[int], with_resources: Collection[int]
-    ) -> tuple[list[Finding], list[str]]: ...
-    async def declaration_findings(self, online: Collection[int]) -> tuple[list[Finding], list[str]]: ...
-
-
 class DoctorHandlers:
     """Runs health checks. `status` returns the cluster status, `measure` the hop counts, and `drift` more findings."""
 
@@ -58,7 +48,7 @@ class DoctorHandlers:
         status: Callable[[], Awaitable[ClusterStatus]],
         measure: Callable[[], Awaitable[list[Distance]]],
         host: ComponentHost,
-        drift: DriftChecks,
+        drift: Callable[[Collection[int], Collection[int], bool], Awaitable[tuple[list[Finding], list[str]]]],
     ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
@@ -76,7 +66,7 @@ class DoctorHandlers:
 
     @verb(Role.COMPONENT)
     async def health_brief(self) -> Health:
-        """Return only this node's state and crash loops, for `doctor_brief`."""
+        """Return only this node's state and crash loops, for a brief `doctor_report`."""
         local_node, replica = self._local_node, self._local_node.replica
         number, name = (replica.node.number, replica.node.name) if replica else (0, local_node.name)
         crash_loops = await asyncio.to_thread(find_crash_loops, local_node.cluster_layout.core) if replica else ()
@@ -88,29 +78,22 @@ class DoctorHandlers:
         return (await self.doctor_report()).findings
 
     @verb(Role.COMPONENT)
-    async def doctor_brief(self) -> DoctorReport:
-        """Like `doctor_report`, but run only the checks that the built-in conditions need. None probes the network."""
-        checked: dict[str, bool] = {}
-        survey, rollout_findings, plugin_findings = await asyncio.gather(
-            self._survey(brief=True), self._resource_findings(checked, brief=True), self._plugin_findings(checked)
-        )
-        failures, unchecked_declarations = await self._drift.declaration_findings(survey.online_nodes())
-        findings = [*checks.run_doctor(survey, checks.BRIEF_CHECKS), *rollout_findings, *failures, *plugin_findings]
-        return DoctorReport([survey.with_node_name(finding) for finding in findings], checked, unchecked_declarations)
+    async def doctor_report(self, *, brief: bool = False) -> DoctorReport:
+        """Return the `findings` of `doctor`, and in `checked` whether each component that was asked gave its own.
 
-    @verb(Role.COMPONENT)
-    async def doctor_report(self) -> DoctorReport:
-        """Return the `findings` of `doctor`, and in `checked` whether each component that was asked gave its own."""
+        With `brief`, only the checks that the built-in conditions need are certain to run. None probes the network.
+        """
         checked: dict[str, bool] = {}
         survey, blocked, resource_findings, plugin_findings = await asyncio.gather(
-            self._survey(),
-            udp_paths.blocked_paths(self._local_node.bus),
-            self._resource_findings(checked),
+            self._survey(brief),
+            self._blocked_paths(brief),
+            self._resource_findings(checked, brief),
             self._plugin_findings(checked),
         )
-        findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey), *resource_findings]
-        responding = [each.number for each in survey.health]
-        drift, unchecked_declarations = await self._drift.findings(responding, survey.online_nodes())
+        findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey, brief), *resource_findings]
+        # Without a quorum, a node's own claim to be online may be out of date.
+        online = [each.number for each in survey.health if each.state == "online" and survey.status.quorate]
+        drift, unchecked_declarations = await self._drift([each.number for each in survey.health], online, brief)
         findings += drift
         findings += [
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
@@ -152,7 +135,7 @@ class DoctorHandlers:
             return []
         return [finding for findings in await asyncio.gather(*map(query, services)) for finding in findings]
 
-    async def _resource_findings(self, checked: dict[str, bool], brief: bool = False) -> list[Finding]:
+    async def _resource_findings(self, checked: dict[str, bool], brief: bool) -> list[Finding]:
         """Return the Resource Manager's warnings. The other checks report why it is not running."""
         if self._daemon.machine.state != "online" or not (await self._status()).quorate:
             return []
@@ -167,7 +150,7 @@ class DoctorHandlers:
         checked["resources"] = True
         return findings
 
-    async def _survey(self, brief: bool = False) -> checks.Survey:
+    async def _survey(self, brief: bool) -> checks.Survey:
         """Collect the facts that the checks evaluate, from all nodes at once."""
         replica = self._local_node.replica
         names = {number: node.name for number, node in sorted(replica.nodes.nodes.items())} if replica else {}
@@ -187,6 +170,9 @@ class DoctorHandlers:
             checks.Survey(own_number, names, health, silent, status, elsewhere, networks, subnets, hops),
             lambda number: self._local_health() if number == own_number else self._query_health(number, brief),
         )
+
+    async def _blocked_paths(self, brief: bool) -> set[udp_paths.Path]:
+        return set() if brief else await udp_paths.blocked_paths(self._local_node.bus)
 
     async def _measure_hops(self, brief: bool) -> tuple[Distance, ...]:
         """Return the hop counts to the other subnetworks, or nothing if measuring takes too long."""

@@ -149,8 +149,7 @@ class HealthSources:
     async def _read_findings(self, status: ClusterStatus, brief: bool) -> Listing:
         if status.node_state != "online":
             return Listing.failed("this node is not online")
-        dcm = call_dcm(self._bus, timeout=DOCTOR_TIMEOUT_SECONDS)
-        report = await (dcm.doctor_brief() if brief else dcm.doctor_report())
+        report = await call_dcm(self._bus, timeout=DOCTOR_TIMEOUT_SECONDS).doctor_report(brief=brief)
         components = await self._dcm.contributions()
         in_use = [component.name for component in components if await self._is_in_use(component)]
         checked = dict.fromkeys((SERVICE, *in_use), False) | report.checked

@@ -75,15 +75,21 @@ class DriftHandlers:
         )
 
     async def findings(
-        self, numbers: Collection[int], with_resources: Collection[int]
+        self, numbers: Collection[int], with_resources: Collection[int], brief: bool
     ) -> tuple[list[Finding], list[str]]:
         """Return the drift among some nodes as warnings, except for what `covey doctor` reports by itself.
 
         Declared resources are checked only on the nodes in `with_resources`. A plugin that only some nodes have is no
-        fault. Also returns the names of the nodes on which the state of a declared resource is unknown.
+        fault. Also returns the names of the nodes on which the state of a declared resource is unknown. With
+        `brief`, nothing but the declared resources is compared.
         """
         names = {number: name for number, name in self._node_names().items() if number in numbers}
-        differences, _ = await self._compare(names, dict.fromkeys(with_resources, "last_discovery"))
+        if brief:
+            checked = [number for number in names if number in with_resources]
+            results = await asyncio.gather(*map(self._reporter.check_declared, checked))
+            differences = [(number, each) for number, result in zip(checked, results, strict=True) for each in result]
+        else:
+            differences, _ = await self._compare(names, dict.fromkeys(with_resources, "last_discovery"))
         findings = [
             Finding("doctor.held", "warning", None, each.message, each.hint)
             if each.kind == "hold"
@@ -91,16 +97,15 @@ class DriftHandlers:
             for number, each in differences
             if each.kind not in ("version", "missing_plugin")
         ]
-        failures, unchecked = _assess_declarations(differences, names, with_resources)
-        return findings + failures, unchecked
-
-    async def declaration_findings(self, online: Collection[int]) -> tuple[list[Finding], list[str]]:
-        """Like `findings`, but report only the declared resources that a node fails to correct."""
-        names = self._node_names()
-        checked = [number for number in names if number in online]
-        results = await asyncio.gather(*map(self._reporter.check_declared, checked))
-        differences = [(number, each) for number, result in zip(checked, results, strict=True) for each in result]
-        return _assess_declarations(differences, names, checked)
+        findings += [
+            Finding("doctor.declaration", "warning", number, f"{names[number]} fails at {each.message}", each.hint)
+            for number, each in differences
+            if each.is_failure
+        ]
+        unknown = {
+            number for number, each in differences if each.state == "unknown" and each.kind in ("node", "resource")
+        }
+        return findings, [name for number, name in names.items() if number in unknown or number not in with_resources]
 
     async def _check_rollout(self, names: Mapping[int, str]) -> list[tuple[int, Difference]]:
         """Report an open rollout for the node that it depends on. Each node matches the version that it was given."""
@@ -157,16 +162,3 @@ class DriftHandlers:
         except CoveyError as error:
             reason, hint = error.message, "see `covey doctor`"
         return Difference("node", f"the node could not be compared: {reason}", hint, state="unknown")
-
-
-def _assess_declarations(
-    differences: Collection[tuple[int, Difference]], names: Mapping[int, str], checked: Collection[int]
-) -> tuple[list[Finding], list[str]]:
-    """Return the failing declarations, and the names of the nodes on which the state of one is unknown."""
-    findings = [
-        Finding("doctor.declaration", "warning", number, f"{names[number]} fails at {each.message}", each.hint)
-        for number, each in differences
-        if each.is_failure
-    ]
-    unknown = {number for number, each in differences if each.state == "unknown" and each.kind in ("node", "resource")}
-    return findings, [name for number, name in names.items() if number in unknown or number not in checked]
