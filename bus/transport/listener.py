@@ -349,7 +349,10 @@ class Listener:
 
     def _identify(self, sender: tuple[Any, str], frame: Any) -> Incoming:
         """Find the connection of a sender's first message."""
-        self._monitor.drain(at_least=sys.maxsize)
+        # An accepted connection has no peer until the monitor was found empty, and others may connect at any time.
+        while self._monitor.readable and not self._monitor.draining:
+            self._monitor.drain(at_least=sys.maxsize)
+        self._monitor.recheck()
         host, uid, pid = parse_peer_address(frame.get("Peer-Address"))
         connection = self._by_fd.get(frame.get(zmq.SRCFD))
         descriptor = connection.descriptor if connection else None
