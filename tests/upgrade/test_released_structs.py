@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
 from typing import Literal
 
 import msgspec
@@ -27,6 +28,12 @@ NOW_STRUCTS = {"components.dcm.history.versions.Summary": {"changes dict", "chan
 """Maps with fixed keys that have become structs. `test_released_files.py` opens stored ones."""
 
 
+@cache
+def current_structs(package: str) -> dict[type[msgspec.Struct], set[str]]:
+    """Return the features of each struct of a package. Every release is compared with the same ones."""
+    return {struct: features(struct) for struct in structs_in(package)}
+
+
 def differences(released: Iterable[str], struct: type[msgspec.Struct]) -> list[str]:
     return list(breaks({struct.__name__: released}, {struct.__name__: features(struct)}))
 
@@ -36,7 +43,7 @@ def test_each_released_struct_has_a_successor_with_the_same_encoding(release: st
     """A successor stands for one released struct only, so a struct of the same shape cannot hide a change."""
     homes = (package, *SHARED_PACKAGES) if package.startswith("components.") else (package,)
     homes += MOVED.get(package, ())
-    unmatched = {struct: features(struct) for home in homes for struct in structs_in(home)}
+    unmatched = {struct: found for home in homes for struct, found in current_structs(home).items()}
     released = {
         name: set(recorded) - NOW_STRUCTS.get(name, set())
         for name, recorded in RELEASED[release].items()
@@ -48,7 +55,8 @@ def test_each_released_struct_has_a_successor_with_the_same_encoding(release: st
         def distance(struct: type[msgspec.Struct], recorded: set[str] = recorded) -> tuple[int, int]:
             return len(list(breaks({"": recorded}, {"": unmatched[struct]}))), len(unmatched[struct] - recorded)
 
-        closest = min(unmatched, key=distance)
+        identical = [struct for struct, found in unmatched.items() if found == recorded]
+        closest = identical[0] if identical else min(unmatched, key=distance)
         if changes := differences(recorded, closest):
             problems[name] = changes
         else:
