@@ -14,6 +14,7 @@ SITE := $(VENV)/site
 RELEASES := 52fbf17 6645589 60d644b 60786a9
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
+STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 
 .PHONY: bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test nginx-test monitoring-test check docs screenshots sim sim-long sim-locks sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
@@ -29,8 +30,8 @@ REVISION ?= 1
 
 help:
 	@echo "make demo          run a three-node cluster on this host"
-	@echo "make test          run the unit, regression, simulation and integration tests, and a few with real daemons"
-	@echo "make test-system   run all other tests: real daemons, the manual, the web console and network namespaces"
+	@echo "make test          run the unit, regression, simulation and integration tests, except slow ones, and a few with real daemons"
+	@echo "make test-system   run all other tests: real daemons, the manual, the web console, network namespaces and slow tests"
 	@echo "make test-quick    run the unit tests, except property tests and slow ones (under a minute)"
 	@echo "make explore       check the invariants under random commands, edits, clients and faults (SEED=, DURATION= in seconds; ten minutes)"
 	@echo "make explore-known replay the faults that were found; those not yet fixed are strict expected failures (minutes)"
@@ -96,8 +97,9 @@ $(COMPILED): | $(INSTALLED)
 	@touch $@
 
 # Work stealing keeps a module's tests together. Scheduling by group takes quadratic time in the number of tests.
+# `make check` runs the structural tests.
 test: $(INSTALLED) | $(COMPILED)
-	$(BIN)/pytest -n auto --dist=worksteal --suite=fast
+	$(BIN)/pytest -n auto --dist=worksteal --suite=fast $(STRUCTURAL_TESTS:%=--ignore=%)
 
 test-system: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -n auto --suite=system
@@ -113,7 +115,7 @@ explore-known: $(INSTALLED)
 
 # The report names any test that should be marked as slow.
 test-quick: $(INSTALLED)
-	$(BIN)/pytest -q -n auto --dist=worksteal --suite=fast -m 'not slow and not hypothesis' \
+	$(BIN)/pytest -q -n auto --dist=worksteal --suite=fast -m 'not hypothesis' \
 		--durations=5 --durations-min=2 tests/unit
 
 # For a release without one of the extras, pip only warns.
@@ -174,7 +176,7 @@ check: $(INSTALLED)
 	cd $(VENV)/src && MYPYPATH=. ../bin/mypy --strict --explicit-package-bases --exclude '/(tests|examples|bench|docs|build|\.venv)/' covey
 	cd $(VENV)/src && MYPYPATH=.:$(CURDIR)/examples/webapp ../bin/mypy --strict --disallow-any-expr --follow-imports=silent \
 		--cache-dir=.mypy_cache/webapp -m app -m worker -m shop
-	$(BIN)/pytest -q tests/test_meta.py tests/test_interfaces.py
+	$(BIN)/pytest -q $(STRUCTURAL_TESTS)
 
 # Installed separately, so that `make test` does not wait for Sphinx.
 $(DOCS_TOOLS): pyproject.toml | $(INSTALLED)

@@ -30,8 +30,8 @@ MEMORY = Path("/dev/shm")
 MIN_FREE_MEMORY_BYTES = 2 * 2**30
 
 SYSTEM_DIRECTORIES = [TESTS / name for name in ("cluster", "ha", "netns", "web")]
-SUITE_MARKERS = {"fast": "smoke", "system": "system"}
-"""For each suite, the marker that moves a test into it from a directory of the other suite."""
+SUITE_MARKERS = {"fast": ("smoke",), "system": ("system", "slow")}
+"""For each suite, the markers that move a test into it from a directory of the other suite."""
 
 LAST_START = {"ha": 0.3, "netns": 0.7, "cluster": 0.85}
 """For directories with long tests, the fraction of a parallel run by which their last test starts."""
@@ -66,14 +66,14 @@ def default_suite(path: Path) -> str:
 def possible_suites(file: Path) -> set[str]:
     """Return the suites that may have tests in `file`, without importing it."""
     source = file.read_text()
-    marked = {suite for suite, marker in SUITE_MARKERS.items() if f"mark.{marker}" in source}
+    marked = {suite for suite, markers in SUITE_MARKERS.items() for marker in markers if f"mark.{marker}" in source}
     return marked | {default_suite(file)}
 
 
 def suite_of(item: pytest.Item) -> str:
     default = default_suite(item.path)
     for suite in possible_suites(item.path) - {default}:
-        if item.get_closest_marker(SUITE_MARKERS[suite]):
+        if any(map(item.get_closest_marker, SUITE_MARKERS[suite])):
             return suite
     return default
 
@@ -103,7 +103,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=[item for item in items if suite_of(item) != suite])
         items[:] = [item for item in items if suite_of(item) == suite]
     if suite == "system" and hasattr(config, "workerinput"):
-        spread_directories(items)
+        # Slow tests only compute, so beside tests with daemons they would make those daemons' timers expire.
+        # At the end, they occupy the workers that would otherwise wait for the last long test.
+        slow = [item for item in items if is_only_slow(item)]
+        others = [item for item in items if not is_only_slow(item)]
+        spread_directories(others)
+        items[:] = others + slow
+
+
+def is_only_slow(item: pytest.Item) -> bool:
+    """Return whether a test of the system suite is there for its duration alone."""
+    return default_suite(item.path) == "fast" and not item.get_closest_marker("system")
 
 
 def spread_directories(items: list[pytest.Item]) -> None:

@@ -148,6 +148,7 @@ class RegistryModel(RuleBasedStateMachine):
         self.read_watches()
 
 
+@pytest.mark.slow
 def test_keys_leases_and_watches_follow_the_model(node: HostedNode, instant_threads: None) -> None:
     limits = settings(max_examples=15, stateful_step_count=25)
     run_state_machine_as_test(lambda: RegistryModel(node), settings=limits)

@@ -105,6 +105,7 @@ def test_a_queued_action_can_be_cancelled_and_an_invalid_one_is_refused_at_once(
     assert jobs.marks == ["begin-1", "end-1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2], ids=["local", "forwarded"])
 def test_queued_work_is_dropped_when_its_caller_gives_up(
     jobs: Jobs, cluster: Callable[..., HostedCluster], count: int
@@ -158,6 +159,7 @@ def test_a_retry_never_runs_beside_an_action_that_timed_out(node: HostedNode, jo
     assert node.call("resources", "run", **job_arguments("Plain", "2"))["result"] == {"Tag": "2"}
 
 
+@pytest.mark.slow
 def test_retry_from_an_action_reaches_the_caller_after_one_attempt(node: HostedNode, jobs: Jobs) -> None:
     with pytest.raises(covey.Retry, match="locked"):
         node.call("resources", "run", **job_arguments("Busy"))

@@ -80,6 +80,7 @@ def test_a_pagerduty_incident_is_resolved_after_an_outage_and_a_rename(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "is_retried", "is_kept"), [(400, False, False), (403, True, False), (408, True, True)]
 )
@@ -145,6 +146,7 @@ def test_a_full_registry_is_reported(node: HostedNode, receiver: Receiver) -> No
     assert states(receiver, "registry-nearly-full") == states(receiver, "registry-full") == ["fired", "rearmed"]
 
 
+@pytest.mark.slow
 def test_failing_and_overdue_backups_are_reported(node: HostedNode, receiver: Receiver, tmp_path: Path) -> None:
     route_built_ins(node, receiver.url, backups={"nightly": {"directory": str(tmp_path), "every": "20s"}})
     tmp_path.chmod(0o777)

@@ -136,6 +136,7 @@ def test_an_application_may_use_its_own_names_and_nothing_else(cluster: Start) -
     first.run(main())
 
 
+@pytest.mark.slow
 def test_connected_clients_follow_edits_and_have_nothing_while_their_node_is_offline(cluster: Start) -> None:
     first, second = cluster(2)
 

@@ -44,6 +44,7 @@ async def test_one_publisher_keeps_its_order_across_topics(local):
     assert [(event.body, event.topic) for event in received] == list(enumerate(topics))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["client", "broker"])
 async def test_a_slow_subscriber_keeps_the_order_and_counts_what_it_missed(local, monkeypatch, where):
     rng, received, total = random.Random(2), [], 400

@@ -151,6 +151,7 @@ async def test_calls_beyond_the_concurrency_limit_fail_and_all_calls_complete(fo
             assert all(result is True or isinstance(result, errors.Overloaded) for result in results)
 
 
+@pytest.mark.slow
 async def test_a_subscriber_that_keeps_up_loses_nothing(folder: Path) -> None:
     async with (
         run_broker(settings(folder)) as (broker, _),
@@ -219,6 +220,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaves", [False, True], ids=["", "whose source is gone"])
 async def test_a_stopped_subscriber_affects_nobody_else_and_catches_up(folder: Path, leaves: bool) -> None:
     pipe = asyncio.subprocess.PIPE

@@ -166,6 +166,7 @@ async def test_a_link_exchanges_messages_with_a_plain_libzmq_router() -> None:
     assert body == b"x" * 300_000, "in pieces, after its size"
 
 
+@pytest.mark.slow
 async def test_concurrent_handshakes_are_each_decided_correctly(monkeypatch: pytest.MonkeyPatch) -> None:
     # 200 handshakes are slow on a busy host, and the peers send no heartbeats while their messages wait to be read.
     monkeypatch.setattr(inbound_module, "OPEN_TIMEOUT_SECONDS", 90.0)

@@ -459,6 +459,7 @@ async def test_garbage_in_a_session_is_counted_and_hurts_nobody(folder: Path, ab
         assert service.words() == [""]
 
 
+@pytest.mark.slow
 async def test_a_flooding_join_caller_is_disconnected_and_does_not_delay_peers(folder: Path) -> None:
     async with pair(folder) as (first, second, _):
         manual = ManualPeer(first, Keys.make(), first.address(1))

@@ -72,6 +72,7 @@ async def test_req_times_out_and_ignores_the_late_reply(local):
         assert await call(req, b"slow.echo", b'{"value": 2}') == ("ok", 2)
 
 
+@pytest.mark.slow
 async def test_req_receives_more_than_one_window_of_replies(local):
     req = local.socket(zmq.REQ, "bus")
     async with local.bus.serve("big", {"get": lambda: "x" * 4_000_000}):

@@ -30,6 +30,7 @@ async def define(member: Client, host: int, **arguments: object) -> None:
     await member.call("dcm", "node_define", address=f"127.1.0.{host}", timeout=30, **arguments)
 
 
+@pytest.mark.slow
 async def test_an_original_quarantines_its_directory_after_its_clone_was_defined(folder: Path, port: int) -> None:
     async with running(folder, 1, port, mode="curve") as one:
         cluster = await define_cluster(one)
@@ -52,6 +53,7 @@ async def test_an_original_quarantines_its_directory_after_its_clone_was_defined
     assert (quarantined / "configuration/node.json").read_bytes() == definition
 
 
+@pytest.mark.slow
 async def test_of_two_nodes_that_undefine_each_other_one_stays(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as one, running(folder, 2, port) as two, running(folder, 3, port) as three:
         await define_cluster(one)
@@ -71,6 +73,7 @@ async def test_of_two_nodes_that_undefine_each_other_one_stays(folder: Path, por
     assert not list(folder.glob("*/quarantine"))
 
 
+@pytest.mark.slow
 async def test_offline_is_not_overtaken_by_a_move(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as one, running(folder, 2, port) as two, running(folder, 3, port) as three:
         clusters = {await define_cluster(one), await define_cluster(two)}

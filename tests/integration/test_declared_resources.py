@@ -145,6 +145,7 @@ def restart_resource_manager(node: HostedNode) -> None:
     node.clock.advance("10s")
 
 
+@pytest.mark.slow
 def test_each_node_defines_and_sets_what_concerns_it(world: Any, cluster: Start) -> None:
     nodes = cluster(3, controllers={"accounts": {}}, per_node={3: {"accounts": {"enabled": False}}})
     world.accounts["n2"]["ann"] = {"Home": "/home", "Quota": 5}
@@ -269,6 +270,7 @@ def test_a_failed_change_is_retried_with_back_off_and_reported(node: HostedNode,
     assert "ann" in world.accounts["n1"] and states(node) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["discover", "key"])
 def test_nothing_is_corrected_after_a_failed_or_partial_discovery(node: HostedNode, world: Any, fault: str) -> None:
     world.accounts["n1"]["bob"] = {"Home": "/home", "Quota": 0}
@@ -414,6 +416,7 @@ def test_until_every_node_supports_rollouts_an_apply_warns_and_refuses_their_key
     assert (world.calls, node.call("resources", "rollout_status")["state"]) == (["n1 define ann"], "none")
 
 
+@pytest.mark.slow
 def test_a_failing_first_node_holds_the_others_back_until_a_retry_succeeds(world: Any, cluster: Start) -> None:
     first, second = cluster(2, controllers={"accounts": {}})
 
@@ -470,6 +473,7 @@ def test_an_unchanged_apply_retries_a_halted_rollout(node: HostedNode, world: An
     assert (node.call("resources", "rollout_status")["state"], list(world.accounts["n1"])) == ("complete", ["ann"])
 
 
+@pytest.mark.slow
 def test_a_node_that_gives_up_while_catching_up_halts_the_rollout_until_its_turn(world: Any, cluster: Start) -> None:
     first, second, third = cluster(3, controllers={"accounts": {}})
 
@@ -539,6 +543,7 @@ def test_a_plan_shows_a_long_text_that_differs_on_a_node_as_a_diff(world: Any, c
     assert row["diffs"] == {"Home": ["@@ -1 +1 @@", f"-{home}/old", f"+{home}/new"]}
 
 
+@pytest.mark.slow
 def test_a_failing_declaration_raises_an_alert_until_it_is_known_to_match(world: Any, node: HostedNode) -> None:
     def is_firing() -> bool:
         return "declaration-failing" in [row["name"] for row in node.call("resources", "condition_ls") if row["fired"]]

@@ -129,6 +129,7 @@ def test_an_exec_class_of_a_service_must_stay_readable(cluster, tmp_path: Path) 
     assert node.call("dcm", "cluster_apply", text=misspelt + "failover: {}\n", prune=True, plan=True)["changed"]
 
 
+@pytest.mark.slow
 def test_a_fencing_by_hand_that_fails_is_in_the_history(pumps, cluster, tmp_path: Path) -> None:
     first, _ = with_commands(cluster(2, controllers={"pumps": {}}))
     apply(first, bmc=Devices(tmp_path).entry("bmc", ["n2"]))

@@ -30,6 +30,7 @@ def run_action(caller: CommandNode, action: str, target: CommandNode, *options: 
     return caller.covey("resource", "run", "Flag", key, action, "--node", target.name, *options, "-o", "json")
 
 
+@pytest.mark.slow
 def test_changes_are_refused_from_any_node_unless_they_are_forced(flags: HostedFlags) -> None:
     owner, standby = flags.cluster
     for refused in (
@@ -55,6 +56,7 @@ def test_changes_are_refused_from_any_node_unless_they_are_forced(flags: HostedF
     assert "resource.managed" in [entry["outcome"] for entry in audited]
 
 
+@pytest.mark.slow
 def test_a_pause_allows_maintenance_on_its_node_until_it_is_resumed(flags: HostedFlags) -> None:
     owner, standby = flags.cluster
     assert owner.covey("failover", "pause", "web").code == 0

@@ -34,6 +34,7 @@ def define(cluster, text=SERVICE):
     return node
 
 
+@pytest.mark.slow
 def test_a_database_is_adopted_cloned_and_moved_and_a_stale_copy_is_never_promoted(ledger, cluster):
     ledger.create("n2", ["a"], "primary")
     node = define(cluster)
@@ -62,6 +63,7 @@ def test_a_database_is_adopted_cloned_and_moved_and_a_stale_copy_is_never_promot
     assert {copy.role for copy in ledger.copies.values()} == {"stopped"}
 
 
+@pytest.mark.slow
 def test_another_database_is_kept_and_writes_wait_for_a_second_copy(ledger, cluster):
     ledger.create("n1", ["ours"], "primary")
     ledger.create("n2", ["theirs"])
@@ -76,6 +78,7 @@ def test_another_database_is_kept_and_writes_wait_for_a_second_copy(ledger, clus
     assert (ledger.copies["n2"].role, ledger.copies["n2"].rows) == ("stopped", ["theirs"])
 
 
+@pytest.mark.slow
 def test_only_an_explicit_command_promotes_an_incomplete_copy(ledger, cluster):
     ledger.create("n1", ["a"])
     node = define(cluster, SERVICE + "    nodes: [n1, n2]\n")
@@ -96,6 +99,7 @@ def test_only_an_explicit_command_promotes_an_incomplete_copy(ledger, cluster):
     assert ledger.copies["n1"].rows == ["a"]
 
 
+@pytest.mark.slow
 def test_without_a_trusted_roster_the_most_recent_copy_is_promoted(ledger, cluster, monkeypatch):
     monkeypatch.setattr(mirror, "ROSTERS_KEY", "/app/rosters")  # Only a restore may delete the real key.
     ledger.create("n1", ["a"])
@@ -113,6 +117,7 @@ def test_without_a_trusted_roster_the_most_recent_copy_is_promoted(ledger, clust
     assert [copy.rows for copy in ledger.copies.values()] == [["a", "b"]] * 3
 
 
+@pytest.mark.slow
 def test_a_move_loses_no_asynchronous_write_although_the_old_primary_restarts_slowly(ledger, cluster):
     ledger.Ledger.replication = "asynchronous"
     ledger.create("n1", ["a"])

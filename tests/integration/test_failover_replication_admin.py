@@ -42,6 +42,7 @@ def roles(ledger):
     return [ledger.copies[node].role for node in ("n1", "n2", "n3")]
 
 
+@pytest.mark.slow
 def test_no_planned_stop_relies_on_an_instance_whose_files_would_not_load(ledger, cluster):
     node = define(ledger, cluster, SERVICE + QUICK_ALERTS)
     for copy in ledger.copies.values():
@@ -60,6 +61,7 @@ def test_no_planned_stop_relies_on_an_instance_whose_files_would_not_load(ledger
     assert node.call("failover", "standby", name="n1", timeout=60)[0]["node"] == "n3"
 
 
+@pytest.mark.slow
 def test_a_primary_on_which_nobody_can_commit_is_an_alert_and_stays(ledger, cluster):
     node = define(ledger, cluster, SERVICE + QUICK_ALERTS)
     ledger.copies["n1"].faults = {"refusing": "all connections are in use"}
@@ -70,6 +72,7 @@ def test_a_primary_on_which_nobody_can_commit_is_an_alert_and_stays(ledger, clus
     assert node.call("failover", "ls")[0]["failures"] == 0 and roles(ledger)[0] == "primary"
 
 
+@pytest.mark.slow
 def test_a_replica_runs_on_while_its_primary_cannot_stop_waiting_for_it(ledger, cluster):
     node = define(ledger, cluster)
     ledger.deaf.add("n1")
@@ -86,6 +89,7 @@ def test_a_replica_runs_on_while_its_primary_cannot_stop_waiting_for_it(ledger, 
     assert ledger.write("n1", "c")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decides_first", [True, False])
 def test_an_admin_decides_about_a_copy_that_was_promoted_by_hand(ledger, cluster, decides_first):
     node = define(ledger, cluster)
@@ -110,6 +114,7 @@ def test_an_admin_decides_about_a_copy_that_was_promoted_by_hand(ledger, cluster
     assert [copy.rows for copy in ledger.copies.values()] == [["a", "by hand"]] * 3
 
 
+@pytest.mark.slow
 def test_a_primary_that_was_reverted_during_a_stop_follows_its_replica(ledger, cluster):
     node = define(ledger, cluster)
     assert ledger.write("n1", "b")
@@ -122,6 +127,7 @@ def test_a_primary_that_was_reverted_during_a_stop_follows_its_replica(ledger, c
     assert [copy.rows for copy in ledger.copies.values()] == [["a", "b"]] * 3
 
 
+@pytest.mark.slow
 def test_a_running_replica_takes_new_settings_only_if_they_name_its_data(ledger, cluster):
     node = define(ledger, cluster)
     node.call("dcm", "cluster_apply", text="covey: 1\ncontrollers: {ledger: {options: {label: new}}}", timeout=60)
@@ -138,6 +144,7 @@ def test_a_running_replica_takes_new_settings_only_if_they_name_its_data(ledger,
     wait_for(node, lambda why: ledger.copies["n3b"].rows == ["a", "b"])
 
 
+@pytest.mark.slow
 def test_standby_does_not_promote_an_asynchronous_replica_that_lags(ledger, cluster):
     ledger.Ledger.replication = "asynchronous"
     node = define(ledger, cluster, SERVICE + "    nodes: [n1, n2]\n")
@@ -153,6 +160,7 @@ def test_standby_does_not_promote_an_asynchronous_replica_that_lags(ledger, clus
     assert ledger.copies["n2"].rows == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_an_address_that_cannot_start_leaves_the_primary_running(ledger, start_flags):
     ledger.create("n1", ["a"], "primary")
     flags = start_flags(1, ledger={})

@@ -46,6 +46,7 @@ def findings(node):
     return [(each["severity"], each["message"]) for each in node.call("failover", "findings")]
 
 
+@pytest.mark.slow
 def test_a_broken_stream_is_an_alert_until_it_is_back_but_planned_work_is_not(ledger, cluster):
     ledger.create("n1", ["a"])
     node, _ = define(cluster, SERVICE + "conditions: {service-down: {for: 3s}, service-degraded: {for: 3s}}")
@@ -79,6 +80,7 @@ def test_a_broken_stream_is_an_alert_until_it_is_back_but_planned_work_is_not(le
     assert stopped["degraded"] is stopped["commits_wait"] is False
 
 
+@pytest.mark.slow
 def test_why_names_the_awaited_copy_and_the_command_that_gives_it_up(ledger, cluster):
     ledger.create("n2", ["a"])
     nodes = with_commands(cluster(3, controllers={"ledger": {}}))
@@ -105,6 +107,7 @@ def test_no_loss_is_suggested_between_different_databases_and_undefine_warns(led
     assert result.code == 0 and "keep their replication settings" in result.err
 
 
+@pytest.mark.slow
 def test_warnings_and_a_kept_database_are_reported(ledger, cluster):
     ledger.create("n1", ["ours"], "primary")
     ledger.create("n2", ["theirs"])
@@ -117,6 +120,7 @@ def test_warnings_and_a_kept_database_are_reported(ledger, cluster):
     assert "the service db on n1: fsync is off" in doctor and f"the service db on n2: {kept}" in doctor
 
 
+@pytest.mark.slow
 def test_an_asynchronous_service_states_what_it_may_lose(ledger, cluster):
     ledger.Ledger.replication = "asynchronous"
     ledger.create("n1", ["a"])
@@ -127,6 +131,7 @@ def test_an_asynchronous_service_states_what_it_may_lose(ledger, cluster):
     assert loss in " ".join(node.covey("failover", "ls", "-o", "table").out.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "subject"),
     [(SERVICE, "`replicated`"), ("covey: 1\ncontrollers: {postgresql: {}}", "the controller postgresql")],

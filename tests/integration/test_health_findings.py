@@ -37,6 +37,7 @@ def probed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return targets
 
 
+@pytest.mark.slow
 def test_built_in_alerts_fire_within_one_period_without_any_probe(
     cluster: Start, clock: Clock, probed: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

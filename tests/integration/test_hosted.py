@@ -16,6 +16,7 @@ from support.nodes.fake_packages import put_controller
 __all__ = ["clock", "cluster", "node"]
 
 
+@pytest.mark.slow
 def test_a_hosted_node_is_complete_and_runs_on_virtual_time(
     clock: Clock, cluster: Callable[..., HostedCluster]
 ) -> None:

@@ -16,6 +16,7 @@ from support.failover.pumps import SERVICE, pumps, wait_for_state
 __all__ = ["clock", "cluster", "pumps"]  # fixtures
 
 
+@pytest.mark.slow
 def test_a_service_starts_restarts_and_moves(pumps: Any, cluster: Callable[..., HostedCluster], clock: Clock) -> None:
     node = cluster(2, controllers={"pumps": {}})[1]
     node.call("dcm", "cluster_apply", text=SERVICE, timeout=60)
@@ -47,6 +48,7 @@ def test_a_failed_stop_blocks_the_service_and_kills_no_process(
         assert bystander.poll() is None
 
 
+@pytest.mark.slow
 def test_renaming_a_standby_neither_interrupts_the_service_nor_crashes_the_component(
     pumps: Any, cluster: Callable[..., HostedCluster], clock: Clock, caplog: Any
 ) -> None:
@@ -64,6 +66,7 @@ def test_renaming_a_standby_neither_interrupts_the_service_nor_crashes_the_compo
     assert not [record for record in caplog.records if record.exc_info]
 
 
+@pytest.mark.slow
 def test_a_rename_is_refused_while_failover_uses_the_name(pumps, cluster, clock) -> None:
     node = cluster(2, controllers={"pumps": {}})[1]
     node.call("dcm", "cluster_apply", text=SERVICE, timeout=60)

@@ -263,6 +263,7 @@ def error_messages(records: list[logging.LogRecord]) -> list[str]:
     return [record.getMessage() for record in records if record.levelno >= logging.ERROR]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Do not use the `random` module")  # The node's threads use it.
 @pytest.mark.filterwarnings("ignore:It looks like `register_random`")  # The same warning in Python 3.14.
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")  # It would hide the real failure.

@@ -58,6 +58,7 @@ def service(node: HostedNode) -> Any:
     return node.call("failover", "why", name="water")
 
 
+@pytest.mark.slow
 def test_a_restart_keeps_the_service_and_an_operators_pause(pumps: Any, cluster: MakeCluster) -> None:
     nodes = start_service(cluster)
     owner, other = nodes[1], nodes[2]
@@ -77,6 +78,7 @@ def test_a_restart_keeps_the_service_and_an_operators_pause(pumps: Any, cluster:
     assert pumps.journal == ["Start n1"]
 
 
+@pytest.mark.slow
 def test_a_service_resumes_without_the_command(pumps: Any, cluster: MakeCluster) -> None:
     owner = start_service(cluster, size=1, servers=1)[1]
     assert owner.call("failover", "pause_for_restart") == ["water"]
@@ -92,6 +94,7 @@ def test_a_service_resumes_without_the_command(pumps: Any, cluster: MakeCluster)
     assert pumps.journal == ["Start n1"]
 
 
+@pytest.mark.slow
 def test_servers_take_turns_and_keep_the_quorum(pumps: Any, cluster: MakeCluster) -> None:
     nodes = start_service(cluster)
     absent: list[str] = []
@@ -121,6 +124,7 @@ def test_servers_take_turns_and_keep_the_quorum(pumps: Any, cluster: MakeCluster
         restart(nodes[1], must_not_restart, force=True)
 
 
+@pytest.mark.slow
 def test_an_outage_of_the_registry_needs_force_and_pauses_other_nodes(pumps: Any, cluster: MakeCluster) -> None:
     server = start_service(cluster, size=2, servers=1, on=2)[1]
     with pytest.raises(RestartPostponed, match="only registry server"):
@@ -139,6 +143,7 @@ def test_a_service_that_is_starting_postpones_the_restart(pumps: Any, cluster: M
     assert not service(owner)["paused"]
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_return_is_reported_and_its_service_stays_paused(pumps: Any, cluster: MakeCluster) -> None:
     nodes = start_service(cluster)
 
@@ -158,6 +163,7 @@ def fence_attempts(node: HostedNode) -> list[str]:
     return [event["detail"] for event in node.call("failover", "history") if "fencing" in event["detail"]]
 
 
+@pytest.mark.slow
 def test_resume_waits_for_an_absent_owner_and_fences_it_only_by_force(
     pumps: Any, cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +203,7 @@ def test_resume_waits_for_an_absent_owner_and_fences_it_only_by_force(
     assert "fencing n2 failed" in fence_attempts(other)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("for_restart", [False, True])
 def test_a_service_that_is_edited_during_a_pause_resumes(pumps: Any, cluster: MakeCluster, for_restart: bool) -> None:
     other, owner = start_service(cluster, size=2, servers=1, on=2)

@@ -24,6 +24,7 @@ def effects(result: Any) -> list[tuple[Any, ...]]:
     return [(each["action"], each["node"], each["to"], each["certain"]) for each in result["effects"]]
 
 
+@pytest.mark.slow
 def test_the_effects_on_a_failover_service_come_true(pumps: Any, cluster: Callable[..., HostedCluster]) -> None:
     node = cluster(2, controllers={"pumps": {}})[1]
     changed_resource = {"resources": [{"class": "Pump", "key": "main", "running": "Running"}]}
@@ -47,6 +48,7 @@ def test_the_effects_on_a_failover_service_come_true(pumps: Any, cluster: Callab
         assert pumps.journal == journal
 
 
+@pytest.mark.slow
 def test_a_confirmation_ends_when_the_service_moves(pumps: Any, cluster: Callable[..., HostedCluster]) -> None:
     node = cluster(2, controllers={"pumps": {}})[1]
     apply(node, {"nodes": ["n1", "n2"]})

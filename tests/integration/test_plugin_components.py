@@ -54,6 +54,7 @@ def seen(node: HostedNode) -> dict[str, str]:
     return states(node.call("dcm", "plugins"))
 
 
+@pytest.mark.slow
 def test_a_bad_value_fails_only_the_component_and_its_dependants(put: Put, start: Start) -> None:
     put("picky", POISONED + SERVE, before="STARTS = []")
     put("child", needs=("picky",))
@@ -142,6 +143,7 @@ def test_ready_is_required_only_if_another_component_needs_it(put: Put, start: S
     assert node.call("alone", "get") == 1, "it was never restarted"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [1, 13, 19])
 def test_a_restarted_component_is_not_taken_for_hung(put: Put, start: Start, after: int) -> None:
     put("fine", "STARTS.append(1)\n" + SERVE.replace("VALUE", "len(STARTS)"), before="STARTS = []")

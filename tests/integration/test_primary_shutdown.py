@@ -12,6 +12,7 @@ from support.nodes.with_fake_dcm import free_port
 from support.waiting import TIMEOUT_SECONDS
 
 
+@pytest.mark.slow
 async def test_the_primary_sees_its_successor_before_its_node_stops(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

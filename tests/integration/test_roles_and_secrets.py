@@ -138,6 +138,7 @@ def test_plans_diffs_and_drift_print_no_private_key(cluster, controllers, tmp_pa
     assert all(change["before"] != change["after"] for change in outputs[1]["changes"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "parameters",
     [{"hexadecimal_kg": "0a1b2c3d"}, {"snmp_priv_passwd": "0a1b2c3d"}, {"proxy": "http://ann:0a1b2c3d@proxy"}],

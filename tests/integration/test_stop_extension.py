@@ -32,6 +32,7 @@ def call_dcm(node: HostedNode, method: str, **arguments: Any) -> Any:
     return node.call("dcm", method, timeout=None, **arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, 120])
 @pytest.mark.parametrize(
     ("method", "arguments", "state"),

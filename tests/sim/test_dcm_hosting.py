@@ -90,6 +90,7 @@ class World:
             assert "eager" not in self.processes, "a dependant that started earlier also stops first"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_all_components_run_once_the_faults_end(seed: int) -> None:
     world = World(seed)

@@ -141,11 +141,13 @@ SCENARIOS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_the_invariants_hold(scenario: Callable[[], None]) -> None:
     scenario()
 
 
+@pytest.mark.slow
 def test_a_cluster_forms_despite_a_crash_at_any_step() -> None:
     undisturbed = formed(1)
     assert undisturbed.reached == {"e1", "e2", "e3", "e4", "e6", "e7", "e8"}

@@ -276,11 +276,13 @@ def storm(seed: int) -> World:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_a_service_never_runs_on_two_nodes_and_runs_once_the_faults_end(seed: int) -> None:
     storm(seed)
 
 
+@pytest.mark.slow
 def test_random_faults_reach_kills_and_the_fencing_of_failed_stops() -> None:
     assert any(world.kills and world.fenced_after_failed_stop for world in map(storm, range(25, 100, 4)))
 
@@ -420,6 +422,7 @@ FIRST_SEEDS = {drop_the_margin: 0, skip_the_stop: 1, never_kill_for_the_lease: 3
 """The seed at which the search for each mutant starts. An outdated one only makes the search longer."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", FIRST_SEEDS)
 def test_mutants_are_caught(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)

@@ -228,6 +228,7 @@ def storm(seed: int) -> World:
     return world
 
 
+@pytest.mark.slow
 def test_a_lost_node_is_fenced_once_and_no_service_has_two_owners() -> None:
     assert set().union(*(storm(seed).outcomes for seed in range(SEEDS))) == {"off", "status", "command"}
 
@@ -259,6 +260,7 @@ def fence_for_each_service(monkeypatch: pytest.MonkeyPatch) -> str:
     return "twice"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", [ignore_pauses, ignore_the_return, fence_for_each_service])
 def test_mutants_are_caught(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(AssertionError, match=mutant(monkeypatch)):

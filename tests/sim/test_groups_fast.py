@@ -109,6 +109,7 @@ def run_with_fault_at(at: int, fault: str) -> bool:
 COUNTED_MESSAGES = {"Fast", "FastSend", "Announce"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["restart", "another", "node"])
 def test_a_coordinator_fault_at_any_step_preserves_virtual_synchrony(fault: str) -> None:
     """INV-25 holds no matter which nodes received the failed coordinator's last messages."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from covey.bus.machine import Effect, Send
 from covey.components.groups.machine import GroupsMachine
 from covey.components.groups.messages import VoteRules
@@ -48,6 +49,7 @@ def test_a_group_of_a_thousand_members_works_within_the_entry_size_limit() -> No
     assert largest < 512 * 1024, "an entry of the log takes 1 MiB"
 
 
+@pytest.mark.slow
 def test_a_thousand_groups_survive_a_coordinator_change() -> None:
     cluster = Cluster(62, 3, machine_class=UncheckedMachine)
     cluster.world.run(0.1)

@@ -13,6 +13,7 @@ from support.groups.world import storm
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "15"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     """INV-23 to INV-25, INV-27 and INV-31."""

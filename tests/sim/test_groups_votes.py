@@ -246,6 +246,7 @@ def run_with_fault_at(at: int, fault: str) -> str:
     return ("decided" if request.error is None else "changed") if injected else ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault", ["coordinator restarts", "coordinator cut off", "voter dies", "voter's node restarts"]
 )

@@ -17,6 +17,7 @@ RARE = (12, 17, 24)
 """Seeds that together reach the rare code paths. One test runs them all."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [seed for seed in range(SEEDS) if seed not in RARE])
 def test_random_faults_violate_no_invariant(seed: int) -> None:
     run_random_faults(seed, 15.0)

@@ -171,6 +171,7 @@ def test_a_cluster_whose_nodes_all_lose_power_recovers(n: int) -> None:
     assert cluster.machine(1).chain.views[0].id == (2, 1)
 
 
+@pytest.mark.slow
 @WITH_EACH_LOG
 @pytest.mark.parametrize("n", SIZES)
 @pytest.mark.parametrize("one_way", [True, False], ids=["one-way", "both"])

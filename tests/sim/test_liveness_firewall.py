@@ -22,6 +22,7 @@ def run_with_firewall(n, primary, transport, direction, servers=(1, 2, 3)):
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["in", "out"])
 @pytest.mark.parametrize("primary", [True, False], ids=["primary", "other"])
 @pytest.mark.parametrize(("n", "servers"), [(2, ()), (3, ()), (3, (1, 2, 3)), (13, (1, 2, 3))])

@@ -16,12 +16,14 @@ from support.liveness.cluster import Cluster
 from support.liveness.scale import SCENARIOS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_fault_removes_exactly_the_failed_nodes(name: str) -> None:
     for n in (10, 30, 100) if name != "one of two networks dead" else (10, 40):
         SCENARIOS[name](n)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["10 % killed", "10 % without power", "1 % with 80 % loss", "slow observers"])
 def test_a_thousand_nodes_remove_failed_nodes_within_ten_seconds(name: str) -> None:
     results = SCENARIOS[name](1000)
@@ -53,6 +55,7 @@ def test_thirty_nodes_have_bounded_traffic_and_remove_three_crashed_ones() -> No
     assert len(cluster.departures()) == 3
 
 
+@pytest.mark.slow
 def test_a_partitioned_half_is_removed_and_loses_quorum() -> None:
     """Leader contact and its age are relayed to members that never probe the leader."""
     cluster = Cluster(3, 24, servers=(1, 2, 3))

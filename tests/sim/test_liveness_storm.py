@@ -14,6 +14,7 @@ from support.liveness.storm import count_events, long_storm, storm
 SEEDS = [*range(18), *range(24, 30)] if "COVEY_SIM_LONG" in os.environ else [*range(6)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [SEEDS[i : i + 6] for i in range(0, len(SEEDS), 6)], ids=lambda seeds: f"{seeds[0]} to {seeds[-1]}"
 )
@@ -25,12 +26,14 @@ def test_a_minute_of_faults_ends_in_one_chain_and_a_converged_cluster(seeds: lis
         assert total[rare], f"no storm of {seeds} reached: {rare}"
 
 
+@pytest.mark.slow
 def test_ten_nodes_converge_after_interface_and_process_failures() -> None:
     """`make sim-hours` does this for hours."""
     counts = count_events(long_storm(3, 10, 40.0))
     assert counts["views"] > 5 and counts["removed"]
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
     code = "from support.liveness.storm import storm; print(*[storm(seed).world.digest() for seed in (0, 5)])"
     environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(Path(__file__).parents[1])}

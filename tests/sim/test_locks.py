@@ -18,6 +18,7 @@ from support.registry.lock_storm import FASTEST_RATE, SLOWEST_RATE, Contender, L
 TTL = 10.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_lock_invariants_hold_under_random_faults(seed: int) -> None:
     assert run_simulation(seed).counts["acquisitions"]

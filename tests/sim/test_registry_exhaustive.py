@@ -23,6 +23,7 @@ def explore(max_states: int, **bounds: int | bool) -> Explorer:
     return explorer
 
 
+@pytest.mark.slow
 def test_invariants_hold_in_every_state_of_three_terms_without_crashes() -> None:
     """Any message may be lost or delayed, and a response is prompt or lost."""
     explorer = explore(1_000_000, max_term=3, max_index=3, crashes=0, max_in_flight=3, late_responses=False)
@@ -35,6 +36,7 @@ def test_invariants_hold_in_a_bounded_search_with_a_crash_and_late_responses() -
     assert explorer.is_complete or explorer.depth > 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("apply_mutant", "invariant", "max_states", "bounds"),
     [

@@ -75,6 +75,7 @@ def run_simulation(
     return registry
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_acknowledged_writes_are_neither_lost_nor_repeated(seed: int) -> None:
     registry = run_simulation(seed)
@@ -215,6 +216,7 @@ MUTANTS: dict[Any, str] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_mutant_violates_its_invariant(mutant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     machines: dict[str, Any] = {}

@@ -12,6 +12,7 @@ SEEDS = 5 * int(os.environ.get("COVEY_SIM_SEEDS", "8"))
 SEEDS_PER_TEST = 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
 def test_invariants_hold_under_random_schedules(first: int) -> None:
     counts: Counter[str] = Counter()

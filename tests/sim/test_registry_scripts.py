@@ -287,6 +287,7 @@ def test_two_of_five_damaged_replicas_are_rebuilt_without_loss(seed: int) -> Non
     assert cluster.checker.counts["replicas rebuilt"] >= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_rebuilt_replica_does_not_vote_twice_in_a_term(seed: int) -> None:
     """It votes, is damaged and restarts at once under the old leader. Then its old vote arrives."""

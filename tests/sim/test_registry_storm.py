@@ -21,6 +21,7 @@ SECONDS = 60.0 if SEEDS > 100 else 25.0
 SEEDS_PER_TEST = 8  # One test covers all fault profiles.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(FIRST, FIRST + SEEDS, SEEDS_PER_TEST))
 def test_invariants_and_linearizability_hold_under_random_faults(first: int) -> None:
     total: Counter[str] = Counter()
@@ -50,6 +51,7 @@ def test_a_run_counts_the_events_that_the_report_needs() -> None:
     assert len(set(EXPECTED_EVENTS)) == len(EXPECTED_EVENTS)
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
     """INV-34."""
     code = (

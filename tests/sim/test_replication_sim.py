@@ -13,6 +13,7 @@ from support.failover.replication_storm import Storm
 from support.failover.replication_world import Daemon, Registry, World
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_no_acknowledged_write_is_lost_and_redundancy_returns(seed: int) -> None:
     storm = Storm(seed)
@@ -217,6 +218,7 @@ RULES = {
 """By their numbers in `model/replication.py`."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_a_write_is_lost_without_each_rule_and_none_with_it(rule: int, monkeypatch: pytest.MonkeyPatch) -> None:
     remove_rule, schedule = RULES[rule]

@@ -273,6 +273,7 @@ def take_turn(world: World, name: str, rng: random.Random) -> None:
         world.report(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", range(3))
 def test_a_bad_change_is_on_one_node_at_most_and_a_good_one_reaches_all(block: int) -> None:
     for seed in range(block * 30, block * 30 + 30):

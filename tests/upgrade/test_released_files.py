@@ -27,7 +27,7 @@ from support.registry.etcd import needs_etcd, running_etcd
 from support.waiting import block_until
 from upgrade.releases import FIXTURES, RELEASES, V0_2, V0_3, since
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.system]
 
 SITE = {
     "/app/site/text": "grüße, 世界",

@@ -65,6 +65,7 @@ async def test_the_largest_messages_pass_back_to_back(local):
     assert not local.counters["malformed"]
 
 
+@pytest.mark.slow
 async def test_a_client_that_never_reads_is_disconnected(local):
     local.broker._local._bus._max_queued = 6 * MB
     request = raw_zmtp.frame(codec.encode_header(Header(Kind.CONTROL, topic="x")), more=True) + raw_zmtp.frame(b"")

@@ -14,6 +14,7 @@ def nested_aliases(levels: int) -> str:
     return "covey: 1\nkeys:\n  /app/0: &a0 0\n" + "".join(lines)
 
 
+@pytest.mark.slow
 def test_the_limit_on_aliases_depends_on_the_size_of_the_file(tmp_path: Path) -> None:
     path = tmp_path / "export.yaml"
     path.write_text(nested_aliases(3))

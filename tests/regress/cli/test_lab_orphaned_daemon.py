@@ -10,6 +10,7 @@ import pytest
 from covey.components.dcm.process.fork_server import ForkServer
 
 
+@pytest.mark.slow
 def test_forked_process_runs_only_after_its_pid_is_recorded(tmp_path: Path) -> None:
     recorded_pids: list[int] = []
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from support.nodes.in_process import define_cluster, retry_until, running, until_state
 from support.nodes.with_fake_dcm import free_port
 
 
+@pytest.mark.slow
 async def test_the_second_node_fails_because_the_id_is_taken(folder: Path) -> None:
 
     port, new = free_port(), "{value: one-card}"

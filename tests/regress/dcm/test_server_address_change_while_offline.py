@@ -10,6 +10,7 @@ from support.nodes.in_process import define_cluster, retry_until, running, until
 from support.nodes.with_fake_dcm import free_port
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["open", "curve"])
 async def test_a_node_finds_a_server_that_moved_while_the_node_was_down(folder: Path, mode: str) -> None:
 

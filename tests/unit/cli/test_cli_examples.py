@@ -22,6 +22,7 @@ def examples_of(command: click.Command) -> list[str]:
     return [*getattr(command, "examples", ()), *in_text]
 
 
+@pytest.mark.slow
 def test_every_example_parses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "covey-gpu").mkdir()

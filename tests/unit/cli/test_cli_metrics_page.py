@@ -24,6 +24,7 @@ def test_each_rule_is_documented_and_tested_and_uses_real_metrics() -> None:
     assert used <= {metric.exposed_name for metric in (*NODE_METRICS, *CLUSTER_METRICS)}
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool")
 @pytest.mark.parametrize("words", ["check config prometheus.yml", "test rules rules_test.yml"])
 def test_promtool_accepts_the_example(words: str) -> None:

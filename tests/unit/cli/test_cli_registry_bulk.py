@@ -83,6 +83,7 @@ def round_trip(tmp_path: Path, keys: dict[str, Any]) -> Any:
     return read_export(str(path))
 
 
+@pytest.mark.slow
 @hypothesis_settings(max_examples=60, deadline=None)
 @given(value=VALUES)
 def test_any_value_survives_export_and_import(value: Any, tmp_path_factory: pytest.TempPathFactory) -> None:

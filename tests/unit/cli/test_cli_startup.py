@@ -64,6 +64,7 @@ def test_root_imports_only_the_requested_command_group() -> None:
     assert not modules & {"covey.cli.tap", "covey.cli.registry.commands", "covey.cli.lab.commands"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["registry get /app/a", "registry put /app/a 1", "cluster status", "node ls", "resource ls Host"]
 )

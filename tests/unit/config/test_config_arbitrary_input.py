@@ -98,12 +98,14 @@ def test_yaml_like_text_does_not_raise(text: str) -> None:
     check_input(text.encode())
 
 
+@pytest.mark.slow
 @THOROUGH
 @given(TOKENS)
 def test_node_like_text_does_not_raise(text: str) -> None:
     check_input(text.encode())
 
 
+@pytest.mark.slow
 @THOROUGH
 @given(st.integers(0, len(SAMPLE) - 1), st.integers(0, 30), st.binary(max_size=4))
 def test_mutated_file_does_not_raise(start: int, length: int, patch: bytes) -> None:

@@ -82,6 +82,7 @@ def test_a_plan_meets_the_attainable_minimums_with_the_fewest_moves(
     assert len(plan.notes) >= (sum(max(0, wanted - afterwards[name]) for name, wanted in pool.wanted.items()) > 0)
 
 
+@pytest.mark.slow
 @given(situations(), st.data())
 def test_a_node_moves_only_to_a_cluster_that_it_is_defined_to(
     situation: tuple[Pool, dict[int, NodePlacement], int], data: st.DataObject

@@ -467,6 +467,7 @@ def test_a_nodes_pending_proposals_are_bounded() -> None:
     assert [isinstance(node.replies.get(request), Overloaded) for request in requests] == [False] * 3 + [True] * 2
 
 
+@pytest.mark.slow
 def test_joins_are_batched_and_a_node_failure_empties_many_groups() -> None:
     node = coordinator()
     for number in range(300):

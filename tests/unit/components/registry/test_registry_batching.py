@@ -194,6 +194,7 @@ def test_no_write_builds_on_entries_that_a_full_disk_discarded(servers: int) -> 
         assert isinstance(responses[first], DiskFull) and isinstance(responses[second], DiskFull)
 
 
+@pytest.mark.slow
 def test_comparisons_count_toward_the_size_of_an_entry() -> None:
     """Followers reject an oversized entry, which would block the log."""
     sim = stepper_with_leader()

@@ -493,6 +493,7 @@ class ModelledReplica:
             self.crash(self.log)
 
 
+@pytest.mark.slow
 @registry
 @given(seed=st.integers(0, 2**32))
 def test_a_long_random_history_matches_the_model(seed: int, tmp_path_factory: pytest.TempPathFactory) -> None:

@@ -223,6 +223,7 @@ class SortedMapModel(RuleBasedStateMachine):
             assert list(actual.items()) == sorted(expected.items()) and len(actual) == len(expected)
 
 
+@pytest.mark.slow
 def test_a_sorted_map_and_its_copies_match_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sorted_map, "BLOCK_SIZE", 2)
     run_state_machine_as_test(SortedMapModel, settings=settings(StoreModel.TestCase.settings, stateful_step_count=30))

@@ -139,6 +139,7 @@ def test_disk_use_stays_within_three_times_the_data(tmp_path: Path, builders: An
     assert replay(load(directory, CLUSTER)[0]).state_hash == store.state_hash
 
 
+@pytest.mark.slow
 @registry
 @given(data=st.data())
 def test_any_flipped_byte_is_reported_or_harmless(
@@ -161,6 +162,7 @@ def test_any_flipped_byte_is_reported_or_harmless(
         assert loaded.damaged[0].position <= position
 
 
+@pytest.mark.slow
 @registry
 @given(data=st.data())
 def test_any_truncated_file_is_reported_or_harmless(

@@ -195,6 +195,7 @@ def test_no_crash_loses_the_action(rollout: RolloutPolicy | None) -> None:
         assert (host.live, host.outcomes[-1], host.items()) == ("new", Outcome(), {}), crashes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("turn", "text"), [("t1", "broken"), ("", "broken"), ("t1", "unwritable")])
 def test_no_crash_loses_the_return(turn: str, text: str) -> None:
     for crashes in crash_plans(28):

@@ -338,6 +338,7 @@ STEPS = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(STEPS, st.integers(0, 2)), max_size=30))
 def test_under_random_events_each_change_gets_one_reply_and_the_registry_converges(
     new_rig: Any, steps: list[tuple[str, int]]

@@ -312,6 +312,7 @@ def test_only_the_newest_gone_alerts_are_kept_once_they_are_delivered(
     assert sorted(record.key["Slot"] for record in node.records()) == [6, 7, 8, 9]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_random_faults_neither_reorder_nor_lose_notifications(new_rig: Any, seed: int) -> None:
     rng = random.Random(seed)

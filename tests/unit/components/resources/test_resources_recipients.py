@@ -221,6 +221,7 @@ def test_after_a_restore_each_state_is_restated_once_to_the_receivers_that_track
     assert node.news(40) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_the_receivers_open_alerts_become_those_that_fire(new_rig: Any, seed: int) -> None:
     rng, node = random.Random(seed), Node(new_rig, "good", "good", "good")

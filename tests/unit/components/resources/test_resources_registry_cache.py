@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from covey.components.resources.local.registry_cache import Backlog, Resource, StoredResources, Transaction
 from hypothesis import given
 from hypothesis import strategies as st
@@ -58,6 +59,7 @@ class ModelRegistry:
         return {key: value for key, (value, _) in self.items.items() if value["node"] == node and not value["gone"]}
 
 
+@pytest.mark.slow
 @given(st.lists(discoveries(), max_size=6), st.lists(st.tuples(st.integers(0, 5), st.booleans()), max_size=6))
 def test_the_registry_converges_to_each_discovery_despite_other_writers(
     rounds: list[dict[str, Resource]], interference: list[Any]
@@ -95,6 +97,7 @@ def _as_dict(stored: StoredResources) -> dict[str, Any]:
     return dict(stored._items)
 
 
+@pytest.mark.slow
 @given(discoveries(), discoveries())
 def test_a_controller_touches_only_its_own_classes(first: dict[str, Resource], second: dict[str, Resource]) -> None:
     model = ModelRegistry()
