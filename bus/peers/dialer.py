@@ -7,6 +7,9 @@ resumed, so a message that was reported lost cannot arrive later.
 After `ADDRESS_TIMEOUT_SECONDS` without a response the session moves to the next address, even if messages still arrive:
 a path can fail in one direction. Preferred addresses are probed with a second connection every
 `PROBE_INTERVAL_SECONDS`, so traffic never waits for an address that may be dead.
+
+A peer is *busy* if it does not respond although the path to it is known to work. Another connection would not help, and
+its handshake would add to the peer's load, so the dialer stays on the current one. The session's timeout still applies.
 """
 
 from __future__ import annotations
@@ -43,6 +46,9 @@ from .session import (
 
 CONNECT_TIMEOUT_SECONDS = 2.0
 """Seconds allowed from connecting until the peer accepts the session."""
+
+BUSY_PEER_TIMEOUT_SECONDS = 6.0
+"""Seconds from the first attempt of a round for which a busy peer may take to accept the session."""
 
 FIRST_BACKOFF_SECONDS = 0.1
 """The first backoff in seconds. Jitter can double it."""
@@ -154,6 +160,7 @@ class Dialer:
         self._current_index = 0  # The address that worked last.
         self._failed_addresses = 0  # Addresses that have failed in this round.
         self._state_deadline = 0.0  # The end of the backoff or of the connection attempt.
+        self._round_started_at = 0.0  # When the first address of this round was dialled.
         self._earliest_retry = 0.0  # The end of the shorter backoff that applies while messages are waiting.
         self._backoff_count = 0
         self._refused_addresses = 0  # Addresses that have refused the connection in this round.
@@ -371,8 +378,8 @@ class Dialer:
         if self.session and self._was_accepted:
             self.session.last_heard_at = now
 
-    def handle_deadline(self, now: float) -> list[DialerEffect]:
-        """Handle the deadline."""
+    def handle_deadline(self, now: float, path_works: Callable[[], bool] = lambda: False) -> list[DialerEffect]:
+        """Handle the deadline. `path_works` returns whether the current connection is known to reach the peer."""
         deadline = self.deadline
         if deadline is None or now < deadline:
             return []
@@ -387,13 +394,20 @@ class Dialer:
         if self.state is State.UP:
             assert session is not None
             if len(self.addresses) > 1 and now >= self._address_deadline(session):
-                return self._switch_address(now, session)
+                if not path_works():
+                    return self._switch_address(now, session)
+                self._address_timeout_base = now
             return [*session.handle_deadline(now), *self._advance_probe(now)]
         if now < self._state_deadline:
             return []
         if self.state is State.BACKING_OFF:
             return self._connect(now)
-        return self.handle_failure(now, f"no response in {CONNECT_TIMEOUT_SECONDS:g} s")
+        busy_deadline = self._round_started_at + BUSY_PEER_TIMEOUT_SECONDS
+        if now < busy_deadline and path_works():
+            self._state_deadline = busy_deadline
+            return []
+        waited = BUSY_PEER_TIMEOUT_SECONDS if self._state_deadline == busy_deadline else CONNECT_TIMEOUT_SECONDS
+        return self.handle_failure(now, f"no response in {waited:g} s")
 
     def check_invariants(self) -> None:
         """Raise AssertionError when a numbered invariant of the class does not hold."""
@@ -437,6 +451,8 @@ class Dialer:
         if self.state is State.BACKING_OFF:
             self._failed_addresses = 0
             self._refused_addresses = 0
+        if not self._failed_addresses:
+            self._round_started_at = now
         self._transition(State.CONNECTING)
         self._state_deadline = now + CONNECT_TIMEOUT_SECONDS
         return [Connect(self.address)]

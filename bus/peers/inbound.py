@@ -27,8 +27,8 @@ from .acceptor import Acceptor
 from .endpoints import count_malformed
 from .session import ACK_DELAY_SECONDS, Closed, Deliver, Down, Effect, Transmit
 
-OPEN_TIMEOUT_SECONDS = 3.0
-"""Seconds that a connection has to complete its handshake and open a session."""
+OPEN_TIMEOUT_SECONDS = 6.0
+"""Seconds that a connection has to complete its handshake and open a session: as long as a dialer waits for that."""
 
 MAX_OPENING_CONNECTIONS = 512
 """Connections without a session. Beyond this, the oldest is closed."""

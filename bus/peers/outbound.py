@@ -207,7 +207,13 @@ class Link:
         now = max(self._loop.time(), self._timer_deadline)
         if self._connection and self._connection.transferring():
             self.dialer.record_progress(now)
-        self.perform(self.dialer.handle_deadline(now))
+        self.perform(self.dialer.handle_deadline(now, self._path_works))
+
+    def _path_works(self) -> bool:
+        """Whether the connection reaches the peer. The kernel does not know of a lab's simulated partitions."""
+        traffic, host = self._links.traffic, self.host
+        is_delivered = self._connection is not None and self._connection.is_delivered()
+        return is_delivered and traffic.allows_outbound(host) and traffic.allows_inbound(host)
 
 
 class Links:

@@ -74,6 +74,10 @@ class TcpConnection:
         """Whether a large message is making progress."""
         return bool(self._dealer and self._dealer.descriptor and self._dealer.descriptor.transferring())
 
+    def is_delivered(self) -> bool:
+        """See `Descriptor.is_delivered`."""
+        return bool(self._dealer and self._dealer.descriptor and self._dealer.descriptor.is_delivered())
+
     def close(self) -> None:
         """Close without calling `on_state`. Queued messages may still leave for a moment."""
         if self._diagnosis:

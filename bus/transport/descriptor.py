@@ -7,10 +7,12 @@ identity, byte counters and `shutdown`. covey never reads from it or writes to i
 
 from __future__ import annotations
 
+import fcntl
 import os
 import select
 import socket
 import struct
+import termios
 import weakref
 from contextlib import suppress
 from time import monotonic
@@ -86,6 +88,11 @@ class Descriptor:
         is_recent, self._measured_at = now - self._measured_at < BASELINE_SECONDS, now
         self._transferred = sum(self._tcp_counters())
         return is_recent and self._transferred - previous >= ZERO_COPY_BYTES
+
+    def is_delivered(self) -> bool:
+        """Whether the peer's process has ever sent on this TCP connection, and its host has acknowledged every byte."""
+        _, received = self._tcp_counters()
+        return received > 0 and not any(fcntl.ioctl(self._duplicate, termios.TIOCOUTQ, bytes(4)))
 
     def writable(self) -> bool:
         """Whether the kernel's send buffer has room."""

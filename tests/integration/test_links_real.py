@@ -421,3 +421,30 @@ async def test_a_slow_transfer_of_a_large_message_is_not_a_timeout(dials: bool) 
         await wait_until(lambda: (second if dials else first).received[-1:] == [b"large"])
         assert (second if dials else first).bodies[-1] == body
         assert (first.ups, first.downs, second.inbound_downs) == (1, [], []) and proxy.connections == 1
+
+
+async def test_a_path_is_known_to_work_only_while_the_peers_host_acknowledges() -> None:
+    async with linked_sides() as (first, second, proxy):
+        first.send("a0")
+        await wait_until(lambda: second.keys)
+        link = first.links.links[2]
+        await wait_until(link._path_works)
+        first.links.traffic.cut((HOST,), ())
+        assert not link._path_works(), "a simulated partition counts too"
+        first.links.traffic.cut((), ())
+        proxy.stall("up", "down")
+        first.send("large", os.urandom(8_000_000))
+        await wait_until(lambda: not link._path_works())
+
+
+async def test_a_listening_socket_alone_does_not_show_that_the_peer_is_busy() -> None:
+    """The kernel accepts connections for a stopped process too."""
+    with socket.create_server((HOST, 0)) as listener:
+        side = Side(f"{HOST}:{listener.getsockname()[1]}")
+        try:
+            side.send("a0")
+            link = side.links.links[2]
+            await wait_until(lambda: link._connection._dealer.descriptor)
+            assert not link._path_works()
+        finally:
+            side.close()

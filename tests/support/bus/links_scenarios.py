@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from covey.bus.messages import Kind
 from covey.bus.peers.acceptor import Acceptor
-from covey.bus.peers.dialer import ADDRESS_TIMEOUT_SECONDS, PROBE_INTERVAL_SECONDS
+from covey.bus.peers.dialer import ADDRESS_TIMEOUT_SECONDS, BUSY_PEER_TIMEOUT_SECONDS, PROBE_INTERVAL_SECONDS
 from covey.bus.peers.session import (
     END_UNKNOWN_SESSION,
     OPEN,
@@ -155,6 +155,40 @@ def pause_below_the_timeout_keeps_the_session() -> None:
         world.run(10.0)
         assert not world.downs
         world.check_healed()
+
+
+def busy_peer_keeps_its_connection() -> None:
+    world = connected()
+    world.send_a()
+    world.run(0.1)
+    world.pause("B")
+    world.send_a()
+    world.run(PEER_TIMEOUT_SECONDS - 0.5)
+    world.resume("B")
+    world.run(10.0)
+    assert (world.connection_count, world.downs) == (1, [])
+    world.check_healed()
+
+
+def busy_peer_is_dialled_once() -> None:
+    world = World(1)
+    world.pause("B")
+    world.send_a()
+    world.run(BUSY_PEER_TIMEOUT_SECONDS - 0.5)
+    world.resume("B")
+    world.run(10.0)
+    assert (world.a.up, world.connection_count, world.downs) == (True, 1, [])
+    world.check_healed()
+
+
+def peer_that_stays_busy_is_reported_before_a_call_times_out() -> None:
+    world = World(1)
+    world.pause("B")
+    world.send_a()
+    world.run(9.0)
+    ((_, _, down),) = world.downs
+    assert down.reason == f"{ADDRESSES[0]}: no response in 6 s; {ADDRESSES[1]}: no response in 2 s"
+    assert not down.reached
 
 
 def lost_last_message_is_resent() -> None:
@@ -368,6 +402,9 @@ SCENARIOS: tuple[Callable[[], None], ...] = (
     unknown_session_is_refused_on_the_open_connection,
     refused_connection_is_reported_at_once,
     pause_below_the_timeout_keeps_the_session,
+    busy_peer_keeps_its_connection,
+    busy_peer_is_dialled_once,
+    peer_that_stays_busy_is_reported_before_a_call_times_out,
     lost_last_message_is_resent,
     unacknowledged_messages_are_bounded,
     session_leaves_a_dead_address_and_returns_after_a_probe,

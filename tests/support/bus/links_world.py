@@ -60,6 +60,7 @@ class World:
         self.steps = 0
         self.stopped = {"A": False, "B": False}  # Whether a direction is stalled.
         self.refusing = False
+        self.knows_path = True  # If not, A never learns that its path works, as when data is always in flight.
         self.paused = {"A": False, "B": False}
         self.held: dict[str, list[Callable[[], None]]] = {"A": [], "B": []}
         self.connection: Connection | None = None
@@ -381,6 +382,13 @@ class World:
     def _is_unreachable(self, address: str) -> bool:
         return any(self.stopped[direction] or (address, direction) in self.dead for direction in "AB")
 
+    def _path_works(self) -> bool:
+        """Whether B's host has acknowledged all that A has sent. It does so even while B is paused."""
+        connection = self.connection
+        if connection is None or connection.cut or self.refusing or not self.knows_path:
+            return False
+        return not self._is_unreachable(connection.address) and connection.free_at["A"] <= self.now
+
     def _open_probe(self, address: str) -> None:
         self.connection_count += 1
         connection = self.probe = Connection(self.connection_count, address)
@@ -430,7 +438,10 @@ class World:
         if self.paused[side]:
             return
         machine = self.a if side == "A" else self.b
-        self._perform(side, machine.handle_deadline(self.now), "due")
+        effects = (
+            self.a.handle_deadline(self.now, self._path_works) if side == "A" else self.b.handle_deadline(self.now)
+        )
+        self._perform(side, effects, "due")
         if machine.deadline is not None and machine.deadline <= self.now and self.a.state is not State.IDLE:
             raise self.failure(f"{side} is in a busy loop")
 
@@ -442,6 +453,7 @@ def run_random_faults(
     world = World(seed, make_dialer=make_dialer, make_acceptor=make_acceptor)
     random, end = world.random, world.now + seconds
     world.loss = random.choice((0.0, 0.0, 0.01, 0.1)) if loss else 0.0
+    world.knows_path = seed % 3 == 1
     pace = random.choice((0.01, 0.05, 0.5))
     world.every(pace / 2, pace * 2, end, lambda: [world.send_a(random.choice((1, 1, 5000))) for _ in range(random.randint(1, 90 if random.random() < 0.05 else 3))])  # fmt: skip  # noqa: E501
     world.every(pace / 2, pace * 2, end, lambda: [world.send_b() for _ in range(random.randint(1, 3))])
