@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -42,6 +43,10 @@ MAX_AGE_SECONDS = 10.0
 
 MIN_INTERVAL_SECONDS = 1.0
 """The shortest pause between two assessments in the background."""
+
+PROMPT_MEMBERS, SPREAD_SECONDS_PER_MEMBER = 16, 0.05
+"""All members notice an absence at once, and each opens a link to the missing node, which may be missing because it is
+overloaded. So each member beyond this number widens the random delay of an assessment in the background."""
 
 TRANSITIONAL_PHASES = ("new", "undefined", "checking", "starting", "configuring", "leaving")
 
@@ -152,6 +157,8 @@ class AbsenceMonitor:
 
     async def _keep_current(self) -> None:
         while await self._outdated.wait():
+            spread = max(len(self._members) - PROMPT_MEMBERS, 0) * SPREAD_SECONDS_PER_MEMBER
+            await asyncio.sleep(random.uniform(0.0, min(spread, MAX_AGE_SECONDS)))
             self._outdated.clear()
             started_at = self._clock()
             if await self._refresh():
@@ -163,17 +170,22 @@ class AbsenceMonitor:
     async def _refresh(self) -> bool:
         """Renew the results, and return whether this must be repeated even if nothing happens."""
         self._forget_earlier_boot()
-        # While a cluster starts, most nodes are missing, and each of the others would probe them all.
         if all(self._is_awaited(definition_id, absence) for definition_id, absence in self._absences.items()):
             return bool(self._absences)
         status = await self._read_status()
+        absent = [node for node in status.nodes if node.state == "offline"]
         if status.quorate:
             try:
-                await self.assess(status)
+                await self.assess(replace(status, nodes=[node for node in absent if self._is_due(node)]))
             except CoveyError as error:
                 log.debug("cannot tell which nodes are down: %s", error)
-        absent = [node for node in status.nodes if node.state == "offline"]
         return status.node_state == "online" and not all(self._absence_of(node).is_settled for node in absent)
+
+    def _is_due(self, node: NodeStatus) -> bool:
+        """Return whether a missing node needs a new result. A starting cluster has many such nodes, and many views."""
+        absence = self._absence_of(node)
+        is_old = self._clock() - absence.assessed_at >= MAX_AGE_SECONDS
+        return is_old and not self._is_awaited(node.definition_id, absence)
 
     def _forget_earlier_boot(self) -> None:
         if self._boot_id != self._local_node.boot_id:

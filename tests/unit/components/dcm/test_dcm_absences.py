@@ -47,13 +47,16 @@ class Observer:
         self.may_respond = asyncio.Event()
         self.may_respond.set()
         self.was_asked = asyncio.Event()
+        self.asked: list[int] = []
+        self.status = WITHOUT_N2
         self.monitor = AbsenceMonitor(self, self.read_status)
 
     async def read_status(self) -> ClusterStatus:
-        return WITHOUT_N2
+        return self.status
 
     async def call(self, service: str, verb: str, **arguments: Any) -> Any:
         self.was_asked.set()
+        self.asked.append(arguments["node"])
         await self.may_respond.wait()
         if not self.phase:
             raise Unreachable("no route")
@@ -118,6 +121,19 @@ async def test_a_late_result_does_not_apply_to_the_next_absence(observer: Observ
     observer.may_respond.set()
     assert (await assessing)[1].state == "down"
     assert not observer.is_marked()
+
+
+async def test_further_views_cause_no_requests_to_a_failed_node_or_to_new_ones(observer: Observer) -> None:
+    nodes = [node_status(1), node_status(2, "offline"), node_status(3, "offline")]
+    nodes = [node | {"definition_id": f"d{node['number']}"} for node in nodes]
+    observer.status = msgspec.convert(cluster_status(nodes), ClusterStatus)
+    observer.replica.nodes.nodes = {node.number: node for node in observer.status.nodes}
+    observer.see_views({1, 2})
+    for _ in range(3):
+        observer.see_views({1})
+        await observer.monitor._refresh()
+    assert observer.asked == [2]
+    assert [node.health == "down" for node in observer.monitor.mark_down(observer.status).nodes] == [False, True, False]
 
 
 async def test_results_end_with_this_nodes_boot(observer: Observer) -> None:
