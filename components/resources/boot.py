@@ -89,6 +89,7 @@ class Boot:
         self._version_exchange = VersionExchange(context.bus, context.local.node, runner.feed, self._set_members)
         self._class_publisher = ClassPublisher(context.bus, context.local.node, machine)
         self._registry_loaded = asyncio.Event()
+        self._named_nodes_version = ""  # The version of the node table whose names are known.
         self._awaited_controllers: set[str] = set()
         self._controllers_by_process: dict[str, list[str]] = {}
         self._dcm_reports: asyncio.Queue[tuple[str, dict[str, Any]]] = asyncio.Queue()
@@ -160,7 +161,9 @@ class Boot:
 
     async def _learn_node_names(self) -> None:
         with suppress(CoveyError):  # Each listing reads the names too.
-            self._cluster.names.learn((await call_dcm(self._context.bus).local()).nodes.values())
+            local = await call_dcm(self._context.bus).local(since=self._named_nodes_version)
+            self._cluster.names.learn((local.changed_nodes or local.nodes).values())
+            self._named_nodes_version = local.nodes_version
 
     def _announce_definitions(self, definitions: ConditionsChanged) -> None:
         """Pass the definitions on. A built-in condition must not apply to a plugin's class of the same name."""
