@@ -17,6 +17,7 @@ import msgspec
 
 from ...bus.machine import Address, Effect, Message, Publish, Send
 from ..liveness.messages import ViewChanged
+from ..liveness.views import sharing_interval
 from ..registry.messages import AppendSystem, ReadSystem, SystemAppended, SystemRead, SystemRefused
 from .ballot import Ballot, audit_record
 from .decision_builder import Draft, QueuedProposal, draft_decision, required_vote_rules
@@ -50,7 +51,7 @@ from .messages import (
     Votes,
 )
 from .replica import Group, Replica
-from .settings import Settings
+from .settings import SYSTEM_PREFIX, Settings
 
 REGISTRY = Address("registry")
 State = Literal["off", "taking", "loading", "leading"]
@@ -176,6 +177,10 @@ class Coordinator:
         self._appends: dict[str, PendingAppend] = {}  # By log entry id.
         self._ballots: dict[str, Ballot] = {}
         self._ready_groups: deque[str] = deque()
+        # Each node that joins the cluster also joins system groups and broadcasts in them. To let such nodes share
+        # decisions, these groups are *held* for the view's `sharing_interval` once their queue is empty.
+        self._sharing_interval = 0.0
+        self._held_until: dict[str, float] = {}
         self._takeover_request: AppendSystem | ReadSystem | None = None
         self._takeover_sent_at = 0.0
         self._heartbeat_at = 0.0
@@ -211,6 +216,7 @@ class Coordinator:
         self._ballots.clear()
         self._sequencer.retire()
         self._ready_groups.clear()
+        self._held_until.clear()
         self._abandoned_members.clear()
         self._takeover_request = None
 
@@ -220,6 +226,9 @@ class Coordinator:
             return
         previous_nodes, self._view = self._nodes, view.id
         self._nodes = {member.number: member.boot_id for member in view.members}
+        self._sharing_interval = sharing_interval(view.members)
+        if view.left or not self._sharing_interval:
+            self._held_until.clear()
         if self.state != "leading":
             return
         for number, boot_id in sorted(self._nodes.items()):
@@ -334,9 +343,9 @@ class Coordinator:
     # --- decisions -----------------------------------------------------------------------------------------------
 
     def _schedule(self, name: str) -> None:
-        """Queue a group for drafting, unless it is already queued or its previous decision is in flight."""
+        """Queue a group for drafting, unless it is already queued or held, or its previous decision is in flight."""
         queue = self._queue_for(name)
-        if not queue.scheduled and queue.pending_append is None:
+        if not queue.scheduled and queue.pending_append is None and name not in self._held_until:
             queue.scheduled = True
             self._ready_groups.append(name)
 
@@ -426,6 +435,8 @@ class Coordinator:
         active_nodes = {queued.node for queued in drafted.rest} | {settled.node for settled in decision.settled}
         queue.accepted = {node: last for node, last in queue.accepted.items() if node in active_nodes}
         queue.proposals = drafted.rest
+        if self._sharing_interval and group.name.startswith(SYSTEM_PREFIX) and not drafted.rest:
+            self._held_until[group.name] = now + self._sharing_interval
         decision = msgspec.structs.replace(decision, term=self.term, previous_term=group.term)
         next_state = Group(group.snapshot(), self._settings)
         next_state.apply(decision)
@@ -545,6 +556,7 @@ class Coordinator:
             return self._takeover_sent_at + self._settings.retry_interval
         retry = self._settings.retry_interval
         times = [self._heartbeat_at, *(pending.sent_at + retry for pending in self._appends.values())]
+        times += self._held_until.values()
         # While no append is possible, an expired vote could not be concluded, and its deadline would fire forever.
         if len(self._appends) < self._settings.max_appends:
             times += [min(ballot.expires_at, ballot.called_at + retry) for ballot in self._ballots.values()]
@@ -560,6 +572,9 @@ class Coordinator:
             if now >= pending.sent_at + self._settings.retry_interval:
                 pending.sent_at = now
                 self._effects.append(Send(REGISTRY, pending.request, pending.cause))
+        for name in [name for name, until in self._held_until.items() if now >= until]:
+            del self._held_until[name]
+            self._schedule(name)
         for name, ballot in sorted(self._ballots.items()):
             if now >= ballot.expires_at:
                 self._schedule(name)

@@ -41,7 +41,7 @@ from .messages import (
 from .roll_call import RollCall
 from .settings import Settings
 from .suspicions import Suspicions
-from .views import ViewChain, encode_delta, next_view
+from .views import ViewChain, encode_delta, next_view, sharing_interval
 
 ENTRY_KIND = "view"
 DELAY_SLOT_PREFIX = "wait/"
@@ -98,6 +98,7 @@ class Leader:
         self.changes_pending_since: float | None = None  # When the current batch of changes began.
         self.last_change_at: float | None = None  # When the last view was committed, or this leader first ticked.
         self.propose_at = 0.0  # When to propose that batch.
+        self._announced_at = float("-inf")  # When this leader last announced a view.
         self.retry_at: float | None = None  # When to resend the outstanding log request.
         self.read_back_number = 0  # The number of the view that is being read back, or 0.
         self.log_verified = False  # Set after a read-back, when no earlier proposal can be in flight any more.
@@ -255,7 +256,13 @@ class Leader:
         if has_failures and now < batch_deadline and self._has_recent_suspects(now, detector):
             self.propose_at = min(batch_deadline, now + self.settings.batch_window)
             return
-        self.proposal = next_view(self.chain.last, self.epoch, self._next_members(now), wall_time)
+        # Let nodes that arrive together share a view. Failures and leaves do not wait for them.
+        members = self._next_members(now)
+        shared_until = self._announced_at + sharing_interval(members)
+        if now < shared_until and not (self.nodes_to_remove or self.leaving_boot_ids):
+            self.propose_at = min(shared_until, now + self.settings.batch_window)
+            return
+        self.proposal = next_view(self.chain.last, self.epoch, members, wall_time)
         self.changes_pending_since = None
         self._send_log_request(now)
 
@@ -397,7 +404,7 @@ class Leader:
 
     def announce_view(self, view: View, now: float) -> None:
         """Clear the pending changes that a committed view covers, and announce it."""
-        self.last_change_at = now
+        self.last_change_at = self._announced_at = now
         joined, left = self.chain.joined_and_left(view)
         boot_ids = {m.boot_id for m in view.members}
         online = {m.boot_id for m in view.members if m.state == "online"}

@@ -16,6 +16,18 @@ from .messages import NO_VIEW, Member, View, ViewDelta, ViewId
 DEPARTURES_PER_VIEW = 8
 """Multiplied by the number of retained views, this limits the departed boot ids that are remembered."""
 
+SHARING_SECONDS_PER_PAIR, MAX_SHARING_SECONDS = 0.002, 1.0
+"""What each pair of a member and an additional pending member adds to the sharing interval, and its maximum."""
+
+
+def sharing_interval(members: Sequence[Member]) -> float:
+    """Return the seconds to leave between two announcements of joins, so that nodes that arrive together share them.
+
+    Every member handles every announcement, so the interval grows with the cluster. It is 0 for a lone join.
+    """
+    pending = sum(member.state == "pending online" for member in members)
+    return min(max(pending - 1, 0) * len(members) * SHARING_SECONDS_PER_PAIR, MAX_SHARING_SECONDS)
+
 
 def hash_view(view: View) -> str:
     """Return the hash of all fields of a view except `hash`."""
