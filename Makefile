@@ -16,7 +16,7 @@ MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 
-.PHONY: bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test nginx-test monitoring-test check docs screenshots sim sim-long sim-locks sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: scale-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test nginx-test monitoring-test check docs screenshots sim sim-long sim-locks sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -42,6 +42,7 @@ help:
 	@echo "make deb-test      install, upgrade and remove it on three Debian containers (root, debootstrap, systemd-container; minutes)"
 	@echo "make nginx-test    only its part that keeps an nginx site, and rolls out bad ones under load (minutes)"
 	@echo "make bench-test    run each benchmark briefly, and check its counts (minutes)"
+	@echo "make scale-test    start labs of 64 and 128 nodes, overload one, and kill 16 nodes of each (an idle host with 8 GB; minutes)"
 	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES), and run their manuals (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
@@ -106,6 +107,10 @@ test-system: $(INSTALLED) | $(COMPILED)
 
 bench-test: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -n 2 tests/cluster/benchmarks.py
+
+scale-test: $(INSTALLED) | $(COMPILED)
+	$(BIN)/python bench/scale.py --nodes 64 --quiet 30 --overload 20
+	$(BIN)/python bench/scale.py --nodes 128 --quiet 60
 
 explore: $(INSTALLED)
 	PYTHONPATH=tests $(BIN)/python -m explore.run $(if $(filter command line,$(origin SEED)),--seed $(SEED)) $(if $(filter command line,$(origin DURATION)),--duration $(DURATION)) $(OPTIONS)

@@ -1,6 +1,7 @@
-"""Measure a large lab: the time to start it, its idle cost and stability, a mass failure, and the time to stop it.
+"""Measure a large lab: the time to start it, its idle cost, an overload, a mass failure, and the time to stop it.
 
 CPU seconds are those of the lab's daemons. The load from other programs is reported beside each figure.
+It fails unless the lab starts, keeps its view while idle, recovers from the overload, and removes the killed nodes.
 """
 
 from __future__ import annotations
@@ -16,20 +17,22 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import covey
+import covey.errors
 import psutil
 from covey.cli.lab import layout, processes
-from lib.rounds import grade
-
-START_TARGETS_SECONDS = {64: (100.0, 20.0), 128: (400.0, 60.0)}
-"""Floor and goal in seconds until all nodes are online."""
 
 SERVERS = 3
-REMOVAL_TIMEOUT_SECONDS = 120.0
+REMOVAL_TIMEOUT_SECONDS = RECOVERY_TIMEOUT_SECONDS = 120.0
+
+STABLE_SECONDS = 15.0
+"""A lab has recovered once a view with all nodes online has lasted this long."""
+
+BUSY_PROCESSES_PER_CPU = 32
 
 
 def run_lab_command(directory: Path, *arguments: str) -> None:
@@ -76,14 +79,38 @@ def measure_phase(name: str, directory: Path) -> Iterator[dict[str, Any]]:
 
 
 def read_view(directory: Path) -> tuple[int, set[int]]:
-    """Return the number and the members of the first node's view."""
+    """Return the number and the online members of the first node's view."""
 
     async def call() -> Any:
         async with covey.connect(directory / "n1") as bus:
             return (await bus.call("liveness", "status", timeout=30))["view"]
 
     current = asyncio.run(call())
-    return int(current["id"][1]), {member["number"] for member in current["members"]}
+    return int(current["id"][1]), {member["number"] for member in current["members"] if member["state"] == "online"}
+
+
+def overload_host(seconds: float) -> None:
+    """Starve the lab of CPU time. Linux shares that by session, so each busy process gets its own."""
+    command = ["timeout", "--signal=KILL", str(seconds), "sh", "-c", "while :; do :; done"]
+    with ExitStack() as running:
+        for _ in range(BUSY_PROCESSES_PER_CPU * (os.cpu_count() or 1)):
+            running.enter_context(subprocess.Popen(command, start_new_session=True))
+
+
+def wait_for_recovery(directory: Path, nodes: int) -> float:
+    """Wait for a stable view with all nodes online, and return the seconds until it first appeared."""
+    started_at = changed_at = time.monotonic()
+    previous = None
+    while time.monotonic() < changed_at + STABLE_SECONDS:
+        if changed_at > started_at + RECOVERY_TIMEOUT_SECONDS:
+            raise SystemExit(f"the lab did not recover within {RECOVERY_TIMEOUT_SECONDS:g} s")
+        number, online = None, set[int]()
+        with suppress(covey.errors.CoveyError):  # The first node may be rejoining.
+            number, online = read_view(directory)
+        if number != previous or len(online) < nodes:
+            previous, changed_at = number, time.monotonic()
+        time.sleep(1.0)
+    return changed_at - started_at
 
 
 def kill_nodes(directory: Path, count: int) -> int:
@@ -107,6 +134,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=64)
     parser.add_argument("--isolation", choices=("process", "inline"), default="inline")
     parser.add_argument("--quiet", type=float, default=300.0, metavar="SECONDS", help="time without a view change")
+    parser.add_argument("--overload", type=float, default=0.0, metavar="SECONDS", help="time to starve the lab of CPU")
     parser.add_argument("--kill", type=int, default=16, help="nodes that must then leave within two views")
     options = parser.parse_args()
     if not 0 < options.kill < options.nodes - SERVERS or options.quiet <= 0:
@@ -118,21 +146,23 @@ def main() -> None:
                 run_lab_command(
                     directory, "up", "--nodes", str(options.nodes), "--isolation", options.isolation, "--detach"
                 )
+                up["views"] = read_view(directory)[0]
             with measure_phase("quiet", directory) as quiet:
                 before, _ = read_view(directory)
                 time.sleep(options.quiet)
                 quiet["views"] = read_view(directory)[0] - before
+            if options.overload > 0:
+                with measure_phase("overload", directory) as overload:
+                    before, _ = read_view(directory)
+                    overload_host(options.overload)
+                    overload["recovery_seconds"] = wait_for_recovery(directory, options.nodes)
+                    overload["views"] = read_view(directory)[0] - before
             with measure_phase("kill", directory) as killed:
                 killed["views"] = kill_nodes(directory, options.kill)
         finally:
             with measure_phase("down", directory):
                 if layout.exists(directory):
                     run_lab_command(directory, "down")
-    if options.nodes in START_TARGETS_SECONDS:
-        print(
-            "up: floor {:g} s, goal {:g} s:".format(*START_TARGETS_SECONDS[options.nodes]),
-            grade(up["seconds"], *START_TARGETS_SECONDS[options.nodes]),
-        )
     if quiet["views"] or killed["views"] > 2:
         raise SystemExit("the view changed while the lab was quiet, or the killed nodes took more than two views")
 
