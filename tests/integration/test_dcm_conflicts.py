@@ -5,11 +5,16 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import msgspec
 import pytest
 from covey import errors
 from covey.bus.rpc.client import Client
+from covey.components.dcm.definitions import PendingDefine
+from covey.components.dcm.health import probes
+from covey.components.dcm.membership.define_coordinator import DefineCoordinator
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
+from covey.components.interfaces.health import ProbeResult
 from support.nodes.in_process import define_cluster, retry_until, running, until_phase, until_state
 from support.nodes.with_fake_dcm import free_port
 
@@ -94,3 +99,31 @@ async def test_offline_is_not_overtaken_by_a_move(folder: Path, port: int) -> No
             assert pointers.offline and pointers.current == pointers.target
             await three.call("dcm", "node_online")
             await until_phase(three, "online")
+
+
+async def test_a_slow_new_node_is_asked_to_prepare_once(
+    folder: Path, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each `Prepare` makes it probe the members, so repeating one that is in flight would add to an overload."""
+    rounds, retries = [], asyncio.Semaphore(0)
+    probe_members, retry_effect = probes.probe_members, DefineCoordinator._retry_effect
+
+    def count_retry(self: DefineCoordinator) -> object:
+        if self.state == "preparing":
+            retries.release()
+        return retry_effect(self)
+
+    async def probe_after_retries(bus: Client, pending: PendingDefine) -> ProbeResult:
+        rounds.append(pending)
+        for _ in range(3):
+            await retries.acquire()
+        (probe,) = probe_members(bus, msgspec.structs.replace(pending, resolvers=pending.resolvers[:1]))
+        return await probe
+
+    monkeypatch.setattr("covey.components.dcm.membership.define_coordinator.DEFINE_RESEND_SECONDS", 0.05)
+    monkeypatch.setattr(DefineCoordinator, "_retry_effect", count_retry)
+    monkeypatch.setattr(probes, "probe_members", lambda *arguments: [probe_after_retries(*arguments)])
+    async with running(folder, 1, port, mode="curve") as one, running(folder, 2, port, mode="curve") as two:
+        await define_cluster(one)
+        await define(one, 2, token=(await two.call("dcm", "node_prepare"))["token"])
+    assert len(rounds) == 1

@@ -110,25 +110,20 @@ async def find_linked_nodes(bus: Client, report: NodeReport) -> tuple[int, ...]:
 def probe_members(bus: Client, pending: PendingDefine) -> list[Coroutine[Any, Any, ProbeResult]]:
     """Return probes of the members that can resolve this define if its coordinator fails."""
     # All have the node number 0, so they count as one peer and reaching any member is enough.
-    return [_probe_join_port(bus, target, pending.cluster.id, pending.definition_id) for target in pending.resolvers]
+    return [_probe_join_port(bus, target) for target in pending.resolvers]
 
 
-def probe_new_node(
-    bus: Client, address: str, prepared: Prepared, cluster_id: str, definition_id: str
-) -> list[Coroutine[Any, Any, ProbeResult]]:
+def probe_new_node(bus: Client, address: str, prepared: Prepared) -> list[Coroutine[Any, Any, ProbeResult]]:
     """Return probes of the new node's addresses. `address` has already responded."""
-    node = NodeDefinition(0, prepared.name, prepared.id, definition_id, prepared.addresses, prepared.port, prepared.key)
+    node = NodeDefinition(0, prepared.name, prepared.id, "", prepared.addresses, prepared.port, prepared.key)
     targets = zip(node.endpoints(), join_endpoints(node), strict=True)
-    others = [
-        _probe_join_port(bus, target, cluster_id, definition_id) for endpoint, target in targets if endpoint != address
-    ]
+    others = [_probe_join_port(bus, target) for endpoint, target in targets if endpoint != address]
     return [_already_reached(address), *others]
 
 
-async def _probe_join_port(bus: Client, target: str, cluster_id: str, definition_id: str) -> ProbeResult:
-    return await probe_endpoint(
-        bus, 0, target, lambda dcm: dcm.verdict(cluster_id=cluster_id, definition_id=definition_id)
-    )
+async def _probe_join_port(bus: Client, target: str) -> ProbeResult:
+    # A join port has no ping. Every release refuses this request at once, without asking the registry.
+    return await probe_endpoint(bus, 0, target, lambda dcm: dcm.whereabouts(cluster_id=""))
 
 
 async def _already_reached(endpoint: str) -> ProbeResult:

@@ -127,11 +127,13 @@ class DefineDriver:
         )
         inputs: asyncio.Queue[coordinator.Input] = asyncio.Queue()
         background = Background()
-        read_lock = asyncio.Lock()
+        in_flight: list[coordinator.Effect] = []
 
-        async def read_registry(effect: coordinator.ReadRegistry) -> None:
-            async with read_lock:
+        async def perform(effect: coordinator.Effect) -> None:
+            try:
                 await self._perform_coordinator_effect(machine, effect, inputs)
+            finally:
+                in_flight.remove(effect)
 
         effects = machine.step(self._now(), coordinator.Requested())
         try:
@@ -139,15 +141,14 @@ class DefineDriver:
                 for effect in effects:
                     if isinstance(effect, coordinator.Finish):
                         return _node_or_raise(effect), effect.findings
+                    # A read covers all nodes, and a `Prepare` makes the new node probe several members. Repeating
+                    # either while it is in flight would only slow it further.
+                    is_costly = isinstance(effect, coordinator.ReadRegistry | coordinator.Send)
                     if isinstance(effect, coordinator.StepReached):
                         reach_step(effect.step, self._local_node)
-                    elif not isinstance(effect, coordinator.ReadRegistry):
-                        background.start(
-                            self._perform_coordinator_effect(machine, effect, inputs), type(effect).__name__
-                        )
-                    elif not read_lock.locked():
-                        # Repeating a slow read of all nodes would only slow it further.
-                        background.start(read_registry(effect), "ReadRegistry")
+                    elif not (is_costly and effect in in_flight):
+                        in_flight.append(effect)
+                        background.start(perform(effect), type(effect).__name__)
                 effects = machine.step(self._now(), await _next_input(inputs, machine.deadline, self._now()))
         finally:
             # Let a final `Abort` be sent before its task is cancelled.
@@ -201,9 +202,7 @@ class DefineDriver:
     async def _read_registry(self, address: str, effect: coordinator.ReadRegistry) -> RegistryState:
         """Read the registry state that decides a define, and run the preflight checks on the new node."""
         bus, prepared = self._local_node.bus, effect.prepared
-        path_probes = probes.probe_new_node(
-            bus, address, prepared, self._local_node.require_replica().cluster.id, effect.definition_id
-        )
+        path_probes = probes.probe_new_node(bus, address, prepared)
         config, report = await asyncio.gather(
             read_global(bus, self._local_node.require_replica().cluster.id), probes.node_report(path_probes)
         )
