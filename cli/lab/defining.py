@@ -13,19 +13,19 @@ from typing import TypeVar
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import Busy, CompareFailed, NoQuorum, NotOnline, Overloaded, Preflight, ReadOnly, Timeout, Unreachable
 from ..core.session import Session
-from .layout import NODES_PER_INTERVAL_SECOND, Lab, Node
+from .layout import Lab, Node
 from .progress import Progress
 
 T = TypeVar("T")
 
-MAX_CONCURRENT_JOINS = 12
-"""Nodes that join at a time. They share membership views; more would only compete for the CPUs."""
+NODES_PER_WAVE = 16
+"""Nodes that begin to join together, and so share membership views. More would only compete for the CPUs."""
 
 JOIN_WAIT_SECONDS = 15.0
-"""How long a node that is not online yet keeps the next one waiting."""
+"""How long a node that is not online yet keeps the next wave waiting."""
 
-MAX_RUNNABLE_PER_CPU, CPU_WAIT_SECONDS = 8, 20.0
-"""In a large lab, a join waits for up to this many seconds while more threads than this compete for each CPU."""
+MAX_RUNNABLE_PER_CPU, CPU_WAIT_SECONDS = 8, 5.0
+"""A later wave waits for up to this many seconds while more threads than this compete for each CPU."""
 
 MAX_DEFINE_ATTEMPTS = 6
 RETRY_DELAY_SECONDS = (1.0, 8.0)
@@ -56,11 +56,7 @@ async def define_nodes(
 ) -> None:
     """Define these nodes through a member of the cluster."""
 
-    lock = asyncio.Lock()
-
     async def join(node: Node) -> None:
-        if lab.nodes > NODES_PER_INTERVAL_SECOND:
-            await _wait_for_spare_cpu(lock)
         async with progress.session(node) as node_session:
             token = (await node_session.dcm().node_prepare()).token if lab.mode == "curve" else None
             address = f"{node.addresses[0]}:{node.port}"
@@ -70,18 +66,19 @@ async def define_nodes(
         progress.step()
 
     progress.stage("defining nodes", len(nodes))
-    await for_each(nodes, MAX_CONCURRENT_JOINS, join)
+    for first in range(0, len(nodes), NODES_PER_WAVE):
+        if first:
+            await _wait_for_spare_cpu()
+        await for_each(nodes[first : first + NODES_PER_WAVE], NODES_PER_WAVE, join)
 
 
-async def _wait_for_spare_cpu(lock: asyncio.Lock) -> None:
+async def _wait_for_spare_cpu() -> None:
     """Wait for the host to catch up. A join leaves work for many nodes, whose links time out if that piles up."""
     limit = MAX_RUNNABLE_PER_CPU * (os.cpu_count() or 1)
     with suppress(TimeoutError):
-        async with asyncio.timeout(CPU_WAIT_SECONDS), lock:
-            while True:
-                await asyncio.sleep(0.1)  # The previous join needs time to show up in the load.
-                if _runnable_threads() <= limit:
-                    return
+        async with asyncio.timeout(CPU_WAIT_SECONDS):
+            while _runnable_threads() > limit:
+                await asyncio.sleep(0.1)
 
 
 def _runnable_threads() -> int:
