@@ -450,13 +450,13 @@ class ResourcesMachine:
             self.versions.set_versions(self.node, self._broadcast_versions)
         if self._request_versions_at is None:
             # Earlier members broadcast before this node joined. A later one is about to, so give it time.
-            self._request_versions_at = now if is_first_view else now + self.settings.versions_retry_interval
+            self._request_versions_at = now if is_first_view else now + self.settings.versions_delay(len(nodes))
 
     def _request_missing_versions(self, now: float) -> list[Effect]:
         if self._request_versions_at is None or self._request_versions_at > now:
             return []
         awaited = [node for node in self.versions.awaited_nodes if node != self.node]
-        self._request_versions_at = now + self.settings.versions_retry_interval if awaited else None
+        self._request_versions_at = now + self.settings.versions_delay(len(self.versions.nodes)) if awaited else None
         if len(awaited) <= self.settings.max_direct_version_requests:
             self._version_request_fanout = 1
             return [Send(Address(SERVICE, node), RequestVersions()) for node in awaited]

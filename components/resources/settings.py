@@ -98,6 +98,13 @@ class Settings(msgspec.Struct, frozen=True):
     discovery_intervals: Mapping[str, float] = {}
     """Discovery interval overrides, by controller."""
 
+    def versions_delay(self, members: int) -> float:
+        """Return the delay before requesting missing class versions: a retry interval for each ten members, 1 to 8.
+
+        A join takes longer in a large cluster, and all members would open a link to a node that is about to broadcast.
+        """
+        return self.versions_retry_interval * min(max(members / 10, 1), 8)
+
     def backoff(self, failures: int) -> float:
         """Return the delay after one or more consecutive failures."""
         return backoff(self.backoff_first, self.backoff_max, failures - 1)

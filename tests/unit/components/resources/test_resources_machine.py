@@ -588,6 +588,19 @@ def test_a_request_for_versions_gets_a_response_once_they_are_known(rig: Any) ->
     assert rig.sent[-1].message == messages.ClassVersions(1, {"Disk": (1, "aaaa", "disks")})
 
 
+def test_a_large_group_gives_a_new_member_more_time_to_broadcast_its_versions(rig: Any) -> None:
+    rig.feed(messages.MembersChanged(tuple(range(1, 50))))
+    for node in range(2, 50):
+        rig.feed(messages.VersionsBroadcast(node, {}))
+    rig.advance(20)
+    rig.sent.clear()
+    rig.feed(messages.MembersChanged(tuple(range(1, 51))))
+    rig.advance(9)
+    assert not rig.sent
+    rig.advance(2)
+    assert [(effect.to.node, effect.message) for effect in rig.sent] == [(50, messages.RequestVersions())]
+
+
 def test_classes_lists_nodes_and_names_differences(rig: Any) -> None:
     rig.feed(messages.MembersChanged((1, 2, 3, 4)))
     for node, version in ((1, 1), (2, 1), (3, 2)):
@@ -636,7 +649,7 @@ def test_requests_fan_out_if_members_supply_only_their_own_versions(rig: Any) ->
         rig.sent.clear()
         for node in requested_nodes:
             rig.feed(Received(Address("resources", node), messages.ClassVersions(node, {})))
-        rig.advance(2)
+        rig.advance(8)
     assert rounds == [1, 4, 16, 18]
 
 
