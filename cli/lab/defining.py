@@ -77,7 +77,7 @@ async def _wait_for_spare_cpu() -> None:
     limit = MAX_RUNNABLE_PER_CPU * (os.cpu_count() or 1)
     with suppress(TimeoutError):
         async with asyncio.timeout(CPU_WAIT_SECONDS):
-            while _runnable_threads() > limit:
+            while _runnable_threads() > limit:  # noqa: ASYNC110 - The kernel has no event for this.
                 await asyncio.sleep(0.1)
 
 
