@@ -163,7 +163,7 @@ class Boot:
         with suppress(CoveyError):  # Each listing reads the names too.
             local = await call_dcm(self._context.bus).local(since=self._named_nodes_version)
             self._cluster.names.learn((local.changed_nodes or local.nodes).values())
-            self._named_nodes_version = local.nodes_version
+            self._named_nodes_version = local.nodes_version or ""
 
     def _announce_definitions(self, definitions: ConditionsChanged) -> None:
         """Pass the definitions on. A built-in condition must not apply to a plugin's class of the same name."""
