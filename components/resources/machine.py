@@ -155,7 +155,8 @@ class ResourcesMachine:
             case _:
                 effects += self._handle_event(now, input)
         match input:
-            case Asked(question=ChangeRequest()) | Received(message=Changed() | ReadResult()):
+            # A request with a run id does not wait, because its submitter reads the run's state right after this step.
+            case Asked(question=ChangeRequest(run="")) | Received(message=Changed() | ReadResult()):
                 self._is_tick_due = True  # These come in bursts, which share one pass over all that is pending.
                 return effects
         return effects + self._tick(now)

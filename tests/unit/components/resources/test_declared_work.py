@@ -6,7 +6,7 @@ import math
 from typing import Any
 from unittest.mock import patch
 
-from covey.bus.machine import Address, Asked, Received, Reply, Send
+from covey.bus.machine import Address, Asked, Notify, Received, Reply, Send
 from covey.components.resources import messages
 from covey.components.resources.declared.assignment import Assignment
 from covey.components.resources.declared.convergence import Convergence
@@ -46,6 +46,15 @@ def test_a_burst_of_requests_or_responses_shares_one_pass_over_the_pending_chang
     assert len(burst([Received(controller, messages.ReadResult(read.id, {"Used": 1.0})) for read in reads])) == 4
     effects = machine.step(rig.now, Received(Address("registry"), rig.registry.respond(write)))
     assert sum(isinstance(effect, Reply) for effect in effects) == len(write.puts) == 16
+
+
+def test_a_request_with_a_run_id_is_announced_in_its_own_step(rig: Any) -> None:
+    rig.boot("disks")
+    rig.describe()
+    rig.finish_discovery()
+    request = messages.ChangeRequest("define", "Disk", "", {"Slot": 0}, run="run-0001")
+    effects = rig.machine.step(rig.now, Asked(1, request))
+    assert [effect.body.run for effect in effects if isinstance(effect, Notify)] == ["run-0001"]
 
 
 def test_a_step_follows_the_order_of_only_those_declarations_that_have_one() -> None:
