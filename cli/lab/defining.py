@@ -21,7 +21,10 @@ T = TypeVar("T")
 NODES_PER_WAVE = 16
 """Nodes that begin to join together, and so share membership views. More would only compete for the CPUs."""
 
-JOIN_WAIT_SECONDS = 15.0
+SLOW_WAVE_SECONDS, MIN_NODES_PER_WAVE = 20.0, 2
+"""A wave that takes longer shows that the host is overloaded, so the next one has half as many nodes."""
+
+JOIN_WAIT_SECONDS = 45.0
 """How long a node that is not online yet keeps the next wave waiting."""
 
 MAX_RUNNABLE_PER_CPU, CPU_WAIT_SECONDS = 8, 5.0
@@ -58,18 +61,21 @@ async def define_nodes(
 
     async def join(node: Node) -> None:
         async with progress.session(node) as node_session:
-            token = (await node_session.dcm().node_prepare()).token if lab.mode == "curve" else None
             address = f"{node.addresses[0]}:{node.port}"
-            await _define_with_retries(member, node, address, token)
+            await _define_with_retries(member, node, address, node_session if lab.mode == "curve" else None)
             report(f"{node.name} defined at {address}")
             await _wait_until_settled(node_session)
         progress.step()
 
     progress.stage("defining nodes", len(nodes))
-    for first in range(0, len(nodes), NODES_PER_WAVE):
-        if first:
+    size, now = NODES_PER_WAVE, asyncio.get_running_loop().time
+    while nodes:
+        wave, nodes, started_at = nodes[:size], nodes[size:], now()
+        await for_each(wave, size, join)
+        if now() - started_at > SLOW_WAVE_SECONDS:
+            size = max(size // 2, MIN_NODES_PER_WAVE)
+        if nodes:
             await _wait_for_spare_cpu()
-        await for_each(nodes[first : first + NODES_PER_WAVE], NODES_PER_WAVE, join)
 
 
 async def _wait_for_spare_cpu() -> None:
@@ -86,13 +92,15 @@ def _runnable_threads() -> int:
     return int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0])
 
 
-async def _define_with_retries(member: Session, node: Node, address: str, token: str | None) -> None:
-    define = partial(member.dcm().node_define, address=address, name=node.name, number=node.number, token=token)
+async def _define_with_retries(member: Session, node: Node, address: str, token_issuer: Session | None) -> None:
+    """Each attempt has a new token, because one that the member gave up may have used the last one."""
+    define = partial(member.dcm().node_define, address=address, name=node.name, number=node.number)
     retry = RetryDelay(*RETRY_DELAY_SECONDS)
     for attempt in range(1, MAX_DEFINE_ATTEMPTS + 1):
         try:
+            token = (await token_issuer.dcm().node_prepare()).token if token_issuer else None
             # An earlier attempt may have succeeded.
-            await (define(if_absent=True) if attempt > 1 else define())
+            await (define(token=token, if_absent=True) if attempt > 1 else define(token=token))
         except _TRANSIENT_ERRORS:
             if attempt == MAX_DEFINE_ATTEMPTS or member.remaining_seconds < RETRY_DELAY_SECONDS[1]:
                 raise

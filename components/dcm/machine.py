@@ -495,7 +495,9 @@ class NodeMachine:
                 # other nodes are asked.
                 self._status_query_delay = backoff(self._status_query_delay, STATUS_QUERY_BACKOFF_SECONDS[1], 1)
                 self._timers[name] = now + self._status_query_delay
-                effects.append(QueryDefinitionStatus())
+                # A first read that is only slow will answer that too, and queries would add to the registry's load.
+                if self.verdict is not None or "registry.reads" not in self.ready:
+                    effects.append(QueryDefinitionStatus())
             elif name == "replace" and self.verdict is not None and self.verdict.original is not None:
                 del self._timers[name]
                 effects.append(ReplaceIdentity(self.verdict.original))

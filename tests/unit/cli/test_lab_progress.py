@@ -11,6 +11,7 @@ from covey.cli.lab import defining
 from covey.cli.lab.layout import Node
 from covey.cli.lab.progress import STALL_SECONDS, Progress
 from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.nodes import PreparedNode
 from covey.errors import Refused, Timeout
 
 
@@ -68,11 +69,13 @@ async def test_a_define_that_timed_out_is_repeated_but_a_refused_one_is_not(monk
         def dcm(self):
             return call_dcm(self)
 
-        async def call(self, _service: str, _verb: str, **arguments: Any) -> None:
-            calls.append(arguments.get("if_absent", False))
+        async def call(self, _service: str, verb: str, **arguments: Any) -> Any:
+            if verb == "node_prepare":
+                return PreparedNode(f"token {len(calls)}", "", "", "", "", ())
+            calls.append((arguments["token"], arguments.get("if_absent", False)))
             raise errors.pop(0)
 
     member: Any = Member()
     with pytest.raises(Refused):
-        await defining._define_with_retries(member, Node(2, Path(), 7400), "127.1.0.2:7400", None)
-    assert calls == [False, True]
+        await defining._define_with_retries(member, Node(2, Path(), 7400), "127.1.0.2:7400", member)
+    assert calls == [("token 0", False), ("token 1", True)]

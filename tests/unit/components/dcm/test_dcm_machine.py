@@ -278,6 +278,17 @@ def test_without_a_registry_other_nodes_are_queried_until_one_has_a_tombstone() 
     assert len(node.effects_of(lifecycle_events.QueryDefinitionStatus)) == 2
 
 
+def test_other_nodes_are_queried_only_once_a_slow_first_read_has_failed() -> None:
+    node = Node()
+    node.ignored.add(lifecycle_events.ReadGlobal)
+    node.boot().ready("registry.reads")
+    node.wait(10)
+    assert node.effects_of(lifecycle_events.QueryDefinitionStatus) == []
+    node.feed(lifecycle_events.GlobalRead("card", IDENTITY, None, global_known=False, failure="timed out"))
+    node.wait(10)
+    assert len(node.effects_of(lifecycle_events.QueryDefinitionStatus)) == 1
+
+
 def test_other_nodes_are_not_queried_after_the_check_has_passed() -> None:
     node = Node().boot()
     node.ready("registry.reads")
