@@ -148,9 +148,12 @@ def test_a_replica_that_was_promoted_beside_its_primary_acknowledges_nothing(fir
     block_until(lambda: second.driver.sql("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"))
     assert not waiting.done()
     second.expect("after a promotion by hand", promoted_by_hand=True)
+    control = control_inode(second)
+    first.write(3)
     second.rejoin(primary)
+    assert control_inode(second) == control, "it must not be cloned"
     second.expect("after rejoin", promoted_by_hand=False)
-    second.expect_rows("after rejoin", 1)
+    second.expect_rows("after rejoin", 1, 3)
 
 
 @on_instances

@@ -112,6 +112,7 @@ class _Rejoin:
         self._run_pg_rewind()
         if not (self._data.path / "backup_label").exists():
             raise Failed("pg_rewind has found nothing to undo")
+        self._remove_abandoned_segments()
         self._data.check_backup()
         self._instance.monitor.archiver.discard_marks()
         self._aside.restore_config()
@@ -121,6 +122,11 @@ class _Rejoin:
         parameters = DETACHED | {"primary_conninfo": stream, "primary_slot_name": self._source.slot}
         self._server.start(parameters, self._require_slot)
         self._server.stop()
+
+    def _remove_abandoned_segments(self) -> None:
+        """pg_rewind keeps the segments that it has read, even of a timeline that only this copy had."""
+        timelines = {f"{number:08X}" for number, _ in self._source.log().history(self._source.timeline)}
+        self._data.remove(*(file for file in self._data.wal.glob("[0-9A-F]" * 24) if file.name[:8] not in timelines))
 
     def _require_slot(self) -> None:
         if self._source.has_lost_slot():
