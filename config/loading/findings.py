@@ -21,6 +21,9 @@ Severity = Literal["error", "warning"]
 MAX_RENDERED_FINDINGS = 20
 _MAX_LINE_WIDTH = 100
 
+MAX_QUOTED_LINE_LENGTH = 8192
+"""Each finding carries its line, and a generated file may have a single line with hundreds of findings."""
+
 
 class Position(NamedTuple):
     """A 1-based position and width within a line. `span` covers the whole value, if known."""
@@ -140,6 +143,7 @@ class Source:
         """Create a finding. A code without a dot gets this source's prefix."""
         full_code = code if "." in code else self.prefix + code
         line, width = self.line(position.line), max(1, position.width)
+        line = line if len(line) <= MAX_QUOTED_LINE_LENGTH else ""
         return Finding(full_code, severity, self.file, *position[:2], message, hint, line, width, fix)
 
     def fix(self, repair: Repair | None, span: Span | None) -> Fix | None:

@@ -87,3 +87,8 @@ def test_a_generic_code_gets_the_prefix_of_its_file() -> None:
 def test_long_values_are_cut_in_messages() -> None:
     assert len(quoted("x" * 1000)) < 70
     assert quoted("a\n  b") == "'a b'"
+
+
+def test_a_finding_in_a_generated_file_of_one_line_has_its_position_but_not_the_line() -> None:
+    finding = Source("one.json", "x" * 70_000).finding("bad", Position(1, 60_000), "wrong")
+    assert (finding.source, finding.render()) == ("", "one.json:1:60000: error[config.bad]: wrong")
