@@ -173,7 +173,9 @@ class Instance:
             raise Diverged("pg_resetwal was run on the primary, which may lack writes of this copy", fork=0)
         if stored > common and self._replays_beyond(common):
             raise Diverged("this copy has writes that the primary lacks", fork=common)
-        if not theirs.reaches_back_to(common):
+        # A stream resumes at the first record that is incomplete here, which may have begun many segments earlier.
+        resumes_at = min(common, parse_lsn(state["replayed"]) or common) if state["startup"] == IDLE else common
+        if not theirs.reaches_back_to(resumes_at):
             raise Diverged("the primary no longer has the WAL that this copy needs: see max_slot_wal_keep_size")
         if ours.has_stray_segment or not leads_to(ours.history(ours.target_timeline(stored)), their_history):
             raise Diverged("this copy has begun a timeline that the primary does not have")
