@@ -39,7 +39,7 @@ BUSY_LOOP_SECONDS = 30.0
 BUSY_LOOP_CPU_SHARE = 0.25
 """CPU share of all abandoned calls above which they count as busy."""
 
-DELIBERATE_ERRORS = (Failed, Gone, Retry, Unsupported, PluginError)
+DELIBERATE_ERRORS = (Cancelled, Failed, Gone, Retry, Unsupported, PluginError)
 """Errors raised deliberately. Other errors get the source line appended."""
 
 ABANDONED_CHECK_INTERVAL_SECONDS = 1.0
