@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from covey import errors
@@ -70,9 +71,10 @@ TOKENS = st.lists(
 
 def check_input(data: bytes) -> None:
     context = {"controllers": {"host"}, "identity_sources": {"file"}, "folder": Path("/f")}
-    config, findings = read_bytes(
-        data, NodeConfig, file="f.yaml", env={"A": "1"}, context=context, check=cross_field_problems
-    )
+    with patch("covey.config.loading.findings.MAX_QUOTED_LINE_LENGTH", len(data)):  # Each column is then checked.
+        config, findings = read_bytes(
+            data, NodeConfig, file="f.yaml", env={"A": "1"}, context=context, check=cross_field_problems
+        )
     assert (config is None) == any(finding.severity == "error" for finding in findings)
     assert isinstance(render_findings(findings), str)
     for finding in findings:
