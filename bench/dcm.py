@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import ctypes
 import json
 import os
 import random
@@ -23,6 +22,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
 from boot import time_boot
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
@@ -126,10 +126,8 @@ def read_cpu_usage(processes: Processes) -> dict[tuple[str, str], tuple[float, i
 
 def read_cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process, including that of its threads that have ended."""
-    clock_id = ctypes.c_int()
-    if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock_id)):
-        raise OSError(error, os.strerror(error))
-    return time.clock_gettime(clock_id.value)
+    times = psutil.Process(pid).cpu_times()
+    return float(times.user + times.system)
 
 
 def measure_idle(nodes: Sequence[Processes], seconds: float) -> list[dict[str, dict[str, float]]]:

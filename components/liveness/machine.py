@@ -297,9 +297,10 @@ class LivenessMachine:
             times.append(self.leader_role.deadline)
         self._deadline = min(time for time in times if time is not None)
         role = self.leader_role
+        leader_has_work = role is not None and (role.deadline is not None or bool(role.joiners))
         self._heartbeats_skip_tick = (
             self.quorate
-            and (role is None or (role.deadline is None and not role.joiners))
+            and not leader_has_work
             and self.detector.all_alive
             and not self._reported_suspects
             and not has_request

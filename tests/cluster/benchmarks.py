@@ -178,7 +178,7 @@ def test_dcm_benchmark_reports_move_time_and_idle_cost(run: Bench, forked: None)
 
 @pytest.mark.cluster
 def test_dcm_benchmark_compares_idle_nodes_with_another_installation(run: Bench, forked: None) -> None:
-    short_run = ("--size", "2", "--settle", "0", "--idle", "1.2")
+    short_run = ("--size", "2", "--settle", "0", "--idle", "5")  # CPU time is counted in ticks of 10 ms.
     compared = run("dcm.py", "--isolation", "inline", "--beside", sys.executable, *short_run, "--json")["compared"]
     assert all(compared[role][side]["share"] > 0 for role in ("primary", "client") for side in ("this", "other"))
 
