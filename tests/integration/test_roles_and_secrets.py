@@ -126,7 +126,8 @@ def test_plans_diffs_and_drift_print_no_private_key(cluster, controllers, tmp_pa
     path.write_text(private_key("SECRET0"))
     node.call("resources", "define", cls="Note", values={"Name": "a", "Text": private_key("SECRET0")})
     outputs = [apply(node, declare("SECRET1")), apply(node, declare("SECRET2"), plan=True)]
-    node.wait("the file", lambda found: found["items"], ask=("resources", "ls"), cls="File")
+    node.wait("both resources", lambda status: status["count"] and not status["items"], ask=("resources", "declared"))
+    assert path.read_text() == private_key("SECRET1")
     path.write_text(private_key("SECRET3"))
     node.call("resources", "set", cls="Note", key="a", values={"Text": private_key("SECRET3")})
     outputs.append(node.call("dcm", "cluster_diff", old=0))
