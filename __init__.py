@@ -19,12 +19,18 @@ if TYPE_CHECKING:
     from .bus.rpc.service import verb as verb
     from .bus.rpc.subscription import Event as Event
     from .bus.wall_clock import now as now
-    from .components.blocking import SyncConnection as SyncConnection
-    from .components.blocking import connect_sync as connect_sync
-    from .components.connection import Connection as Connection
-    from .components.connection import connect as connect
-    from .components.context import ComponentContext as ComponentContext
-    from .components.features import require_feature as require_feature
+    from .components.client.blocking import SyncConnection as SyncConnection
+    from .components.client.blocking import connect_sync as connect_sync
+    from .components.client.connection import Connection as Connection
+    from .components.client.connection import connect as connect
+    from .components.client.context import ComponentContext as ComponentContext
+    from .components.client.features import require_feature as require_feature
+    from .components.client.resource_results import ActionResult as ActionResult
+    from .components.client.resource_results import ResourceChange as ResourceChange
+    from .components.client.resource_results import ResourceList as ResourceList
+    from .components.client.resource_results import ResourceRow as ResourceRow
+    from .components.client.resource_watch import ResourceWatch as ResourceWatch
+    from .components.client.resources import Resources as Resources
     from .components.groups.client import Group as Group
     from .components.groups.client import GroupEvent as GroupEvent
     from .components.groups.client import GroupProposal as GroupProposal
@@ -42,12 +48,6 @@ if TYPE_CHECKING:
     from .components.registry.watch import RegistryBatch as RegistryBatch
     from .components.registry.watch import RegistryChange as RegistryChange
     from .components.registry.watch import RegistryWatch as RegistryWatch
-    from .components.resource_client.api import Resources as Resources
-    from .components.resource_client.results import ActionResult as ActionResult
-    from .components.resource_client.results import ResourceChange as ResourceChange
-    from .components.resource_client.results import ResourceList as ResourceList
-    from .components.resource_client.results import ResourceRow as ResourceRow
-    from .components.resource_client.watch import ResourceWatch as ResourceWatch
     from .components.sections.section import Section as Section
     from .components.sections.section import SectionDraft as SectionDraft
     from .config.atomic_files import write_atomic as write_atomic
@@ -100,11 +100,11 @@ _HOMES: dict[str, str] = {
     "Interface": "bus.rpc.interface",
     "RetryDelay": "bus.rpc.retry_delay",
     "Event": "bus.rpc.subscription",
-    **dict.fromkeys(("Connection", "connect"), "components.connection"),
-    "ComponentContext": "components.context",
+    **dict.fromkeys(("Connection", "connect"), "components.client.connection"),
+    "ComponentContext": "components.client.context",
     "Finding": "components.interfaces.health",
-    "require_feature": "components.features",
-    **dict.fromkeys(("SyncConnection", "connect_sync"), "components.blocking"),
+    "require_feature": "components.client.features",
+    **dict.fromkeys(("SyncConnection", "connect_sync"), "components.client.blocking"),
     **dict.fromkeys(("Group", "GroupEvent", "GroupProposal"), "components.groups.client"),
     **dict.fromkeys(("Lease", "Lock"), "components.registry.locks.client"),
     "lease_clock": "components.registry.locks.clock",
@@ -113,11 +113,11 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Registry", "RegistryListing", "TransactionResult"), "components.registry.api"),
     "PrefixDeletion": "components.registry.prefix_deletion",
     **dict.fromkeys(("RegistryWatch", "RegistryChange", "RegistryBatch"), "components.registry.watch"),
-    "Resources": "components.resource_client.api",
+    "Resources": "components.client.resources",
     **dict.fromkeys(
-        ("ResourceRow", "ResourceList", "ActionResult", "ResourceChange"), "components.resource_client.results"
+        ("ResourceRow", "ResourceList", "ActionResult", "ResourceChange"), "components.client.resource_results"
     ),
-    "ResourceWatch": "components.resource_client.watch",
+    "ResourceWatch": "components.client.resource_watch",
     "register_type": "bus.models",
     **dict.fromkeys(("Section", "SectionDraft"), "components.sections.section"),
     **dict.fromkeys(("Duration", "between"), "config.fields.quantities"),

@@ -35,11 +35,18 @@ from typing import IO, TYPE_CHECKING, Any
 from .bus import virtual_clock
 from .bus.rpc.interface_check import check_interface
 from .bus.transport.keys import make_keys
-from .components.connection import Connection, connect
-from .components.dcm.process.fork_server import ForkedProcess, ForkServer
-from .components.dcm.process.test_harness import SHIPPED, Clock, HostedCluster, HostedNode, hosted_cluster, with_timeout
+from .components.client.connection import Connection, connect
+from .components.daemon.process.fork_server import ForkedProcess, ForkServer
+from .components.daemon.process.test_harness import (
+    SHIPPED,
+    Clock,
+    HostedCluster,
+    HostedNode,
+    hosted_cluster,
+    with_timeout,
+)
+from .components.diagnostics.readiness import ALL_CONTROLLERS_REPORTED_STEP, wait_until_ready
 from .components.failover.hosted import hosted_guards
-from .components.readiness import ALL_CONTROLLERS_REPORTED_STEP, wait_until_ready
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
 from .controllers.kit.fake_node import FakeNode
@@ -151,7 +158,7 @@ def preloaded() -> ForkServer:
 def _preloaded_client() -> ForkServer:
     """A smaller parent for commands that only call a daemon. A process takes longer to exit the more it inherits."""
     commands = [f"covey.cli.{name}.commands" for name in ("cluster", "failover", "node", "plugin", "resource", "tap")]
-    parent = ForkServer("covey.cli:run", "covey.cli.root", "covey.components.connection", *commands, nodes=False)
+    parent = ForkServer("covey.cli:run", "covey.cli.root", "covey.components.client.connection", *commands, nodes=False)
     atexit.register(parent.close)
     return parent
 

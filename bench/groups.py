@@ -18,7 +18,7 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Any
 
-from covey.components.connection import Connection, connect
+from covey.components.client.connection import Connection, connect
 from covey.components.groups.client import Group, GroupEvents
 from covey.testing import Cluster
 from lib.rounds import describe_machine
@@ -31,7 +31,7 @@ MESSAGES_IN_FLIGHT = 64
 
 VICTIM_PROGRAM = """
 import asyncio, sys
-from covey.components.connection import connect
+from covey.components.client.connection import connect
 
 async def main():
     async with connect(sys.argv[1]) as bus:
@@ -46,7 +46,7 @@ asyncio.run(main())
 MEMBERS_PROGRAM = """
 import asyncio, json, sys, time
 from contextlib import AsyncExitStack
-from covey.components.connection import connect
+from covey.components.client.connection import connect
 from covey.components.groups.client import Group
 from covey.errors import Timeout
 

@@ -25,7 +25,7 @@ def check(file: str, strict: bool) -> int:
     response or other name that only the cluster can have is a warning. Exits with code 10 on errors. Use - to read
     standard input.
     """
-    from ...components.dcm.cluster_file.offline_check import OfflineCheck
+    from ...components.cluster_file.offline_check import OfflineCheck
     from ...config.loading.findings import render_findings
     from .sources import Sources
 

@@ -5,8 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from ...components.diagnostics.readiness import (
+    CALL_TIMEOUT_SECONDS,
+    Obstacle,
+    describe_obstacles,
+    find_obstacles,
+    only_failures,
+)
 from ...components.interfaces.health import ClusterStatus
-from ...components.readiness import CALL_TIMEOUT_SECONDS, Obstacle, describe_obstacles, find_obstacles, only_failures
 from ..core.session import Session
 from ..core.waiting import poll_until
 

@@ -8,8 +8,8 @@ from contextlib import redirect_stdout
 from functools import partial
 from typing import Any
 
-from ...components.dcm.hosting.inspector import run_on_daemon_thread
-from ...components.dcm.hosting.loading import load_options_model, read_declaration
+from ...components.dcm.plugins.inspector import run_on_daemon_thread
+from ...components.dcm.plugins.loading import load_options_model, read_declaration
 from ...components.dcm.settings import INSPECT_TIMEOUT_SECONDS
 from ...config import check_node
 from ...config.loading.findings import Finding

@@ -11,12 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...components.dcm.health.probes import lock_holder
 from ...components.dcm.identity.sources import installed_sources, read_original_id
 from ...components.dcm.node.cluster_controllers import cached_controllers, with_cluster_controllers
 from ...components.dcm.node.defined_name import ignored_name_warning
 from ...components.dcm.storage.layout import Layout
 from ...components.dcm.storage.store import Store
+from ...components.diagnostics.doctor.probes import lock_holder
 from ...config.file_modes import daemon_user
 from ...config.host.adapter_selection import AUTO
 from ...config.host.host_addresses import non_loopback, scan_addresses

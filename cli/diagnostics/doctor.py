@@ -32,7 +32,7 @@ def command() -> int:
     try:
         return run_query(lambda session: session.dcm().doctor(), _render, timeout=30, code=_exit_code)
     except NoDaemon:
-        from ...components.dcm.health.probes import check_stopped_node
+        from ...components.diagnostics.doctor.probes import check_stopped_node
 
         findings = check_stopped_node(settings().state_directory)
     except Overloaded as error:

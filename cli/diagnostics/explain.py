@@ -41,7 +41,7 @@ def installed_findings() -> dict[str, str]:
     """Return the finding codes that the installed components declare, with their texts."""
     import asyncio
 
-    from ...components.dcm.hosting.inspector import inspect_installed
+    from ...components.dcm.plugins.inspector import inspect_installed
 
     components = asyncio.run(inspect_installed())
     return {code: text for component in reversed(components) for code, text in component.findings.items()}

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from ...components.dcm.health.probes import lock_holder
 from ...components.dcm.storage.layout import Layout
+from ...components.diagnostics.doctor.probes import lock_holder
 from ...components.interfaces.health import ClusterStatus
 from ...components.interfaces.registry import RegistryStatus
 from ...errors import LabFailed, NoDaemon, Refused, Timeout

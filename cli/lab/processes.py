@@ -16,7 +16,7 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import IO, NamedTuple
 
-from ...components.dcm.process.fork_server import ForkedProcess, ForkServer
+from ...components.daemon.process.fork_server import ForkedProcess, ForkServer
 from ...errors import LabFailed, Refused
 from .layout import Node, dir_argument
 

@@ -64,7 +64,7 @@ def command(
     the exit code is 6. The group is also terminated if this process is killed or stopped.
     """
     with permanent_imports():
-        from ...components.connection import connect
+        from ...components.client.connection import connect
         from .run_locked import LockedCommand
 
     timeout, as_json = settings().timeout, settings().output == "json"

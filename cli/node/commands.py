@@ -142,7 +142,7 @@ def start(file: str) -> int:
     install`.
     """
     with permanent_imports():
-        from ...components.dcm.process import supervisor
+        from ...components.daemon.process import supervisor
         from ..config.commands import load_or_fail
 
         supervisor.import_components()
@@ -198,7 +198,7 @@ def restart(unit: str, force: bool) -> int:
     import asyncio
     from contextlib import AsyncExitStack
 
-    from ...components.connection import connect
+    from ...components.client.connection import connect
     from ..core.session import CONNECT_TIMEOUT_SECONDS
     from .restart import Restart, postpone
     from .running_unit import check_unit, restart_unit

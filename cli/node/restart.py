@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from ...components.connection import Connection
+from ...components.client.connection import Connection
 from ...components.failover.interface import call_failover
 from ...components.failover.model.messages import SERVICES
 from ...components.interfaces.dcm import call_dcm

@@ -240,9 +240,9 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
 
     If FILE is a directory of scheduled backups, the newest intact one is used. Use - to read standard input.
     """
-    from ...components.dcm.cluster_file.history.versions import Restore
     from ...components.dcm.recovery import restore_backup
     from ...components.registry.administration import check_install
+    from ...components.sections.versions import Restore
 
     if file != "-" and Path(file).is_dir():
         file, loaded = read_newest(Path(file))

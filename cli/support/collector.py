@@ -14,12 +14,12 @@ import msgspec
 
 from ...bus.capture.record import Record
 from ...bus.server.interface import call_broker
-from ...components.dcm.health.probes import stopped_node_findings
-from ...components.dcm.hosting.declaration import contributions_of
-from ...components.dcm.hosting.inspector import run_on_daemon_thread
-from ...components.dcm.hosting.loading import shipped_components
-from ...components.dcm.support.node_report import NodeReport, describe_failure, read_node
-from ...components.dcm.support.settings import NODE_FILE, cluster_file_paths, redact_settings
+from ...components.dcm.plugins.declaration import contributions_of
+from ...components.dcm.plugins.inspector import run_on_daemon_thread
+from ...components.dcm.plugins.loading import shipped_components
+from ...components.diagnostics.doctor.probes import stopped_node_findings
+from ...components.diagnostics.support.node_report import NodeReport, describe_failure, read_node
+from ...components.diagnostics.support.settings import NODE_FILE, cluster_file_paths, redact_settings
 from ...components.failover.interface import call_failover
 from ...components.interfaces.dcm import call_dcm
 from ...components.interfaces.plugins import SupportReport

@@ -11,7 +11,7 @@ def covey_component() -> Component:
     return Component(
         name="dcm",
         summary="Configuration: starts and stops the components, defines nodes, checks identity at each join.",
-        main="covey.components.dcm.service:main",
+        main="covey.components.daemon.wiring.dcm:main",
         offers={"dcm.local": (), "dcm.join": ("registry.reads",)},
         data=("registry",),
         features=("controllers", "applications"),

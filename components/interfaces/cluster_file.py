@@ -210,7 +210,7 @@ class Contributions(Result, frozen=True):
 
 
 class ClusterFileMethods(Protocol):
-    """The handlers are in `components/dcm/cluster_file/`, except for the last three."""
+    """The handlers are in `components/cluster_file/`, except for the last three."""
 
     # apply.py
     async def cluster_apply(
@@ -258,7 +258,7 @@ class ClusterFileMethods(Protocol):
     async def controllers_catch_up(self) -> None: ...
     async def controller_is_current(self, *, name: str) -> bool: ...
 
-    # components/dcm/rpc/features.py
+    # components/daemon/hosting/feature_handlers.py
     async def version(self) -> str: ...
     async def features(self) -> list[str]: ...
     async def contributions(self) -> list[Contributions]: ...

@@ -47,7 +47,7 @@ class RolloutStatus(Result, frozen=True):
 
 
 class RolloutMethods(Protocol):
-    """The handlers are in `components/resources/service.py`."""
+    """The handlers are in `components/daemon/wiring/resources.py`."""
 
     async def rollout_status(self) -> RolloutStatus: ...
     async def rollout_retry(self) -> RolloutStatus: ...

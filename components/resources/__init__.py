@@ -11,7 +11,7 @@ def covey_component() -> Component:
     return Component(
         name="resources",
         summary="manages resource controllers and stores discovered resources in the registry",
-        main="covey.components.resources.service:main",
+        main="covey.components.daemon.wiring.resources:main",
         offers={"resources": ("dcm.local", "registry.reads", "registry.writes", "groups")},
         data=("dcm", "registry"),
         features=("resources", "webhooks", "responses.2", "silences", "rollouts"),

@@ -19,8 +19,8 @@ from ...bus.machine import Abandoned, Address, Asked, Effect, Notify, Received, 
 from ...controllers.schema.catalog import FILE_CLASS, Catalog, Versions
 from ...controllers.schema.selection import compile_selection
 from ...errors import CoveyError
+from ..alerts.conditions.transitions import AlertTracker
 from ..interfaces.resources import ClassListing
-from .conditions.transitions import AlertTracker
 from .local.changes import ChangeQueue
 from .local.pending_requests import PendingRequests, build_response
 from .local.polling import PolledResource, Poller

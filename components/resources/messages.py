@@ -15,8 +15,8 @@ from ...bus.machine import Message
 from ...bus.messages import Role
 from ...controllers.schema.catalog import Versions
 from ...controllers.schema.classes import Field
+from ..alerts.definitions import Condition, Response
 from ..interfaces.conditions import Silence
-from .model.condition_definitions import Condition, Response
 
 SERVICE = "resources"
 GROUP = "sys.resources"

@@ -6,9 +6,9 @@ import msgspec
 
 from ...bus.rpc.interface import Interface
 from ...controllers.schema.queries import RowListing
+from ..alerts.definitions import Record, Webhook
 from ..interfaces.resources import ActionRun, ResourcesMethods
 from .messages import SERVICE, ChangeRequest
-from .model.condition_definitions import Record, Webhook
 from .model.rows import DynamicValues
 
 

@@ -20,7 +20,7 @@ from ...config.fields.quantities import AS_WRITTEN
 from ...config.loading.error_locator import Problem
 from ...config.loading.findings import Finding
 from ...controllers.schema.key_notation import names_resource
-from ..context import ComponentContext
+from ..client.context import ComponentContext
 from ..interfaces.cluster_file import Change, Effect, Origin
 from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, changes_in
 from .service import OwnerService, commit_settings, read_stored, revision_of

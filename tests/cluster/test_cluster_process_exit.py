@@ -24,7 +24,7 @@ log.warning("log")
 
 CRASH = """
 import atexit, sys, threading, types
-from covey.components.dcm.process import supervisor
+from covey.components.daemon.process import supervisor
 
 def work():
     {before}

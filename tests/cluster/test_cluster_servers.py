@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
-from covey.components.connection import connect
+from covey.components.client.connection import connect
 from covey.components.groups.client import Group
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node

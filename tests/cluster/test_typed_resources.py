@@ -7,7 +7,7 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.components.loop_thread import SyncIterator
+from covey.components.client.loop_thread import SyncIterator
 from covey.testing import Cluster, running_cluster
 from support.nodes.fake_packages import put_example
 

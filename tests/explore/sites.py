@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import psutil
-from covey.components.dcm.process.inline import run_node
-from covey.components.dcm.process.test_harness import SHIPPED
+from covey.components.daemon.process.inline import run_node
+from covey.components.daemon.process.test_harness import SHIPPED
 from covey.components.failover.component.guard_link import has_guard
 from covey.components.failover.hosted import hosted_guards
 from covey.config.node import load_node

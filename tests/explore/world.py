@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import covey
-from covey.components.connection import Connection
+from covey.components.client.connection import Connection
 from covey.errors import InternalError
 
 from .host import Host

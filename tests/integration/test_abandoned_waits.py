@@ -10,7 +10,7 @@ from typing import Any
 
 import covey
 import pytest
-from covey.components.dcm.process.test_harness import HostedNode
+from covey.components.daemon.process.test_harness import HostedNode
 from covey.testing import clock, cluster, node
 from support.bus.threads import serve_blocking
 from support.registry.real_nodes import server_and_client

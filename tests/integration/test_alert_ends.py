@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import yaml
 from covey.bus import wall_clock
-from covey.components import features
-from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
-from covey.components.resources.conditions import definition_watch
+from covey.components.alerts.conditions import definition_watch
+from covey.components.client import features
+from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.errors import NotFound, Refused, UsageError
 from covey.testing import clock, cluster
 from support.http_receiver import Receiver, http_receiver

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 from covey.bus import wall_clock
-from covey.components import features
+from covey.components.alerts.conditions.payloads import build_payload, webhook_body
+from covey.components.alerts.definitions import Condition, Record, Transition, Webhook
+from covey.components.client import features
 from covey.components.dcm.storage.store import write_document
-from covey.components.resources.conditions.payloads import build_payload, webhook_body
-from covey.components.resources.model.condition_definitions import Condition, Record, Transition, Webhook
 from covey.components.resources.timestamps import current_timestamp
 from covey.errors import InvalidFile, QuotaExceeded, Refused
 from covey.testing import HostedNode, clock, cluster, node

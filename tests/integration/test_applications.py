@@ -13,11 +13,11 @@ from unittest.mock import AsyncMock
 import covey
 import pytest
 from covey.bus.rpc.client import connect
-from covey.components import features
+from covey.components.client import features
+from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.node import applications
-from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
-from covey.components.dcm.support.redactor import Redactor
-from covey.components.dcm.support.settings import cluster_file_paths, redact_settings
+from covey.components.diagnostics.support.redactor import Redactor
+from covey.components.diagnostics.support.settings import cluster_file_paths, redact_settings
 from covey.components.failover.model import messages as failover
 from covey.components.registry import permissions
 from covey.components.registry.api import Registry

@@ -13,8 +13,8 @@ from unittest.mock import AsyncMock
 import pytest
 from covey.bus.messages import Role
 from covey.bus.rpc.service import Request
-from covey.components import features
-from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
+from covey.components.client import features
+from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.registry import administration
 from covey.errors import Denied, InvalidFile, ReservedKey
 from covey.testing import HostedNode, clock, cluster, node

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from covey.bus.messages import Role
 from covey.bus.rpc import service
-from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
-from covey.components.dcm.cluster_file.history import versions
-from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
+from covey.components.cluster_file.apply import ClusterFileHandlers
+from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
+from covey.components.sections import versions
 from covey.errors import ChangedMeanwhile, Denied, NotFound, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_components import put_component

@@ -10,10 +10,10 @@ from pathlib import Path
 import msgspec
 import pytest
 from covey.cli.diagnostics import explain
-from covey.components.dcm.hosting.loading import read_declaration, shipped_components
-from covey.components.dcm.process.test_harness import HostedCluster
-from covey.components.dcm.support.redactor import Redactor
-from covey.components.dcm.support.settings import cluster_file_paths, redact_settings
+from covey.components.daemon.process.test_harness import HostedCluster
+from covey.components.dcm.plugins.loading import read_declaration, shipped_components
+from covey.components.diagnostics.support.redactor import Redactor
+from covey.components.diagnostics.support.settings import cluster_file_paths, redact_settings
 from covey.components.interfaces.cluster_file import Contributions
 from covey.config.known_secrets import REDACTED
 from covey.errors import InvalidFile

@@ -13,10 +13,10 @@ import pytest
 from covey.bus.messages import Role
 from covey.cli.cluster import node_changes
 from covey.cli.cluster.settings_file import as_yaml
-from covey.components import features
-from covey.components.dcm.cluster_file.apply import ClusterFileHandlers
+from covey.components.client import features
+from covey.components.cluster_file.apply import ClusterFileHandlers
+from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.node.cluster_controllers import cached_controllers
-from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
 from covey.components.interfaces.cluster_file import Applied
 from covey.components.sections.plan import ClusterFile
 from covey.config.loading.finding_codes import FINDINGS

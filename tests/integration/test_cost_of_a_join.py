@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 from covey.bus.rpc.client import Client
-from covey.components.dcm.process import test_harness
+from covey.components.daemon.process import test_harness
 from covey.components.dcm.settings import LARGE_TABLE_NODES
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store

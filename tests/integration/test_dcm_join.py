@@ -12,10 +12,10 @@ import pytest
 from covey import errors
 from covey.bus.rpc.client import Client, connect
 from covey.bus.transport.keys import load_keys
+from covey.components.dcm import node_transactions
 from covey.components.dcm.definitions import ClusterDefinition, PendingDefine
+from covey.components.dcm.join_token import Token, parse_token
 from covey.components.dcm.messages import Resolve
-from covey.components.dcm.model import node_transactions
-from covey.components.dcm.model.join_token import Token, parse_token
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store

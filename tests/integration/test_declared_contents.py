@@ -13,9 +13,10 @@ from typing import Any
 import covey
 import pytest
 import yaml
-from covey.components.dcm.cluster_file.history import contents, versions
-from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
-from covey.components.resources.declared.content_store import DATA_PREFIX, SIZES_PREFIX, ContentStore
+from covey.components.cluster_file.history import contents
+from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
+from covey.components.declared.content_store import DATA_PREFIX, SIZES_PREFIX, ContentStore
+from covey.components.sections import versions
 from covey.controllers.schema.content import MAX_CONTENT_BYTES
 from covey.errors import BadAttribute, Failed, InvalidFile, QuotaExceeded
 from covey.testing import FakeNode, check_controller, clock, cluster
@@ -157,7 +158,7 @@ def test_an_apply_stores_a_content_again_that_was_collected_meanwhile(
 
 def test_a_damaged_content_is_not_returned(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("covey.components.resources.declared.content_store.base64.b64encode", _encode_damaged)
+        patch.setattr("covey.components.declared.content_store.base64.b64encode", _encode_damaged)
         apply(node, page("good"))
     with pytest.raises(Failed, match="does not match its digest"):
         node.call("resources", "content", reference=reference("good"))
@@ -211,7 +212,7 @@ def test_without_quorum_the_members_are_unknown_and_the_declarations_remain(
 ) -> None:
     apply(node, page("a"))
     own = pages.instances["n1"].node
-    monkeypatch.setattr("covey.components.dcm.node.status.PHASES_WITH_PRIMARY", ())
+    monkeypatch.setattr("covey.components.dcm.status.rows.PHASES_WITH_PRIMARY", ())
     with pytest.raises(covey.Retry, match="no quorum"):
         node.run(asyncio.to_thread(own.members))
     assert [each.key for each in node.run(asyncio.to_thread(own.declared, "Page"))] == [{"Name": "home"}]

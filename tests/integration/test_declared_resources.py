@@ -15,11 +15,11 @@ import pytest
 import yaml
 from covey.bus import virtual_clock
 from covey.bus.messages import Role
-from covey.components import features
-from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
-from covey.components.dcm.rpc.reload import ReloadHandlers
+from covey.components.client import features
+from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
+from covey.components.daemon.reload import ReloadHandlers
+from covey.components.declared import rollout_plan, section
 from covey.components.registry.settings import MAX_OPERATIONS
-from covey.components.resources.declared import rollout_plan, section
 from covey.config.loading import yaml_tree
 from covey.controllers.runtime.executor import Executor
 from covey.errors import Busy, InvalidFile, Refused

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.components.dcm.process.test_harness import Clock, HostedNode, hosted_cluster
+from covey.components.daemon.process.test_harness import Clock, HostedNode, hosted_cluster
 from covey.errors import ResourceNotFound
 from covey.testing import Cluster
 from support.nodes.with_fake_dcm import free_port

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from covey.components import features
+from covey.components.client import features
 from covey.errors import InvalidFile
 from covey.testing import clock, cluster
 from support.failover.ledger import ledger

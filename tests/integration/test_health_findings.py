@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from covey.components.dcm.health import checks, probes
-from covey.components.dcm.rpc import doctor
-from covey.components.resources.model.condition_definitions import BUILT_IN_CONDITIONS
+from covey.components.alerts.definitions import BUILT_IN_CONDITIONS
+from covey.components.diagnostics.doctor import checks, probes
+from covey.components.diagnostics.doctor import handlers as doctor
 from covey.testing import Clock, HostedCluster, HostedNode, clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures

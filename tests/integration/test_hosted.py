@@ -9,7 +9,7 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.components.dcm.process import test_harness
+from covey.components.daemon.process import test_harness
 from covey.testing import Clock, HostedCluster, HostedNode, clock, cluster, node
 from support.nodes.fake_packages import put_controller
 

@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock
 import pytest
 from covey import Lease
 from covey.cli.node.restart import Restart
+from covey.components.diagnostics.readiness import wait_until_ready
 from covey.components.failover.component.manager import Manager
-from covey.components.readiness import wait_until_ready
 from covey.errors import CoveyError, Refused, RestartPostponed
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.failover.pumps import SERVICE, pumps, wait_for_state

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.components.dcm.process import child
-from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
+from covey.components.daemon.process import child
+from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.errors import NoService, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_components import SERVE, put_component, source, states

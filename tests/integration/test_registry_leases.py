@@ -11,7 +11,7 @@ from typing import Any
 
 import covey
 import pytest
-from covey.components.dcm.process.test_harness import Clock, hosted_cluster
+from covey.components.daemon.process.test_harness import Clock, hosted_cluster
 from support.registry.real_nodes import free_port, server_and_client, three_nodes
 
 LONG = 600.0

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from unittest.mock import AsyncMock
 
 import pytest
-from covey.components import features
-from covey.components.dcm.process.test_harness import HostedCluster
+from covey.components.client import features
+from covey.components.daemon.process.test_harness import HostedCluster
 from covey.components.registry.settings import GIB, MIB
 from covey.errors import BadArguments, QuotaExceeded, Refused
 from covey.testing import clock, cluster

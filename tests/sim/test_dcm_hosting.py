@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 
 import pytest
-from covey.components.dcm.hosting.declaration import Declaration, Inspection
-from covey.components.dcm.hosting.machine import Effect, HostMachine, Inspect, PluginSettings, Start, Stop
+from covey.components.daemon.hosting.machine import Effect, HostMachine, Inspect, PluginSettings, Start, Stop
+from covey.components.dcm.plugins.declaration import Declaration, Inspection
 from covey.plugins.hookspecs import Component
 
 WRITES = "registry.writes"

@@ -10,7 +10,7 @@ import pytest
 from covey.components.dcm.definitions import ServerList
 from covey.components.dcm.enrolment import machine, messages, policy
 from covey.components.dcm.enrolment.machine import Applicant, LocalSnapshot
-from covey.components.dcm.model import exclusions
+from covey.components.dcm.membership import exclusions
 from support.dcm.enrolment_world import SERVERS, World
 from support.mutation import assert_violates
 

@@ -11,6 +11,7 @@ import os
 from random import Random
 
 import pytest
+from covey.components.alerts.health.listings import service_listing
 from covey.components.failover.component import explain, machine
 from covey.components.failover.component.machine import Decision, ServiceMachine
 from covey.components.failover.guard import stopping
@@ -19,7 +20,6 @@ from covey.components.failover.model.fencing import FenceMachine, Target, settle
 from covey.components.failover.model.messages import Definition, Member, Mode, Order, ResourceRef, State, Status
 from covey.components.failover.model.placement import Situation
 from covey.components.failover.model.steps import Kill, Outcome, Step
-from covey.components.resources.health.listings import service_listing
 from msgspec.structs import replace
 
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "12"))

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from random import Random
 
 import pytest
-from covey.components.dcm.model.node_transactions import index_items
 from covey.components.dcm.network.relocation import Location, Locations, plan_relocation
+from covey.components.dcm.node_transactions import index_items
 from support.dcm.define_world import Registry, node
 
 NODES = (1, 2, 3)

@@ -10,16 +10,9 @@ from collections.abc import Iterator
 
 import msgspec
 import pytest
-from covey.components.resources.declared.declaration import Declaration, RolloutPolicy
-from covey.components.resources.declared.rollout import (
-    MAX_SILENCE_SECONDS,
-    STUCK_AFTER_SECONDS,
-    Node,
-    Progress,
-    Report,
-    Rollout,
-)
-from covey.components.resources.declared.rollout_store import (
+from covey.components.declared.declaration import Declaration, RolloutPolicy
+from covey.components.declared.rollout import MAX_SILENCE_SECONDS, STUCK_AFTER_SECONDS, Node, Progress, Report, Rollout
+from covey.components.declared.rollout_store import (
     CHANGES_KEY,
     PROGRESS_KEY,
     decode_changes,

@@ -11,15 +11,15 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.components.alerts.conditions import sent_alerts
+from covey.components.alerts.silences import SILENCES_PREFIX, active_silences
+from covey.components.declared.declaration import Declaration
+from covey.components.declared.journal import Journal
+from covey.components.declared.removals import Removals
+from covey.components.declared.rollout import Progress, Report
+from covey.components.declared.rollout_store import decode_changes
 from covey.components.failover.model.messages import Device
 from covey.components.interfaces.hold import Hold
-from covey.components.resources.conditions import sent_alerts
-from covey.components.resources.declared.declaration import Declaration
-from covey.components.resources.declared.journal import Journal
-from covey.components.resources.declared.removals import Removals
-from covey.components.resources.declared.rollout import Progress, Report
-from covey.components.resources.declared.rollout_store import decode_changes
-from covey.components.resources.model.silences import SILENCES_PREFIX, active_silences
 from covey.controllers.api.base import Node as ControllerNode
 from covey.controllers.builtin.file.changes import Changer
 from covey.controllers.builtin.file.store import Store

@@ -13,7 +13,7 @@ import msgspec
 
 from ....bus.codec import DECODE_ERRORS
 from ....bus.transport.trust import RateLimit, rate_limit_key
-from ..model.join_token import NONCE_BYTES
+from ..join_token import NONCE_BYTES
 from ..settings import HELLO_RATE_LIMIT, HELLO_RESEND_SECONDS, HELLO_TIMEOUT_SECONDS, MAX_HELLO_BYTES
 from .messages import Announcement, Greeting, Hello, Rejection, Status, make_hello, verify_greeting
 

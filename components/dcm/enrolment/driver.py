@@ -16,13 +16,13 @@ from ....errors import CoveyError, IdentityUnreadable, SecretFileError
 from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import call_registry
 from ..definitions import endpoint
+from ..endpoints import join_endpoint
+from ..join_token import NONCE_BYTES
+from ..lifecycle.rpc_context import RpcContext
 from ..membership.bootstrap import bootstrap
 from ..membership.define_driver import DefineDriver
-from ..model.endpoints import join_endpoint
-from ..model.join_token import NONCE_BYTES
 from ..node.crash_points import reach_step
 from ..node.state import new_id
-from ..rpc.context import RpcContext
 from ..settings import ENROL_IDLE_SECONDS, ENROL_TIMEOUT_SECONDS, SERVER_CHANGE_TIMEOUT_SECONDS
 from . import machine, messages
 from .announcer import Announcer

@@ -14,7 +14,7 @@ from ....errors import LocalDamaged, SecretFileError
 from ...registry.client import read_prefix
 from ..definitions import endpoint
 from ..lifecycle.driver import Daemon
-from ..model.exclusions import EXCLUDED_PREFIX
+from ..membership.exclusions import EXCLUDED_PREFIX
 from ..network.resolver import lookup_host
 from ..node.state import LocalNode
 from ..storage.store import read_document, remove_file, write_document

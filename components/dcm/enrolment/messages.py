@@ -16,7 +16,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from ....config.cluster_secret import MAX_SECRETS
-from ..model.join_token import ID_BYTES, NONCE_BYTES, SECRET_BYTES, Token
+from ..join_token import ID_BYTES, NONCE_BYTES, SECRET_BYTES, Token
 
 MAX_ENDPOINTS = 16
 

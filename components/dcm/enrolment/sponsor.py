@@ -18,15 +18,15 @@ from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, NotFoun
 from ...interfaces.nodes import ReadmittedNode
 from ...interfaces.registry import Operation, call_registry
 from ..definitions import NodeDefinition, endpoint
+from ..join_token import Token
+from ..lifecycle.rpc_context import RpcContext
 from ..lifecycle.watcher import Watcher
+from ..membership import exclusions
 from ..membership.define_driver import DefineDriver
 from ..membership.define_validation import DefineRequest as Wanted
-from ..model import exclusions
-from ..model.join_token import Token
 from ..network.resolver import lookup_host
 from ..node.cluster_queries import is_reachable, online_members, read_global, read_value
 from ..node.crash_points import reach_step
-from ..rpc.context import RpcContext
 from ..settings import (
     MAX_CONCURRENT_ENROLMENTS,
     READ_TIMEOUT_SECONDS,

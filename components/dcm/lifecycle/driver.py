@@ -30,11 +30,10 @@ from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources
 from ...liveness.departures import Departure, Kind, record_departure
 from ..definitions import NodeDefinition, NodeTable, Replacement, Replica
+from ..endpoints import join_endpoints, other_join_endpoints
 from ..identity.join_check import CloneEvidence, id_taken_reason, stored_identity
 from ..machine import START_STEPS, NodeMachine
 from ..messages import Resolve
-from ..model.endpoints import join_endpoints, other_join_endpoints
-from ..model.node_transactions import decision_key, definition_state, modify
 from ..node import lifecycle_events
 from ..node.cluster_queries import (
     GlobalConfig,
@@ -49,6 +48,7 @@ from ..node.crash_points import reach_step
 from ..node.defined_name import ignored_name_warning
 from ..node.spawner import Spawner
 from ..node.state import LocalNode, new_id
+from ..node_transactions import decision_key, definition_state, modify
 from ..settings import (
     ANNOUNCE_TIMEOUT_SECONDS,
     DISCOVERY_TIMEOUT_SECONDS,

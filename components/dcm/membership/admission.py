@@ -12,8 +12,7 @@ from collections.abc import Collection, Mapping
 import msgspec
 
 from ..definitions import IssuedToken
-from ..messages import Admitted, Knock, Prepare
-from ..model.join_token import (
+from ..join_token import (
     NONCE_BYTES,
     SECRET_BYTES,
     RejectionReason,
@@ -22,6 +21,7 @@ from ..model.join_token import (
     rejection_reason,
     verify_proof,
 )
+from ..messages import Admitted, Knock, Prepare
 from ..settings import MAX_HANDSHAKES
 
 DUMMY_SECRET = bytes(SECRET_BYTES)

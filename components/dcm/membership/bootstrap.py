@@ -8,9 +8,9 @@ from ....errors import AlreadyDefined, IdentityUnreadable, NodeOnline
 from ...registry.administration import create, stored_clusters
 from ..definitions import ClusterDefinition, Clusters, NodeDefinition, NodeTable, Replica, ServerList, to_builtins
 from ..lifecycle.driver import Daemon
-from ..model.node_transactions import first_node_items
 from ..node import lifecycle_events
 from ..node.state import LocalNode, new_id
+from ..node_transactions import first_node_items
 from .stored_clusters import advice, describe, was_served_by
 from .undefine import IDLE_STATES
 

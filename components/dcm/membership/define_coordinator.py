@@ -21,9 +21,9 @@ from ....bus.machine import ImpossibleTransition, Message
 from ....errors import CompareFailed, CoveyError, Refused, Timeout, TokenRefused, from_wire
 from ...interfaces.health import Finding
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica
+from ..join_token import Transcript, make_proof, verify_proof
 from ..messages import Abort, Aborted, Admitted, Commit, Committed, Declined, Knock, Prepare, Prepared
-from ..model.join_token import Transcript, make_proof, verify_proof
-from ..model.node_transactions import NodeEntry
+from ..node_transactions import NodeEntry
 from ..settings import (
     DEFINE_PHASE_TIMEOUT_SECONDS,
     DEFINE_PROBE_RETRY_SECONDS,

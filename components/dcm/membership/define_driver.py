@@ -37,15 +37,15 @@ from ....errors import (
     UsageError,
     from_wire,
 )
+from ...diagnostics.doctor import checks, probes
 from ...interfaces.health import Finding
 from ...registry.keys import SERVERS_KEY
+from .. import node_transactions
 from ..definitions import Clusters, IssuedToken, NodeDefinition, PendingDefine
-from ..health import checks, probes
+from ..endpoints import join_endpoint, join_endpoints, other_join_endpoints
+from ..join_token import NONCE_BYTES, Token
 from ..lifecycle.driver import Daemon
 from ..messages import Prepared, Resolve
-from ..model import exclusions, node_transactions
-from ..model.endpoints import join_endpoint, join_endpoints, other_join_endpoints
-from ..model.join_token import NONCE_BYTES, Token
 from ..node.cluster_queries import (
     decode_define_message,
     online_members,
@@ -59,7 +59,7 @@ from ..node.crash_points import reach_step
 from ..node.state import LocalNode, new_id
 from ..settings import MAX_RESOLVERS
 from . import define_coordinator as coordinator
-from . import define_participant
+from . import define_participant, exclusions
 from .admission import AdmissionContext
 from .define_validation import DefineRequest, RegistryState
 from .definition_resolver import DefinitionResolver

@@ -13,7 +13,7 @@ import msgspec
 from ....errors import Busy, UsageError
 from ...interfaces.nodes import TokenStatus
 from ..definitions import Clusters, IssuedToken
-from ..model.join_token import ID_BYTES, SECRET_BYTES, Token, mark_used, rejection_reason
+from ..join_token import ID_BYTES, SECRET_BYTES, Token, mark_used, rejection_reason
 from ..node.state import LocalNode
 from ..settings import MAX_STORED_TOKENS, MAX_VALID_TOKENS, TOKEN_LIFETIME_SECONDS
 

@@ -18,14 +18,14 @@ from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMember, UndefinedNode
 from ...interfaces.registry import call_registry
 from ..definitions import NodeDefinition
+from ..endpoints import join_endpoints, other_join_endpoints
 from ..lifecycle.driver import Daemon
 from ..lifecycle.stop_extensions import call_through_stop
-from ..model.endpoints import join_endpoints, other_join_endpoints
-from ..model.node_transactions import Transaction, undefine
 from ..node import lifecycle_events
 from ..node.cluster_queries import is_reachable, online_members, query_definition_status, read_global
 from ..node.crash_points import reach_step
 from ..node.state import LocalNode
+from ..node_transactions import Transaction, undefine
 from ..settings import (
     RESPONSE_GRACE_SECONDS,
     SERVER_CHANGE_TIMEOUT_SECONDS,

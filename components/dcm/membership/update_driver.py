@@ -14,10 +14,10 @@ from typing import Any, TypeVar, Unpack
 from ....bus.rpc.client import Client
 from ....bus.rpc.interface import CallOptions
 from ....errors import CoveyError, InternalError, Refused
-from ..model.node_transactions import Transaction
 from ..node.cluster_queries import run_transaction
 from ..node.crash_points import reach_step
 from ..node.state import LocalNode
+from ..node_transactions import Transaction
 from . import update_machine
 
 Data = TypeVar("Data")

@@ -20,8 +20,8 @@ from ....bus.machine import ImpossibleTransition
 from ....errors import CoveyError, NodeOnline, NotFound, Refused
 from ...interfaces.nodes import UndefinedNode
 from ..definitions import NodeDefinition, ServerList
-from ..model.exclusions import undefine_and_exclude
-from ..model.node_transactions import NodeEntry, Transaction
+from ..node_transactions import NodeEntry, Transaction
+from .exclusions import undefine_and_exclude
 
 MAX_WRITE_ATTEMPTS = 5
 """Attempts before giving up on write conflicts."""

@@ -17,8 +17,8 @@ from ....errors import Busy, CoveyError, NotDefined, Refused
 from ...interfaces.nodes import DefinitionStatus, ErrorSummary, MoveProgress, MoveStep, MoveSummary
 from ...interfaces.registry import call_registry
 from ..definitions import Clusters
+from ..endpoints import other_join_endpoints
 from ..lifecycle.driver import JOINED_STATES, Daemon
-from ..model.endpoints import other_join_endpoints
 from ..node import lifecycle_events
 from ..node.cluster_queries import query_definition_status
 from ..node.crash_points import reach_step

@@ -16,7 +16,7 @@ import msgspec
 
 from ....config.host.adapter_selection import Selection
 from ..definitions import NodeDefinition
-from ..model.node_transactions import NodeEntry, Transaction, modify
+from ..node_transactions import NodeEntry, Transaction, modify
 
 LOCATION_TTL_SECONDS = 60.0
 """Seconds for which an announced location is used."""

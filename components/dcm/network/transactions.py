@@ -12,7 +12,7 @@ from urllib.parse import quote
 import msgspec
 
 from ..definitions import NetworkDefinition, NetworkTable, SubnetDefinition, to_builtins
-from ..model.node_transactions import Transaction
+from ..node_transactions import Transaction
 
 NETWORKS_PREFIX = "/networks/"
 SUBNETS_PREFIX = "/subnets/"

@@ -24,10 +24,10 @@ from ...interfaces.nodes import DefinitionStatus
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
 from ...registry.watch import RegistryBatch
 from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
+from ..endpoints import is_join_port, peer_endpoints
 from ..messages import DefineMessage, Resolve, Resolved
-from ..model.endpoints import is_join_port, peer_endpoints
-from ..model.node_transactions import NODES_PREFIX, REVOKED_PREFIX, NodeEntry, Transaction, parse_entry
 from ..network.transactions import NETWORKS_PREFIX, SUBNETS_PREFIX, parse_table
+from ..node_transactions import NODES_PREFIX, REVOKED_PREFIX, NodeEntry, Transaction, parse_entry
 from ..settings import PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
 from .applications import APPLICATIONS_PREFIX, ApplicationEntries
 from .cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries

@@ -24,8 +24,8 @@ from ....errors import InvalidFile, PluginError
 from ....plugins.discovery import CORE
 from ....plugins.manager import PluginManager
 from ..identity.sources import installed_sources
+from ..plugins.status import COMPONENTS, CONTROLLERS
 from .cluster_controllers import cached_controllers, own_entries
-from .plugin_status import COMPONENTS, CONTROLLERS
 
 log = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from ...registry.administration import (
 )
 from ...registry.keys import unpack_value
 from ..definitions import ClusterDefinition, NodeDefinition, ServerList
-from ..model.node_transactions import node_key, parse_entry
+from ..node_transactions import node_key, parse_entry
 from ..storage.layout import Layout
 from ..storage.store import Store
 from .stopped_node import StoppedNode

@@ -21,19 +21,19 @@ from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
+from ...client.features import FEATURES_PREFIX
+from ...declared.declaration import PREFIX as DECLARATIONS_PREFIX
 from ...failover.model.messages import SERVICES
-from ...features import FEATURES_PREFIX
 from ...interfaces.hold import HOLD_FEATURE, HOLD_KEY, RESET_KEYS, Hold
 from ...registry import administration
 from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
 from ...registry.keys import SERVERS_KEY, unpack_value
 from ...registry.messages import Comparison, Operation
-from ...resources.declared.declaration import PREFIX as DECLARATIONS_PREFIX
-from ..cluster_file.history.versions import HEAD_KEY, Head, Restore
+from ...sections.versions import HEAD_KEY, Head, Restore
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
+from ..identity.node_key import ensure_key
 from ..identity.sources import adopt_generated, read_original_id
-from ..model.node_transactions import NODES_PREFIX, NodeEntry, define, parse_entry
-from ..process.node_key import ensure_key
+from ..node_transactions import NODES_PREFIX, NodeEntry, define, parse_entry
 from ..storage.layout import Layout
 from .stopped_node import StoppedNode
 

@@ -35,7 +35,7 @@ from ..definitions import (
     ServerList,
     to_builtins,
 )
-from ..model.join_token import mark_used
+from ..join_token import mark_used
 from .layout import Layout
 
 FORMAT_VERSION = 1

@@ -18,14 +18,14 @@ from ....config.node_labels import NodeNames
 from ....controllers.api.base import GROUP
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, NotFound, Refused
+from ...alerts.conditions.abandoned_alerts import end_alerts
+from ...alerts.definitions import CONDITIONS_PREFIX, RECORDS_PREFIX
 from ...interfaces.dcm import call_dcm
 from ...interfaces.plugins import PluginRow
 from ...interfaces.registry import Operation, RegistryEntry, call_registry
 from ...interfaces.resources import Purged, call_resources
 from ...registry.client import NODES_PREFIX, read_prefix
-from ..conditions.abandoned_alerts import end_alerts
 from ..messages import PREFIX
-from ..model.condition_definitions import CONDITIONS_PREFIX, RECORDS_PREFIX
 from ..settings import Settings
 
 Plugins = Sequence[PluginRow]

@@ -15,7 +15,7 @@ from covey.bus.capture.record import CapturedMessage
 from covey.bus.capture.redaction import Redaction
 from covey.bus.messages import PROTOCOL, Header, Kind
 from covey.bus.peers import framing, session
-from covey.components.dcm.model.join_token import TOKEN_PATTERN
+from covey.components.dcm.join_token import TOKEN_PATTERN
 from covey.errors import NotFound
 from fuzz.harness import pack, unpack
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from covey.cli.lab.layout import make_directory
-from covey.components.dcm.rpc.modify import _parse_addresses
+from covey.components.dcm.membership.modify_handlers import _parse_addresses
 from covey.components.groups import request_handler
 from covey.errors import Refused, UsageError
 

@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from covey.components.dcm.process.fork_server import ForkServer
+from covey.components.daemon.process.fork_server import ForkServer
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from covey.cli.lab.layout import Node
 from covey.cli.lab.processes import Daemon
-from covey.components.dcm.process.fork_server import ForkedProcess
+from covey.components.daemon.process.fork_server import ForkedProcess
 
 
 def test_wait_exit_code_waits_for_the_late_report(tmp_path: Path) -> None:

@@ -10,8 +10,8 @@ import pytest
 from covey.bus.messages import NodeInfo
 from covey.cli.core.session import _check_cluster
 from covey.cli.registry.commands import _parse_json
-from covey.components.dcm.process import supervisor
-from covey.components.dcm.rpc.nodes import _resolve_endpoint
+from covey.components.daemon.process import supervisor
+from covey.components.dcm.node_handlers import _resolve_endpoint
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from covey.errors import CoveyError, LocalDamaged, NotFound, UsageError, WrongCluster

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from covey.components.dcm.process import child
-from covey.components.dcm.process.supervisor import Supervisor
+from covey.components.daemon.process import child
+from covey.components.daemon.process.supervisor import Supervisor
 
 
 def test_the_socket_of_a_dcm_that_has_exited_is_not_read(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

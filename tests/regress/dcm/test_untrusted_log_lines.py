@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.dcm.rpc.logs import _read_audit_log
 from covey.components.dcm.storage.audit_log import AuditLog
+from covey.components.diagnostics.support.handlers import _read_audit_log
 from covey.components.interfaces.plugins import AuditEntries
 from covey.controllers.builtin import process
 from covey.controllers.builtin.exec.formats import parse_json_object

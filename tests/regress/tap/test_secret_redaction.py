@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from covey.bus import codec
 from covey.bus.capture.redaction import REDACTED, Redaction
-from covey.components.dcm.model.join_token import TOKEN_PATTERN
+from covey.components.dcm.join_token import TOKEN_PATTERN
 
 CANARY = "canary-5309"
 TOKEN = "covey1" + "abcdefgh234567" * 7

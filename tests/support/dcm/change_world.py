@@ -13,12 +13,12 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+from covey.components.dcm import node_transactions
 from covey.components.dcm.definitions import NodeDefinition, ServerList
 from covey.components.dcm.identity.join_check import check_identity, stored_identity
 from covey.components.dcm.membership import update_machine
-from covey.components.dcm.model import node_transactions
+from covey.components.dcm.membership.modify_handlers import plan_modification
 from covey.components.dcm.node.cluster_queries import GlobalConfig
-from covey.components.dcm.rpc.modify import plan_modification
 from covey.errors import CoveyError, Refused, Timeout
 
 from support.dcm.define_world import CLUSTER, Registry, node

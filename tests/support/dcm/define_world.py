@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+from covey.components.dcm import node_transactions
 from covey.components.dcm.definitions import (
     ClusterDefinition,
     IssuedToken,
@@ -22,13 +23,12 @@ from covey.components.dcm.definitions import (
     Replica,
     ServerList,
 )
+from covey.components.dcm.join_token import Token, mark_used
 from covey.components.dcm.membership import define_coordinator as member
 from covey.components.dcm.membership import define_participant
 from covey.components.dcm.membership.admission import AdmissionContext
 from covey.components.dcm.membership.define_validation import DefineRequest, RegistryState
-from covey.components.dcm.model import node_transactions
-from covey.components.dcm.model.join_token import Token, mark_used
-from covey.components.dcm.model.node_transactions import NodeEntry
+from covey.components.dcm.node_transactions import NodeEntry
 from covey.components.interfaces.health import Finding
 from covey.errors import Timeout
 

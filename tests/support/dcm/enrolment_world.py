@@ -14,14 +14,15 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import Any
 
+from covey.components.dcm import node_transactions
 from covey.components.dcm.definitions import NodeDefinition, ServerList
 from covey.components.dcm.enrolment import machine, messages, policy
 from covey.components.dcm.enrolment.machine import Applicant, LocalSnapshot, ServerProbe
 from covey.components.dcm.enrolment.messages import Application, Greeting
+from covey.components.dcm.join_token import Token
+from covey.components.dcm.membership import exclusions
 from covey.components.dcm.membership.define_validation import DefineRequest, RegistryState, validate_define
 from covey.components.dcm.messages import Prepared
-from covey.components.dcm.model import exclusions, node_transactions
-from covey.components.dcm.model.join_token import Token
 from covey.errors import Busy, CoveyError, EnrolmentRefused, NoQuorum, Refused, Timeout
 
 from .define_world import Registry

@@ -11,7 +11,7 @@ from typing import Any
 from covey import errors
 from covey.bus.rpc.client import Client, connect
 from covey.bus.transport.keys import make_keys
-from covey.components.dcm.process.inline import run_node
+from covey.components.daemon.process.inline import run_node
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.config.node import load_node
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import IO
 
 from covey.cli import run
-from covey.components.dcm.process.fork_server import ForkedProcess, ForkServer
+from covey.components.daemon.process.fork_server import ForkedProcess, ForkServer
 
 HOLDER_VARIABLE = "COVEY_TEST_NAMESPACES_OF"
 NAMESPACES = ("net", "uts", "mnt")

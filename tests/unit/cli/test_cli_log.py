@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from covey.components.dcm.rpc.logs import read_log_lines
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.node_log import LogFile
+from covey.components.diagnostics.support.handlers import read_log_lines
 from covey.errors import Denied, Refused
 from support.status import node_status
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from covey.bus.transport.keys import load_keys
-from covey.components.dcm.model.join_token import Token
+from covey.components.dcm.join_token import Token
 from covey.config import check_node, load_node
 from covey.config.cluster import default_node_name
 from support.status import node_definition

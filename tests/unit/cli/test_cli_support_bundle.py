@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 from covey.cli.support import archive
-from covey.components.dcm.hosting.declaration import contributions_of
-from covey.components.dcm.hosting.loading import shipped_components
-from covey.components.dcm.model.join_token import Token
-from covey.components.dcm.support.redactor import Redactor
-from covey.components.dcm.support.settings import cluster_file_paths, redact_settings
+from covey.components.dcm.join_token import Token
+from covey.components.dcm.plugins.declaration import contributions_of
+from covey.components.dcm.plugins.loading import shipped_components
+from covey.components.diagnostics.support.redactor import Redactor
+from covey.components.diagnostics.support.settings import cluster_file_paths, redact_settings
 from covey.testing import Answer, run_covey
 from support.nodes.bundles import OpenedBundle
 

@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from covey.components import features
+from covey.components.client import features
 from covey.components.failover import FEATURES
 from covey.errors import NoVerb, Refused, Timeout
 

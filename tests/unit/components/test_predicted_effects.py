@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from covey.components.declared.declaration import Declaration, Trigger
+from covey.components.declared.effects import declared_effects
 from covey.components.failover.component.effects import predict
 from covey.components.failover.model.messages import Definition, Member, ResourceRef, State, Status
 from covey.components.failover.model.placement import Situation
 from covey.components.failover.model.settings import depends_on
 from covey.components.interfaces.cluster_file import NodeChange
-from covey.components.resources.declared.declaration import Declaration, Trigger
-from covey.components.resources.declared.effects import declared_effects
 
 A, B, C = (ResourceRef("Job", key) for key in "abc")
 BEFORE = Definition((A, B))

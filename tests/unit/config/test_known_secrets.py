@@ -15,8 +15,8 @@ from urllib.parse import quote
 import covey
 import pytest
 from covey.bus import codec
-from covey.components.dcm.process import printed_output
-from covey.components.dcm.process.child import summarize_failure
+from covey.components.daemon.process import printed_output
+from covey.components.daemon.process.child import summarize_failure
 from covey.config import known_secrets
 from covey.config.known_secrets import remember_secret, scrub
 from covey.controllers.commands.subprocesses import CommandResult

@@ -11,7 +11,7 @@ import pytest
 
 PROGRAM = """\
 import asyncio, logging, logging.config, pathlib, sys
-from covey.components.dcm.process import child, printed_output
+from covey.components.daemon.process import child, printed_output
 from covey.controllers.runtime.executor import Executor
 from covey.plugins.tracebacks import PluginRoot
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.dcm.health import absences
-from covey.components.dcm.health.absences import AbsenceMonitor, assess_absence
+from covey.components.dcm.status import absences
+from covey.components.dcm.status.absences import AbsenceMonitor, assess_absence
 from covey.components.interfaces.health import ClusterStatus, NodeStatus
 from covey.components.liveness.departures import Departure
 from covey.errors import NoQuorum, Unreachable

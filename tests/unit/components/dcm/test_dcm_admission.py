@@ -12,7 +12,9 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.components.dcm import node_transactions
 from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
+from covey.components.dcm.join_token import Token, Transcript, make_proof
 from covey.components.dcm.membership import define_coordinator as member
 from covey.components.dcm.membership import define_participant
 from covey.components.dcm.membership.admission import Admission
@@ -28,8 +30,6 @@ from covey.components.dcm.messages import (
     Prepare,
     Prepared,
 )
-from covey.components.dcm.model import node_transactions
-from covey.components.dcm.model.join_token import Token, Transcript, make_proof
 from covey.components.dcm.node.cluster_queries import decode_define_message
 from covey.components.dcm.settings import MAX_COMMIT_BYTES, MAX_HANDSHAKES
 from covey.errors import BadArguments, CoveyError, IdentityClone, TokenRefused, from_wire

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import ImpossibleTransition
+from covey.components.dcm import node_transactions
 from covey.components.dcm.definitions import ClusterDefinition, NodeTable, PendingDefine, Replica, ServerList
 from covey.components.dcm.membership import define_coordinator as member
 from covey.components.dcm.membership import define_participant
@@ -26,8 +27,7 @@ from covey.components.dcm.messages import (
     Prepare,
     Prepared,
 )
-from covey.components.dcm.model import node_transactions
-from covey.components.dcm.model.node_transactions import NodeEntry
+from covey.components.dcm.node_transactions import NodeEntry
 from covey.components.dcm.settings import DEFINE_PROBE_RETRY_SECONDS, MAX_CACHED_OUTCOMES
 from covey.components.interfaces.health import Finding, NodeReport, ProbeResult
 from covey.errors import (

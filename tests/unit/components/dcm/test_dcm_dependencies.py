@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from covey.components.dcm import covey_component
-from covey.components.dcm.model.dependencies import build_graphs, format_dot, format_text, topological_order
+from covey.components.dcm.plugins.dependencies import build_graphs, format_dot, format_text, topological_order
 from covey.errors import CycleError, NotFound
 from covey.plugins.hookspecs import Component
 

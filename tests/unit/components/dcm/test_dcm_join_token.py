@@ -9,7 +9,7 @@ import string
 import msgspec
 import pytest
 from covey.components.dcm.definitions import IssuedToken
-from covey.components.dcm.model.join_token import (
+from covey.components.dcm.join_token import (
     MAX_CLOCK_STEP_SECONDS,
     TOKEN_PREFIX,
     Token,

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.dcm.rpc.logs import LogHandlers, read_log_lines
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.node_log import LogFile
+from covey.components.diagnostics.support.handlers import LogHandlers, read_log_lines
 from covey.errors import BadArguments, BadExpression
 
 

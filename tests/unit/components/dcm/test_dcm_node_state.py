@@ -12,10 +12,10 @@ import pytest
 from covey.bus.messages import NodeInfo, Peer
 from covey.bus.rpc.component_context import Local
 from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
-from covey.components.dcm.model.endpoints import other_join_endpoints
-from covey.components.dcm.model.node_transactions import NodeEntry
+from covey.components.dcm.endpoints import other_join_endpoints
 from covey.components.dcm.node.cluster_queries import GlobalConfig
 from covey.components.dcm.node.state import LocalNode, parse_server_list
+from covey.components.dcm.node_transactions import NodeEntry
 from covey.components.dcm.storage.store import Store
 from covey.errors import NotDefined
 

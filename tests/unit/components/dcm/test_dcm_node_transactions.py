@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.components.dcm import node_transactions
 from covey.components.dcm.definitions import NodeDefinition
-from covey.components.dcm.model import node_transactions
-from covey.components.dcm.model.node_transactions import NodeEntry
+from covey.components.dcm.node_transactions import NodeEntry
 from support.dcm.define_world import Registry
 
 NAMES, PORTS = ("web", "db", "mail"), (7400, 7500)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from covey.components.dcm.definitions import BlockRecord
-from covey.components.dcm.node.plugin_status import PluginList, PluginReport
+from covey.components.dcm.plugins.status import PluginList, PluginReport
 from covey.components.interfaces.plugins import PluginRow
 from covey.errors import NotFound, Refused
 from covey.plugins.manager import PluginManager

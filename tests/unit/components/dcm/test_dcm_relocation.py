@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 import pytest
 from covey.components.dcm.definitions import NodeDefinition, to_builtins
-from covey.components.dcm.model.node_transactions import NodeEntry, index_items, node_key
 from covey.components.dcm.network.relocation import (
     LOCATION_TTL_SECONDS,
     Location,
@@ -19,6 +18,7 @@ from covey.components.dcm.network.relocation import (
     plan_relocation,
     wanted_addresses,
 )
+from covey.components.dcm.node_transactions import NodeEntry, index_items, node_key
 from covey.config.host.adapter_selection import Selection
 
 A, B, C, D = (f"10.0.0.{last}/24" for last in range(1, 5))

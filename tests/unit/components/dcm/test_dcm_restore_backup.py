@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, to_builtins
-from covey.components.dcm.model.node_transactions import decision_key, define, definition_state, node_key
+from covey.components.dcm.node_transactions import decision_key, define, definition_state, node_key
 from covey.components.dcm.recovery import restore_backup
 from covey.components.dcm.recovery.restore_backup import HostIdentity
 from covey.components.dcm.recovery.stopped_node import lock_stopped_node

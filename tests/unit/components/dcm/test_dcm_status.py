@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
 from covey.components.dcm.node.lifecycle_events import State
-from covey.components.dcm.node.status import cluster_status, node_list
+from covey.components.dcm.status.rows import cluster_status, node_list
 from covey.components.interfaces.health import ClusterStatus, NodeStatus
 from covey.components.interfaces.liveness import CurrentView, ViewMember
 from covey.components.interfaces.registry import RegistrySummary, failures_tolerated_now

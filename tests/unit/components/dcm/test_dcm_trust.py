@@ -13,19 +13,19 @@ import pytest
 from covey.bus.messages import Role
 from covey.bus.rpc.service import Request
 from covey.bus.transport.keys import make_keys
+from covey.components.dcm import node_transactions
 from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
+from covey.components.dcm.endpoints import join_endpoints, other_join_endpoints, peer_endpoints
 from covey.components.dcm.enrolment.local_state import LocalState
+from covey.components.dcm.join_token import parse_token
+from covey.components.dcm.lifecycle.rpc_context import RpcContext
 from covey.components.dcm.membership.definition_resolver import DefinitionResolver
+from covey.components.dcm.membership.token_handlers import TrustHandlers
 from covey.components.dcm.membership.token_issuer import TokenIssuer
 from covey.components.dcm.membership.undefine import Undefiner
 from covey.components.dcm.messages import Resolve
-from covey.components.dcm.model import node_transactions
-from covey.components.dcm.model.endpoints import join_endpoints, other_join_endpoints, peer_endpoints
-from covey.components.dcm.model.join_token import parse_token
 from covey.components.dcm.node.cluster_queries import query_definition_status
 from covey.components.dcm.node.state import LocalNode
-from covey.components.dcm.rpc.context import RpcContext
-from covey.components.dcm.rpc.trust import TrustHandlers
 from covey.components.dcm.settings import MAX_VALID_TOKENS
 from covey.components.interfaces.nodes import ForgottenCluster
 from covey.errors import Ambiguous, Busy, Denied, KeyNotFound, NodeOnline, NotFound, Refused, UsageError

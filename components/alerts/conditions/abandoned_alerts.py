@@ -1,0 +1,104 @@
+"""End the alerts that no node evaluates any more, because their node was undefined or their plugin purged.
+
+A record that still owes a notification gets its end, and moves to the cluster's scope. The node that evaluates for the
+cluster then delivers and deletes it, like the record of any other condition that it does not evaluate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+import msgspec
+
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import resource_id
+from ....errors import Refused
+from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
+from ...registry.client import NODES_PREFIX, read_prefix
+from ...resources.messages import ConditionsChanged
+from ...resources.model.health_classes import CLUSTER_SCOPE, HEALTH_CLASSES, NODE_HEALTH
+from ...resources.timestamps import current_timestamp
+from ..definitions import CLEARED_KEY, CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, Record, record_path
+
+MAX_MOVES_PER_TRANSACTION = 100
+
+UNDEFINED_REASON = "the node was undefined"
+
+RELOAD_RECORDS = Operation("put", CLEARED_KEY, {})
+
+
+async def end_alerts(bus: Client, items: Sequence[RegistryEntry], reason: str) -> None:
+    """Delete records, after sending the ends that they owe. Raises Refused if one has changed since it was read."""
+    moves = []
+    for item in items:
+        record = item.value_as(Record)
+        if record.open_responses:
+            record = record.with_end(record.rules_digest, current_timestamp(), reason)
+        moves.append((item, [] if record.is_settled else [_put(_in_scope(item.key, CLUSTER_SCOPE), record)]))
+    await _replace(bus, [move for move in moves if not move[0].key.startswith(CLUSTER_RECORDS_PREFIX)])
+
+
+async def end_alerts_of_undefined_nodes(bus: Client) -> None:
+    """End those alerts. A node that is back takes over its undelivered ends, so that none follows a new start."""
+    items = await read_prefix(bus, RECORDS_PREFIX)  # Reading the nodes later keeps a new node's records safe.
+    defined = {int(node.key.removeprefix(NODES_PREFIX)) for node in await read_prefix(bus, NODES_PREFIX)}
+    await end_alerts(bus, [item for item in items if item.value["node"] not in defined], UNDEFINED_REASON)
+    keys, returns = {item.key for item in items}, []
+    for item in items:
+        was_moved = item.key.startswith(CLUSTER_RECORDS_PREFIX) and item.value["class"] not in HEALTH_CLASSES
+        if was_moved and item.value["node"] in defined:
+            key = _in_scope(item.key, item.value["node"])
+            returns.append((item, [] if key in keys else [Operation("put", key, item.value)]))
+    await _replace(bus, returns)
+
+
+async def end_own_alerts(bus: Client, nodes: Collection[tuple[int, str]], definitions: ConditionsChanged) -> None:
+    """End the alerts that undefined nodes may have sent about themselves. `nodes` has their numbers and names.
+
+    Only those nodes knew which were open, so the ends go to the receivers that ignore a needless one.
+    """
+    tracking = {name for name, response in definitions.responses.items() if response.tracks_alerts}
+    puts = []
+    for name, (condition, _) in definitions.conditions.items():
+        notified = tuple(sorted(tracking.intersection(condition.responses)))
+        for number, node_name in nodes if notified and condition.cls == NODE_HEALTH else ():
+            key = {"Name": node_name}
+            identity = resource_id(CLUSTER_SCOPE, key)
+            record = Record(name, "", NODE_HEALTH, identity, key, number, notified=notified, node_name=node_name)
+            record = msgspec.structs.replace(record, severity=condition.severity)
+            path = record_path(CLUSTER_SCOPE, name, condition, NODE_HEALTH, identity)
+            puts.append(_put(path, record.with_end("", current_timestamp(), UNDEFINED_REASON)))
+    if puts:
+        await call_registry(bus).txn(then=(*puts, RELOAD_RECORDS))
+
+
+async def put_records(bus: Client, records: Mapping[str, Record], revisions: Mapping[str, int]) -> None:
+    """Store records by path. Raises Refused if one is not at its revision, or exists without one."""
+    changes = [(Comparison(path, revisions.get(path, 0)), [_put(path, record)]) for path, record in records.items()]
+    await _commit(bus, changes)
+
+
+async def _replace(bus: Client, moves: Sequence[tuple[RegistryEntry, Iterable[Operation]]]) -> None:
+    """Delete each record, in one transaction with the operations that take its place."""
+    changes = [
+        (Comparison(item.key, item.mod_revision), [Operation("delete", item.key), *puts]) for item, puts in moves
+    ]
+    await _commit(bus, changes)
+
+
+async def _commit(bus: Client, changes: Sequence[tuple[Comparison, list[Operation]]]) -> None:
+    for start in range(0, len(changes), MAX_MOVES_PER_TRANSACTION):
+        batch = changes[start : start + MAX_MOVES_PER_TRANSACTION]
+        compare = tuple(comparison for comparison, _ in batch)
+        then = [operation for _, operations in batch for operation in operations]
+        if not (await call_registry(bus).txn(compare=compare, then=(*then, RELOAD_RECORDS))).succeeded:
+            raise Refused("an alert changed in the meantime", "run the command again")
+
+
+def _put(key: str, record: Record) -> Operation:
+    return Operation("put", key, msgspec.to_builtins(record))
+
+
+def _in_scope(key: str, scope: int) -> str:
+    _, _, rest = key.removeprefix(RECORDS_PREFIX).partition("/")
+    return f"{RECORDS_PREFIX}{scope}/{rest}"

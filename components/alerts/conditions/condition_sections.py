@@ -1,0 +1,160 @@
+"""The sections `conditions` and `responses` of a cluster file."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....config.built_in_conditions import has_built_in_severity
+from ....config.fields.quantities import format_seconds, validate_duration
+from ....controllers.schema.classes import ClassDescription, from_wire
+from ....controllers.schema.selection import field_types
+from ....errors import Refused
+from ...interfaces.cluster_file import Change
+from ...registry.client import read_prefix
+from ...sections.plan import ClusterFile, Plan, Stored, changes_in
+from ...sections.service import revision_of
+from ..definitions import CONDITIONS_PREFIX, DEFINITIONS_GUARD_KEY, RESPONSES_PREFIX
+from .response_checks import destination_warnings, exposure_warnings, find_unusable_files, needs_admin, require_support
+
+if TYPE_CHECKING:
+    from ....config.conditions import Attributes
+    from .review import Describe
+
+
+class ConditionSections:
+    """The `Owner` of conditions and responses.
+
+    `class_attributes` and `describe` describe classes, `find_incompatibilities` warns of nodes that cannot evaluate
+    conditions, and `delete_records` deletes the history of a deleted condition.
+    """
+
+    sections = ("conditions", "responses")
+
+    def __init__(
+        self,
+        bus: Client,
+        class_attributes: Callable[[Iterable[str]], Awaitable[Attributes]],
+        describe: Describe,
+        find_incompatibilities: Callable[[Mapping[str, Any]], Awaitable[list[str]]],
+        delete_records: Callable[[str], Awaitable[None]],
+    ) -> None:
+        self._bus = bus
+        self._class_attributes = class_attributes
+        self._describe = describe
+        self._find_incompatibilities = find_incompatibilities
+        self._delete_records = delete_records
+
+    async def plan(self, file: ClusterFile) -> Plan:
+        from ....config.cluster_file import Sections
+        from ....config.conditions import (
+            ConditionSection,
+            FileWithConditions,
+            ResponseSection,
+            condition_problems,
+            stored_form,
+        )
+        from ....config.loading.error_locator import Problem
+        from .review import review_definitions
+
+        models: dict[str, Any] = {"conditions": ConditionSection, "responses": ResponseSection}
+        parsed = await asyncio.to_thread(Sections, file.text, file.name, models, "condition.", base=FileWithConditions)
+        guard_revision, stored = await revision_of(self._bus, DEFINITIONS_GUARD_KEY), await self._read_stored()
+        plan, after = Plan(), {}
+        for section, current in stored.items():
+            wanted = {name: stored_form(entry) for name, entry in parsed.entries[section].items()}
+            after[section] = current.updated(wanted, parsed.written.get(section), file.prune)
+            plan.describe(
+                section, _to_written_form(current.values), _to_written_form(after[section]), parsed.written.get(section)
+            )
+            plan.write(current, after[section])
+        plan.guard(DEFINITIONS_GUARD_KEY, guard_revision)
+
+        # An unchanged condition is not checked again, so a dump still applies while its class is unavailable.
+        declared = parsed.written.get("conditions", {})
+        unchanged = {name for name in parsed.entries["conditions"] if CONDITIONS_PREFIX + name not in plan.put}
+        checked = {name: entry for name, entry in declared.items() if name not in unchanged and isinstance(entry, dict)}
+        responses = {*after["responses"], *parsed.written.get("responses", ())}
+        classes = await self._class_attributes(
+            cls for entry in checked.values() if isinstance(cls := entry.get("class"), str)
+        )
+        classes = {
+            **classes,
+            **{name: [field_types(from_wire(planned.description))] for name, planned in file.classes.items()},
+        }
+        problems = await asyncio.to_thread(lambda: list(condition_problems(checked, classes, responses)))
+        users: dict[str, list[str]] = {}
+        for name, condition in after["conditions"].items():
+            for response in condition.get("responses", ()):
+                if name in checked:
+                    plan.rely_on(stored["responses"], response)  # Older nodes do not update the guard key.
+                elif RESPONSES_PREFIX + response in plan.delete:
+                    users.setdefault(response, []).append(name)
+        if users:
+            used = "; ".join(f"'{response}' is used by {', '.join(names)}" for response, names in users.items())
+            hint = "list the response here, or remove it from those conditions"
+            problems.append(Problem(("responses",), "cluster.in_use", f"cannot prune: {used}", hint, at_key=True))
+        changed = {name: value for name, value in after["responses"].items() if RESPONSES_PREFIX + name in plan.put}
+        try:
+            await require_support(self._bus, changed)
+        except Refused as error:
+            problems.append(Problem(("responses",), "cluster.refused", error.message, error.hint, at_key=True))
+
+        async def describe(cls: str) -> Sequence[ClassDescription]:
+            return [from_wire(file.classes[cls].description)] if cls in file.classes else await self._describe(cls)
+
+        mistakes, warnings = await review_definitions(after["conditions"], after["responses"], plan.put, describe)
+        plan.findings = await asyncio.to_thread(parsed.findings, [*problems, *mistakes])
+
+        if any(change.section == "responses" and needs_admin(change.before, change.after) for change in plan.changes):
+            plan.role = Role.ADMIN
+        if not plan.findings:
+            conditions = {name: after["conditions"][name] for name in checked}
+            plan.warnings = await self._find_incompatibilities(
+                {name: value for name, value in conditions.items() if value["class"] not in file.classes}
+            )
+            plan.warnings += warnings + exposure_warnings(changed)
+            plan.warnings += destination_warnings(stored["responses"].values, changed)
+            if file.role >= Role.ADMIN:  # Otherwise a plan would reveal which files exist.
+                plan.warnings += [message for _, message in await find_unusable_files(self._bus, changed)]
+        return plan
+
+    async def applied(self, changes: list[Change]) -> None:
+        for change in changes:
+            if (change.section, change.action) == ("conditions", "delete"):
+                await self._delete_records(change.name)
+
+    async def dump(self) -> dict[str, dict[str, Any]]:
+        return {section: _to_written_form(stored.values) for section, stored in (await self._read_stored()).items()}
+
+    async def _read_stored(self) -> dict[str, Stored]:
+        items = await read_prefix(self._bus, (CONDITIONS_PREFIX, RESPONSES_PREFIX))
+        return {"conditions": Stored(CONDITIONS_PREFIX, items), "responses": Stored(RESPONSES_PREFIX, items)}
+
+
+def definition_changes(operations: Sequence[Mapping[str, Any]]) -> list[Change]:
+    """Return what registry operations do to the conditions and responses."""
+    return [
+        *changes_in(operations, "conditions", CONDITIONS_PREFIX, written_form),
+        *changes_in(operations, "responses", RESPONSES_PREFIX, written_form),
+    ]
+
+
+def written_form(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stored condition or response as it is written in a file."""
+    written = dict(stored)
+    for key in stored.keys() & {"for", "deadline", "retry_for", "repeat"}:
+        short = format_seconds(stored[key])
+        written[key] = short if validate_duration(short) == stored[key] else f"{stored[key]}s"
+    if "samples" in stored:
+        written["samples"] = "{} of {}".format(*stored["samples"])
+    if has_built_in_severity(stored):
+        written.setdefault("severity", "warning")
+    return written
+
+
+def _to_written_form(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: written_form(value) for name, value in values.items()}

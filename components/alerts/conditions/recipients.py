@@ -1,0 +1,142 @@
+"""Decide which responses are told what, so that each receiver's open alerts match the records. Pure: no I/O.
+
+A record lists the responses that were given its start. Whenever it is written, the responses that lack the start of an
+unresolved alert, or the end of any other, become due. Edits, silences and clearing need no further rules.
+
+A restore or a forced recovery may lose that list. For a while afterwards every alert is therefore *in doubt*, and the
+receivers that track alerts are sent the state of each resource once, even if no alert is known for it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from ...interfaces.conditions import Silence
+from ...resources.messages import ConditionsChanged
+from ..definitions import COMMAND_RETRY_SECONDS, UNRESOLVED, Condition, Record, Response, Transition
+from ..silences import is_silenced, seconds_left
+
+DOUBT_SECONDS = 600.0
+"""For how long after it has learnt of a recovery a node restates each alert that it can evaluate."""
+
+SILENCE_CHECK_SECONDS = 60.0
+"""The longest wait between two checks of the silences' expiry, in case the wall clock is stepped."""
+
+RECOVERED_REASON = "the registry was restored or recovered"
+
+
+class Recipients:
+    """The responses and silences that apply to the alerts of one `AlertStore`."""
+
+    def __init__(self, format_time: Callable[[float], str]) -> None:
+        self.responses: dict[str, Response] = {}
+        """The definitions. One that was removed stays, only to send the ends that it owes."""
+        self.recovered_at = 0
+        self.deadline: float | None = None
+        """When `expire_silences` must run next."""
+        self._format_time = format_time
+        self._silences: list[Silence] = []
+        self._doubt_until = -math.inf
+
+    def set_definitions(self, now: float, message: ConditionsChanged) -> None:
+        """Replace the responses and silences."""
+        removed = {
+            name: replace(response, on="rearmed", retry_for=min(response.retry_seconds, COMMAND_RETRY_SECONDS))
+            for name, response in self.responses.items()
+            if response.runs_on("rearmed")
+        }
+        self.responses = removed | message.responses
+        self._silences = list(message.silences)
+        self.expire_silences(now)
+        if message.recovered_at > self.recovered_at:
+            self.recovered_at = message.recovered_at
+            self._doubt_until = now + DOUBT_SECONDS
+
+    def expire_silences(self, now: float) -> bool:
+        """Forget the silences that have ended, and return whether there were any."""
+        at, count = self._format_time(now), len(self._silences)
+        self._silences = [silence for silence in self._silences if seconds_left(silence, at) > 0]
+        waits = [min(seconds_left(silence, at), SILENCE_CHECK_SECONDS) for silence in self._silences]
+        self.deadline = now + min(waits) if waits else None
+        return len(self._silences) < count
+
+    def is_in_doubt(self, now: float, condition: Condition, record: Record | None) -> bool:
+        """Return whether a receiver may have been told something about an alert that a recovery has lost."""
+        if now >= self._doubt_until or (record is not None and record.recovered_at == self.recovered_at):
+            return False
+        return bool(self._tracking(condition))
+
+    def with_transition(self, now: float, record: Record, condition: Condition, transition: Transition) -> Record:
+        """Return a record with a new transition, which is due for the responses that it concerns."""
+        is_in_doubt = self.is_in_doubt(now, condition, record)
+        tracking = self._tracking(condition) if is_in_doubt else []
+        due = list(record.open_responses)
+        if transition.status not in UNRESOLVED:
+            due += tracking
+        else:
+            if transition.status == record.status(condition.rules_digest):  # It only restates the alert.
+                due = [name for name in due if name in tracking]
+            due += self._lacking_start(record, condition, transition.values)
+        transition = replace(transition, number=record.number + 1, due=tuple(dict.fromkeys(due)), tries=1 if due else 0)
+        if is_in_doubt:
+            record = replace(record, recovered_at=self.recovered_at)
+        return record.with_transition(condition.rules_digest, self._without_skipped(transition))
+
+    def reconcile(self, now: float, record: Record, condition: Condition) -> Record:
+        """Return a record whose last transition is due for the responses that have not been given its state."""
+        if not record.last:
+            return record
+        if record.is_unresolved:
+            record = replace(record, notified=record.open_responses, severity=condition.severity)
+            missing = self._lacking_start(record, condition, record.last[-1].values)
+            if not is_silenced(self._silences, record, record.last[-1].values):
+                record, redefined = self._note_definitions(record, condition)
+                missing = tuple(dict.fromkeys(missing + redefined))
+        else:
+            record, missing = replace(record, sent_with={}), record.open_responses
+        return record.with_added_responses(missing, self._format_time(now)) if missing else record
+
+    def _note_definitions(self, record: Record, condition: Condition) -> tuple[Record, tuple[str, ...]]:
+        """Also return the responses that have a new destination, or were changed after they had missed the start."""
+        known = [name for name in condition.responses if name in self.responses]
+        current = {name: self.responses[name].digests(condition.severity) for name in known}
+        redefined = []
+        for name, digests in current.items():
+            before = record.sent_with.get(name, digests)
+            if before == digests or name in record.last[-1].due:
+                continue
+            has_new_destination = before[0] != digests[0]
+            has_missed_start = name in record.failures or name not in record.sent
+            if has_new_destination or has_missed_start:
+                redefined.append(name)
+        return replace(record, sent_with=current), tuple(redefined)
+
+    def for_reminders(self, record: Record, condition: Condition) -> Condition:
+        """Return a condition without the responses that must not remind of a silenced alert."""
+        if not record.last or not is_silenced(self._silences, record, record.last[-1].values):
+            return condition
+        # Alertmanager would take the lack of reminders for the alert's end.
+        webhooks = {name: self.responses[name].webhook for name in record.open_responses if name in self.responses}
+        kept = [name for name, webhook in webhooks.items() if webhook and webhook.format == "alertmanager"]
+        return replace(condition, responses=tuple(name for name in condition.responses if name in kept))
+
+    def _lacking_start(self, record: Record, condition: Condition, values: Mapping[str, Any]) -> tuple[str, ...]:
+        if is_silenced(self._silences, record, values):
+            return ()
+        return tuple(name for name in dict.fromkeys(condition.responses) if name not in record.open_responses)
+
+    def _tracking(self, condition: Condition) -> list[str]:
+        return [name for name in condition.responses if name in self.responses and self.responses[name].tracks_alerts]
+
+    def _without_skipped(self, transition: Transition) -> Transition:
+        return transition.with_outcomes(
+            {
+                name: f"only when {response.on}"
+                for name in transition.due
+                if (response := self.responses.get(name)) and not response.runs_on(transition.status)
+            }
+        )

@@ -1,0 +1,161 @@
+"""Remember on disk which starts this node has sent, and end the alerts that a recovery of the registry has lost.
+
+The file is outside the cluster's directory, so it outlives `node forget`. A lost alert is put back into the registry as
+ended, which orders its end before any new start. This module sends only the ends that no `AlertStore` can.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from ....bus.rpc.client import Client
+from ....config.atomic_files import write_atomic
+from ....errors import CoveyError
+from ...interfaces.registry import RegistryEntry
+from ...registry.client import read_prefix
+from ...resources.messages import ConditionsChanged
+from ...resources.model.health_classes import NODE_HEALTH
+from ...resources.timestamps import current_timestamp
+from ..definitions import CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, UNRESOLVED, Condition, Record, Response
+from .abandoned_alerts import put_records
+from .definition_watch import fetch_recovery_time
+from .delivery import Attempt
+from .recipients import RECOVERED_REASON
+from .responses import Responder
+
+log = logging.getLogger(__name__)
+
+DIRECTORY_NAME = "sent-alerts"
+
+CHECK_SECONDS = 30.0
+"""The pause before each comparison with the registry. In the first one, the alerts that still hold can fire again."""
+
+
+class _Start(msgspec.Struct):
+    """A start that was sent. `record` has only that transition, and `recovered_at` is the last recovery it survived."""
+
+    path: str
+    name: str
+    response: Response
+    record: Record
+    recovered_at: int
+    failures: int = 0
+
+    def is_open_in(self, record: Record | None) -> bool:
+        return record is not None and (self.name in record.open_responses or self.name in record.oldest_due())
+
+    def added_to(self, stored: Record | None) -> Record:
+        """Return a record that owes the response an end. It is due, unless the registry has the alert as unresolved."""
+        record = stored or self.record
+        record = replace(record, notified=(*record.open_responses, self.name), sent=(*record.sent, self.name))
+        if stored is not None and stored.is_unresolved:
+            return record
+        record = replace(record, node_name=self.record.node_name)
+        return record.with_end(record.rules_digest, current_timestamp(), RECOVERED_REASON)
+
+
+class SentAlerts:
+    """The starts that this node has sent in one cluster, and whose end it has not seen."""
+
+    def __init__(self, bus: Client, node: int, state_dir: Path, cluster_id: str) -> None:
+        self.definitions = ConditionsChanged({})
+        self._bus = bus
+        self._prefixes = (f"{RECORDS_PREFIX}{node}/", CLUSTER_RECORDS_PREFIX)
+        self._path = state_dir / DIRECTORY_NAME / f"{cluster_id}.json"
+        self._starts = {(start.path, start.name): start for start in _read_file(self._path)}
+        self._changed = asyncio.Event()
+
+    def note(self, attempt: Attempt, node_name: str, failed: bool) -> None:
+        """Note an attempt. A start that failed may have arrived nevertheless."""
+        key, response, status = (attempt.path, attempt.name), attempt.response, attempt.transition.status
+        if status == "fired" and not attempt.reminder and response and response.runs_on("rearmed"):
+            last = (replace(attempt.transition, due=()),)
+            record = replace(attempt.record, last=last, failures={}, notified=(), sent=(), node_name=node_name)
+            self._starts[key] = _Start(*key, response, record, self.definitions.recovered_at)
+            self._changed.set()
+        elif status not in UNRESOLVED and not failed and key in self._starts:
+            del self._starts[key]
+            self._changed.set()
+
+    async def keep_saved(self) -> None:
+        """Write the file after each change, until cancelled."""
+        while await self._changed.wait():
+            self._changed.clear()
+            try:
+                await asyncio.to_thread(_write_file, self._path, msgspec.json.encode(list(self._starts.values())))
+            except OSError as error:
+                log.warning("cannot write %s, so a restore may leave an alert without an end: %s", self._path, error)
+
+    async def end_lost_alerts(self, responder: Responder, local_records: Callable[[], Mapping[str, Record]]) -> None:
+        """Work until cancelled. `local_records` returns the records that are not kept in the registry, by path."""
+        while True:
+            await asyncio.sleep(CHECK_SECONDS)
+            try:
+                if self._starts and self.definitions.conditions:
+                    await self._check(responder, local_records)
+            except CoveyError as error:
+                log.debug("cannot compare the alerts that were sent with the registry: %s", error)
+
+    async def _check(self, responder: Responder, local_records: Callable[[], Mapping[str, Record]]) -> None:
+        starts = dict(self._starts)
+        items: dict[str, RegistryEntry] = {}
+        for prefix in self._prefixes:
+            items |= {item.key: item for item in await read_prefix(self._bus, prefix)}
+        recovered_at = await fetch_recovery_time(self._bus)  # Reading it later accounts for every missing record.
+        stored = {path: item.value_as(Record) for path, item in items.items()}
+        ended: dict[str, Record] = {}
+        for key, start in starts.items():
+            if self._starts.get(key) is not start:
+                continue
+            is_local = start.record.cls == NODE_HEALTH
+            if start.is_open_in((local_records() if is_local else stored).get(start.path)):
+                self._confirm(start, recovered_at)
+            elif start.recovered_at >= recovered_at:  # Another node has sent the end, or it was given up.
+                del self._starts[key]
+                self._changed.set()
+            elif is_local or start.name not in self.definitions.responses or not start.path.startswith(self._prefixes):
+                await self._send_end(responder, start)
+            else:
+                ended[start.path] = start.added_to(ended.get(start.path) or stored.get(start.path))
+        await put_records(self._bus, ended, {path: item.mod_revision for path, item in items.items()})
+        for start in starts.values():
+            if start.is_open_in(ended.get(start.path)):
+                self._confirm(start, recovered_at)
+
+    def _confirm(self, start: _Start, recovered_at: int) -> None:
+        if start.recovered_at < recovered_at:
+            start.recovered_at = recovered_at
+            self._changed.set()
+
+    async def _send_end(self, responder: Responder, start: _Start) -> None:
+        record, response = start.added_to(None), self.definitions.responses.get(start.name, start.response)
+        condition = Condition(record.cls, "", severity=record.severity)
+        is_last = start.failures * CHECK_SECONDS >= response.retry_seconds
+        attempt = Attempt("", start.name, response, condition, record, record.last[-1], 0, start.failures, is_last)
+        outcome = await responder.attempt(attempt)
+        start.failures += 1
+        is_finished = not outcome.failed or outcome.is_permanent or is_last
+        if is_finished and self._starts.get((start.path, start.name)) is start:
+            del self._starts[start.path, start.name]
+        self._changed.set()
+
+
+def _read_file(path: Path) -> list[_Start]:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=list[_Start])
+    except FileNotFoundError:
+        return []
+    except (OSError, ValueError, msgspec.MsgspecError) as error:
+        log.warning("cannot read %s, and starting without it: %s", path, error)
+        return []
+
+
+def _write_file(path: Path, content: bytes) -> None:
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    write_atomic(path, content, mode=0o600)

@@ -1,0 +1,158 @@
+"""Read the health classes from the components that know the facts."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from itertools import compress
+from typing import Any
+
+from ....bus.rpc.component_context import ComponentContext
+from ....bus.rpc.interface import ping
+from ....errors import CoveyError
+from ...failover.interface import call_failover
+from ...interfaces.cluster_file import Contributions
+from ...interfaces.dcm import call_dcm
+from ...interfaces.health import ClusterStatus, NodeStatus
+from ...interfaces.registry import call_registry
+from ...resources.messages import SERVICE
+from ...resources.model.health_classes import CLUSTER_NODE, CLUSTER_REGISTRY, FAILOVER_SERVICE, NODE_HEALTH
+from .listings import MAX_TEXT_LENGTH, Listing, Row, finding_listing, node_listing, registry_listing, service_listing
+
+JOIN_GRACE_SECONDS = 60.0
+"""How long this node may take to find a quorum after its start."""
+
+PROBE_TIMEOUT_SECONDS = 1.0
+"""Seconds for another node to show that it can be reached."""
+
+QUERY_TIMEOUT_SECONDS = 5.0
+ASSESS_TIMEOUT_SECONDS = 20.0
+DOCTOR_TIMEOUT_SECONDS = 60.0
+
+MAX_FAILOVER_NODES = 3
+"""How many nodes are asked for the services, since failover may be blocked or failed on some."""
+
+
+class HealthSources:
+    """Lists each class. `quorate` is None until this node has a view."""
+
+    def __init__(self, context: ComponentContext) -> None:
+        self.quorate: bool | None = None
+        self.is_leaving = False
+        self.maintains_departures = False
+        self._context = context
+        self._bus = context.bus
+        self._dcm = call_dcm(context.bus, timeout=QUERY_TIMEOUT_SECONDS)
+        self._clock = asyncio.get_running_loop().time
+        self._started_at = self._clock()
+
+    def note_view(self, members: Collection[Mapping[str, Any]], quorate: bool) -> None:
+        """Take note of a view, or of a change of quorum. A retained event may date from an earlier boot."""
+        if self.quorate is not None or any(member["boot_id"] == self._context.local.boot_id for member in members):
+            self.quorate = quorate
+
+    async def read(self, cls: str, brief: bool) -> Listing:
+        """List a class. A failure is part of the result. `brief` allows a brief listing of `Finding`."""
+        if cls == NODE_HEALTH:
+            return await self._read_own_health()
+        try:
+            status = await self._dcm.cluster_status()
+            if not status.quorate:
+                nodes = status.nodes if cls == CLUSTER_NODE else ()
+                return Listing.failed("this node has no quorum", [Row(node.name, node.number, None) for node in nodes])
+            if cls == CLUSTER_NODE:
+                dcm = call_dcm(self._bus, timeout=ASSESS_TIMEOUT_SECONDS)
+                return node_listing(await dcm.node_assess(maintain=self.maintains_departures))
+            if cls == CLUSTER_REGISTRY:
+                return registry_listing(status.registry, status.node_names())
+            if cls == FAILOVER_SERVICE:
+                return await self._read_services(status.nodes)
+            return await self._read_findings(status, brief)
+        except CoveyError as error:
+            return Listing.failed(error.message)
+
+    async def _read_own_health(self) -> Listing:
+        local, quorate = self._context.local, self.quorate
+        if quorate is None and self._clock() - self._started_at >= JOIN_GRACE_SECONDS:
+            quorate = False
+        if self.is_leaving and not quorate:  # A node gives up quorum when it leaves, which is not a loss.
+            quorate = None
+        values: dict[str, Any] = {"Quorate": quorate, "StateFree": None, "StatePercentUsed": None}
+        values["Reason"] = await self._explain_lost_quorum() if quorate is False else ""
+        values["EtcdFull"] = await self._is_etcd_full()
+        with suppress(OSError):
+            _, used, free = await self._context.run_blocking(shutil.disk_usage, local.state_dir)
+            if used + free:  # Some file systems report no size.
+                values |= {"StateFree": free, "StatePercentUsed": round(100 * used / (used + free), 1)}
+        return Listing([Row(local.node_name, local.node, values)])
+
+    async def _is_etcd_full(self) -> bool | None:
+        """A full etcd cannot store an alert, so each node has to report that by itself."""
+        if "registry" not in self._context.local.settings:  # The embedded engine has no such section.
+            return False
+        with suppress(CoveyError):
+            etcd = (await call_registry(self._bus, timeout=2 * PROBE_TIMEOUT_SECONDS).status()).etcd
+            if not etcd or etcd.problem is None:
+                return False
+            if etcd.problem.kind == "no_space":
+                return True
+        return None
+
+    async def _explain_lost_quorum(self) -> str:
+        """Name the nodes that do not respond, and the registry servers that cannot vote for lack of space."""
+        names = {number: node["name"] for number, node in sorted(self._context.local.nodes.items())}
+
+        async def is_silent(number: int) -> bool:
+            try:
+                await ping(self._bus, "bus", node=number, timeout=PROBE_TIMEOUT_SECONDS)
+            except CoveyError:
+                return True
+            return False
+
+        async def full_disks() -> list[str]:
+            with suppress(CoveyError):
+                status = await call_registry(self._bus, timeout=2 * PROBE_TIMEOUT_SECONDS).status()
+                full = [server.number for server in status.servers if server.disk_full]
+                return [f"the disk of {names.get(number, number)} is full" for number in full]
+            return []
+
+        reasons, silent = await asyncio.gather(full_disks(), asyncio.gather(*map(is_silent, names)))
+        if unreachable := list(compress(names.values(), silent)):
+            reasons.append(f"it cannot reach {', '.join(unreachable)}")
+        return " and ".join(reasons)[:MAX_TEXT_LENGTH]
+
+    async def _is_in_use(self, component: Contributions) -> bool:
+        """Return whether the registry shows that a component has something to report."""
+        for prefix in component.in_use:
+            if (await call_registry(self._bus, timeout=QUERY_TIMEOUT_SECONDS).ls(prefix=prefix, limit=1)).items:
+                return True
+        return False
+
+    async def _read_services(self, nodes: list[NodeStatus]) -> Listing:
+        components = {component.name: component for component in await self._dcm.contributions()}
+        if not await self._is_in_use(components[call_failover.service]):
+            return Listing([])
+        own = self._context.local.node
+        others = [node.number for node in nodes if node.state == "online" and node.number != own]
+        errors = []
+        for number in [own, *others][:MAX_FAILOVER_NODES]:
+            try:
+                services = await call_failover(self._bus, node=number, timeout=QUERY_TIMEOUT_SECONDS).ls()
+            except CoveyError as error:
+                errors.append(error)
+            else:
+                return service_listing(services, {node.name: node.number for node in nodes})
+        return Listing.failed(f"failover does not respond: {errors[0].message}")
+
+    async def _read_findings(self, status: ClusterStatus, brief: bool) -> Listing:
+        if status.node_state != "online":
+            return Listing.failed("this node is not online")
+        report = await call_dcm(self._bus, timeout=DOCTOR_TIMEOUT_SECONDS).doctor_report(brief=brief)
+        components = await self._dcm.contributions()
+        in_use = [component.name for component in components if await self._is_in_use(component)]
+        checked = dict.fromkeys((SERVICE, *in_use), False) | report.checked
+        codes = {component.name: component.findings for component in components}
+        unchecked = {name: codes.get(name, ()) for name, is_checked in checked.items() if not is_checked}
+        return finding_listing(report.findings, unchecked, report.unchecked_declarations or ())._replace(is_brief=brief)

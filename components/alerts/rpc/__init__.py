@@ -1,0 +1,1 @@
+"""The RPC methods for conditions, responses, silences and the health classes."""

@@ -1,0 +1,95 @@
+"""Listings of the health classes. The node that is asked computes them, so each row appears once."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from ....bus.rpc.client import Client
+from ....controllers.schema.queries import ClassDetails, Row, RowListing
+from ....controllers.schema.selection import compile_selection
+from ....errors import CoveyError, NoVerb, Refused, ResourceNotFound, Unreachable
+from ...interfaces.resources import ClassSummary
+from ...resources.model.class_table import VersionTable
+from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
+from ...resources.model.rows import find_row, sort_rows
+from ...resources.peers import call_peer
+from ...resources.settings import Settings
+from ..health.monitor import HealthMonitor
+
+
+class HealthQueries:
+    """Describes and lists the health classes."""
+
+    def __init__(
+        self, bus: Client, node: int, monitor: HealthMonitor, versions: VersionTable, settings: Settings
+    ) -> None:
+        self._bus = bus
+        self._node = node
+        self.monitor = monitor
+        self.includes = monitor.classes.includes
+        self.descriptions = monitor.classes.descriptions
+        self._versions = versions
+        self._settings = settings
+
+    async def classes(self) -> list[ClassSummary]:
+        """Return the items of `resource classes`."""
+        included = await asyncio.gather(*map(self.includes, HEALTH_CLASSES))
+        described = [
+            self.describe(cls) for cls, is_included in zip(HEALTH_CLASSES, included, strict=True) if is_included
+        ]
+        return [ClassSummary(each.name, each.version, each.controller, each.nodes, each.scope) for each in described]
+
+    def describe(self, cls: str) -> ClassDetails:
+        """Return a description with its `scope`, and the `nodes` that a watcher must follow to see each change once."""
+        scope = "node" if cls == NODE_HEALTH else "cluster"
+        return ClassDetails(**msgspec.structs.asdict(self.descriptions[cls]), nodes=self._nodes(cls), scope=scope)
+
+    async def refuse_change(self, cls: str) -> None:
+        """Raise Refused for a health class."""
+        if await self.includes(cls):
+            raise Refused(f"{cls} reports the cluster's health and cannot be changed", "nothing was done")
+
+    async def ls(self, cls: str, of_node: int | None, fresh: bool, select: str = "") -> RowListing:
+        """List a class. Raises BadExpression."""
+        predicate = compile_selection(self.descriptions[cls], select or "true")
+        nodes = self._nodes(cls)
+        listings = await asyncio.gather(*(self._list_on(node, cls, fresh) for node in nodes))
+        rows = [
+            row
+            for listing in listings
+            for row in listing.items
+            if of_node in (None, row.node) and predicate(row.attributes, bool(row.unreadable))
+        ]
+        return RowListing(sort_rows(rows), [text for listing in listings for text in listing.warnings])
+
+    async def show(self, cls: str, key: str, of_node: int | None, fresh: bool) -> Row:
+        """Return the row that `key` names, with `warnings`."""
+        listed = await self.ls(cls, of_node, fresh)
+        try:
+            return msgspec.structs.replace(
+                find_row(listed.items, cls, key, self._versions.names), warnings=listed.warnings
+            )
+        except ResourceNotFound:
+            if not listed.warnings:
+                raise
+        raise Unreachable(f"cannot tell whether there is a {cls} '{key}': {listed.warnings[0]}", "`covey doctor`")
+
+    async def list_here(self, cls: str, fresh: bool) -> RowListing:
+        """List the rows that this node computes."""
+        table = await self.monitor.read(cls, fresh)
+        warnings = [f"{cls} cannot be read: {table.listing.failure}"] if table.listing.failure else []
+        return RowListing(table.rows(asyncio.get_running_loop().time()), warnings)
+
+    def _nodes(self, cls: str) -> list[int]:
+        return sorted({self._node, *self._versions.nodes}) if cls == NODE_HEALTH else [self._node]
+
+    async def _list_on(self, node: int, cls: str, fresh: bool) -> RowListing:
+        if node == self._node:
+            return await self.list_here(cls, fresh)
+        try:
+            return await call_peer(self._bus, node=node, timeout=self._settings.peer_deadline).health_local()
+        except CoveyError as error:
+            reason = f"its release has no {cls}" if isinstance(error, NoVerb) else error.message
+            return RowListing([], [f"node {self._versions.names[node]}: {reason}"])

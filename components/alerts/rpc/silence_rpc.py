@@ -1,0 +1,104 @@
+"""RPC handlers for `covey condition silence`, `unsilence` and `silences`."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+
+from ....bus import wall_clock
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....bus.rpc.service import Request, verb
+from ....errors import NotFound, Refused, UsageError
+from ...client.features import require_feature
+from ...interfaces.conditions import Silence
+from ...interfaces.registry import Comparison, Operation
+from ...registry.client import NODES_PREFIX, read_prefix
+from ...resources.model.health_classes import FAILOVER_SERVICE
+from ...resources.timestamps import current_timestamp, format_timestamp
+from ..silences import SILENCES_FEATURE, SILENCES_PREFIX, active_silences
+
+MAX_SILENCES = 200
+MAX_SILENCE_DAYS = 30
+MAX_TEXT_CHARACTERS = 200
+
+
+class SilenceHandlers:
+    """RPC methods for silences. The scope of one is its condition `name`, its node and a value of a resource's key."""
+
+    _bus: Client
+    _commit: Callable[..., Awaitable[None]]
+    _require_definition: Callable[..., Awaitable[dict[str, Any]]]
+
+    @verb(Role.OPERATOR)
+    async def condition_silence(
+        self,
+        request: Request,
+        *,
+        seconds: float,
+        reason: str,
+        name: str | None = None,
+        of_node: int | None = None,
+        resource: str | None = None,
+    ) -> Silence:
+        """Hold back the starts and reminders of the matching alerts. This replaces a silence with the same scope."""
+        key = _silence_key(name, of_node, resource)
+        if not 0 < seconds <= timedelta(days=MAX_SILENCE_DAYS).total_seconds():
+            raise UsageError(f"a silence must last between 0 s and {MAX_SILENCE_DAYS} days", "pass `--for 2h`")
+        if not reason.strip() or len(reason) > MAX_TEXT_CHARACTERS:
+            raise UsageError(f"the reason must have 1 to {MAX_TEXT_CHARACTERS} characters", "say what is being done")
+        cls = (await self._require_definition(name)).get("class") if name is not None else None
+        if cls == FAILOVER_SERVICE and of_node is not None:
+            raise UsageError(f"the alerts of {name} concern a service, not a node", "pass `--resource SERVICE`")
+        nodes = [node.value["number"] for node in await read_prefix(self._bus, NODES_PREFIX)]
+        if of_node not in (None, *nodes):
+            raise NotFound(f"there is no node {of_node}", "`covey node ls` lists them")
+        await require_feature(self._bus, SILENCES_FEATURE, "a silence")
+        now = wall_clock.now()
+        until = format_timestamp(now + timedelta(seconds=seconds))
+        silence = Silence(name, of_node, resource, reason, format_timestamp(now), until)
+        others = [item for item in await read_prefix(self._bus, SILENCES_PREFIX) if item.key != key]
+        expired = [item for item in others if not active_silences([item.value], silence.since)]
+        if len(others) - len(expired) >= MAX_SILENCES:
+            raise Refused(f"there are already {MAX_SILENCES} silences", "end some with `covey condition unsilence`")
+        value = msgspec.to_builtins(silence)
+        then = [Operation("put", key, value), *(Operation("delete", item.key) for item in expired)]
+        compare = [Comparison(item.key, item.mod_revision) for item in expired]
+        await self._commit(request, "condition_silence", then, value, compare, "a silence")
+        return silence
+
+    @verb(Role.OPERATOR)
+    async def condition_unsilence(
+        self, request: Request, *, name: str | None = None, of_node: int | None = None, resource: str | None = None
+    ) -> Silence:
+        """End the silence with exactly this scope, and return it. The alerts that still fire are sent."""
+        key = _silence_key(name, of_node, resource)
+        for silence in await self.condition_silences():
+            if (silence.condition, silence.node, silence.resource) == (name, of_node, resource):
+                await self._commit(
+                    request, "condition_unsilence", [Operation("delete", key)], msgspec.to_builtins(silence)
+                )
+                return silence
+        raise NotFound("no silence has exactly this condition, node and resource", "see `covey condition silences`")
+
+    @verb()
+    async def condition_silences(self) -> list[Silence]:
+        """List the silences that have not expired, the first to end first."""
+        return await read_silences(self._bus)
+
+
+async def read_silences(bus: Client) -> list[Silence]:
+    """Return the silences that have not expired."""
+    return active_silences([item.value for item in await read_prefix(bus, SILENCES_PREFIX)], current_timestamp())
+
+
+def _silence_key(name: str | None, node: int | None, resource: str | None) -> str:
+    if (name, node, resource) == (None, None, None):
+        raise UsageError("a silence needs a condition, a node or a resource", "pass NAME, --node or --resource")
+    if any(text is not None and not 0 < len(text) <= MAX_TEXT_CHARACTERS for text in (name, resource)):
+        raise UsageError(f"a condition or resource must have 1 to {MAX_TEXT_CHARACTERS} characters", "check the name")
+    return SILENCES_PREFIX + hashlib.blake2b(msgspec.json.encode((name, node, resource)), digest_size=8).hexdigest()

@@ -1,0 +1,1 @@
+"""`covey.connect`, its blocking form, and what else a program or a plugin component calls."""

@@ -1,0 +1,130 @@
+"""`covey.connect`: the bus client, extended with the registry, resources, groups, leases and locks."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from ...bus.rpc.client import Client, find_endpoint, opened
+from ...errors import ConnectionLost, UsageError
+from ..groups.client import Group, GroupEvents
+from ..registry.api import Registry
+from ..registry.locks.client import Lease, Lock, Renewal, describe_contender, read_holders
+from ..registry.locks.lease_machine import LeaseMachine
+from ..registry.locks.lock_machine import LockMachine
+from ..registry.locks.queue import LOCKS_PREFIX, LockHolder, escape_name, lock_prefix
+from .resources import Resources
+
+hosted_nodes: dict[Path, tuple[threading.Thread, asyncio.AbstractEventLoop]] = {}
+"""The thread and the loop of each node that a test runs in this process, by state directory."""
+
+
+class Connection(Client):
+    """A bus client that also has the `registry` and the `resources`, joins groups, and holds leases and locks."""
+
+    def __init__(self, endpoint: str, name: str = "", component: bool = False, read_only: bool = False) -> None:
+        super().__init__(endpoint, name, component, read_only)
+        self.registry = Registry(self)
+        self.resources = Resources(self)
+        self._renewals: set[Renewal] = set()
+
+    @property
+    def state_directory(self) -> Path:
+        """The state directory of the daemon."""
+        return Path(self._endpoint.removeprefix("ipc://")).parents[1]
+
+    @property
+    def holds_leases(self) -> bool:
+        """Whether a lease or a lock is being renewed."""
+        return bool(self._renewals)
+
+    async def close(self) -> None:
+        """Disconnect, ending all calls, services and subscriptions. Leases and locks still held are lost."""
+        for renewal in list(self._renewals):
+            renewal.skip_revoke = True
+            renewal.stop(ConnectionLost("the connection was closed"))
+        await super().close()
+
+    def group(self, name: str, state: Any = b"", voted: Iterable[str] = ()) -> Group:
+        """Return a group membership for `async with`, which joins on entry and leaves on exit.
+
+        For a new group, `state` is the initial state and `voted` lists what needs a vote: `join`, `expel`, `state`.
+        """
+        return Group(self, name, state, voted)
+
+    def group_events(self, name: str) -> GroupEvents:
+        """Return an async iterator over a group's future events, without joining it."""
+        return GroupEvents(self, name)
+
+    def lease(
+        self,
+        ttl: float = 10.0,
+        *,
+        margin: float | None = None,
+        on_renew: Callable[[float], object] | None = None,
+        lease: str | None = None,
+    ) -> Lease:
+        """Return a lease for `async with`, which grants it on entry, renews it and revokes it on exit.
+
+        If renewals fail until `margin` seconds before the lease could expire, the block is cancelled and LeaseLost is
+        raised. `on_renew` is called with the first deadline and each later one. `lease` is the id of an existing lease
+        to adopt.
+        """
+        return Lease(Renewal(self, LeaseMachine(ttl, margin, lease), on_renew, self._renewals))
+
+    def lock(
+        self,
+        name: str,
+        ttl: float = 10.0,
+        *,
+        value: Any = None,
+        wait: bool | float = True,
+        margin: float | None = None,
+        on_renew: Callable[[float], object] | None = None,
+        lease: str | None = None,
+    ) -> Lock:
+        """Return a cluster-wide lock for `async with`, which waits for it on entry and releases it on exit.
+
+        Losing the lock cancels the block and raises LockLost. `wait` is False or a number of seconds to raise LockBusy
+        instead of waiting indefinitely. Others can read `value` with `lock_holder`. See `lease` for the other options.
+        """
+        machine = LockMachine(name, describe_contender(self, value), ttl, margin, lease)
+        return Lock(Renewal(self, machine, on_renew, self._renewals), wait)
+
+    async def lock_holder(self, name: str) -> LockHolder | None:
+        """Return who holds a lock, or None if it is free."""
+        return next(iter(await read_holders(self, lock_prefix(name))), None)
+
+    async def locks(self, prefix: str = "") -> list[LockHolder]:
+        """Return the holders of all locks whose names start with `prefix`."""
+        return await read_holders(self, LOCKS_PREFIX + escape_name(prefix))
+
+
+def check_hosted_node(connection: Connection, loop: asyncio.AbstractEventLoop | None) -> None:
+    """Raise UsageError if waiting in this thread, on `loop` or without one, would keep the node from running."""
+    node_thread, node_loop = hosted_nodes.get(connection.state_directory, (None, None))
+    if node_thread is threading.current_thread() and node_loop is not loop:
+        raise UsageError(
+            "a node of the `node` or `cluster` fixture cannot respond while the test's own thread waits for it",
+            "use the fixture `live_node` to test an application, or use `node.bus` inside `node.run`",
+        )
+
+
+@asynccontextmanager
+async def connect(
+    state: str | os.PathLike[str] | None = None, *, name: str = "", read_only: bool = False
+) -> AsyncIterator[Connection]:
+    """Connect to the daemon of a state folder (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
+
+    `name` is the client's name on the bus. By default the broker assigns one. With `read_only`, the connection has
+    the read-only role whatever the user's; a daemon of release 0.1.0 raises Refused.
+    """
+    connection = Connection(find_endpoint(state), name, read_only=read_only)
+    check_hosted_node(connection, asyncio.get_running_loop())
+    async with opened(connection):
+        yield connection

@@ -1,0 +1,54 @@
+"""`covey.ComponentContext`: what the `main` of a plugin component receives."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from ...bus.rpc import component_context
+from ...errors import CoveyError, UsageError
+from ..interfaces.dcm import call_dcm
+from .connection import Connection
+
+MAX_STOP_EXTENSION_SECONDS = 24 * 3600.0
+
+EXTEND_STOP_TIMEOUT_SECONDS = 1.0
+"""How long `extend_stop` waits for the DCM. The request still takes effect if the DCM reads it later."""
+
+
+class ComponentContext(component_context.ComponentContext):
+    """The argument of a component's `main`, valid until `main` is cancelled.
+
+    `bus` is the component's connection. `options` is an instance of the declared options model, or None. `local`
+    describes the node: `node`, `node_name`, `cluster_id`, `cluster_name`, `boot_id`, `state_dir` and `folder` (the
+    current cluster's directory). `kept` is a dict that survives a move to another cluster, but not a restart.
+
+    `await ready(*functions)` reports declared functions as ready, `await need(function)` waits for another component's
+    function, and `await run_blocking(function, *arguments)` runs blocking code on a thread.
+    """
+
+    bus: Connection
+
+    def __init__(
+        self,
+        name: str,
+        bus: Connection,
+        local: component_context.Local,
+        kept: dict[str, Any] | None = None,
+        options: Any = None,
+    ) -> None:
+        super().__init__(name, bus, local, kept)
+        self.options: Any = options
+
+    async def extend_stop(self, seconds: float) -> None:
+        """After `main` was cancelled, ask for at least `seconds` from now to finish stopping. Call it again as needed.
+
+        The node stays in its cluster meanwhile, and its shutdown, systemd and waiting commands allow for the delay.
+        Does nothing if the component is not being stopped or the DCM is unreachable. Raises UsageError unless
+        `seconds` is between 0 and 24 hours.
+        """
+        if not 0 <= seconds <= MAX_STOP_EXTENSION_SECONDS:
+            raise UsageError(f"cannot extend a stop by {seconds} seconds", "ask for 0 seconds to 24 hours at a time")
+        with suppress(CoveyError):
+            dcm = call_dcm(self.bus, timeout=EXTEND_STOP_TIMEOUT_SECONDS)
+            await dcm.extend_stop(component=self.name, seconds=float(seconds))

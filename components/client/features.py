@@ -1,0 +1,83 @@
+"""The gate for mixed versions. An older node would ignore a newer setting without telling anybody."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Any
+
+from ...bus.rpc.client import Client
+from ...errors import CoveyError, KeyNotFound, NoVerb, Refused
+from ..interfaces.dcm import call_dcm
+from ..interfaces.liveness import call_liveness
+from ..interfaces.registry import call_registry
+from ..registry.client import read_prefix
+
+FEATURES_PREFIX = "/features/"
+"""Each node stores its features here under its number, for the times when it does not respond."""
+
+UNLISTED_FEATURES = ("failover.2",)
+"""Release 0.3.0, the first that lists its features, has these too."""
+
+QUERY_TIMEOUT_SECONDS = 3.0
+
+
+async def advertise_features(bus: Client, node: int, definition_id: str, features: list[str]) -> None:
+    """Store this node's features, unless the registry has them."""
+    registry = call_registry(bus)
+    key, value = f"{FEATURES_PREFIX}{node}", {"definition_id": definition_id, "features": features}
+    with suppress(KeyNotFound):
+        if (await registry.get(key=key)).value == value:
+            return
+    await registry.put(key=key, value=value)
+
+
+async def require_feature(
+    bus: Client, feature: str, subject: str, *, component: str = "", known: Mapping[str, bool] | None = None
+) -> None:
+    """Raise Refused unless every defined node has a feature that a `Component` declares. The error names `subject`.
+
+    A node that does not respond is judged by the features that it last had. An online node is exempt if it lacks the
+    plugin `component`, or has blocked it. `known` says, by name, whether the nodes that the caller has better evidence
+    about have the feature.
+    """
+    nodes = list((await call_dcm(bus).local()).nodes.values())
+    view = (await call_liveness(bus).status()).view
+    online = {member.number for member in view.members} if view else set()
+    entries = await read_prefix(bus, FEATURES_PREFIX)
+    advertised = {entry.value["definition_id"]: entry.value["features"] for entry in entries}
+
+    async def qualifies(node: Mapping[str, Any]) -> bool | None:
+        if known and node["name"] in known:
+            return known[node["name"]]
+        # A node may have been downgraded since it advertised, so its own response takes precedence.
+        if node["number"] in online:
+            with suppress(CoveyError):
+                return await _query_node(bus, node["number"], feature, component)
+        features = advertised.get(node["definition_id"])
+        return None if features is None else _includes(features, feature)
+
+    for node, is_qualified in zip(nodes, await asyncio.gather(*map(qualifies, nodes)), strict=True):
+        if is_qualified is None:
+            message = f"{subject} needs all nodes upgraded, and the release of {node['name']} is unknown"
+            raise Refused(message, "bring that node online, or undefine it")
+        if not is_qualified:
+            message = f"{subject} needs all nodes upgraded, and {node['name']} runs an older release"
+            raise Refused(message, "upgrade it")
+
+
+async def _query_node(bus: Client, node: int, feature: str, component: str) -> bool:
+    """Return whether a node has a feature, or is exempt. Raises CoveyError only if its features are unknown."""
+    dcm = call_dcm(bus, node=node, timeout=QUERY_TIMEOUT_SECONDS)
+    with suppress(NoVerb):  # Its release has no features.
+        if _includes(await dcm.features(), feature):
+            return True
+    if component:
+        with suppress(CoveyError):
+            return not any(plugin.name == component and plugin.state != "blocked" for plugin in await dcm.plugins())
+    return False
+
+
+def _includes(features: Collection[str], feature: str) -> bool:
+    return feature in features or feature in UNLISTED_FEATURES

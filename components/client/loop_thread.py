@@ -1,0 +1,215 @@
+"""The background thread of a blocking connection, and the blocking form of an async iterator.
+
+The calling thread only waits for futures, so Ctrl-C interrupts it. The thread is a daemon, so it does not keep the
+program from exiting. It does not exist in a forked child or late in the interpreter's shutdown, where waiting for it
+would never end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import inspect
+import logging
+import math
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from concurrent.futures import CancelledError, Future
+from contextlib import AbstractAsyncContextManager, closing, contextmanager, suppress
+from functools import partial
+from typing import Any, Generic, Protocol, Self, TypeVar
+
+from ...bus.rpc.client import inherited_error
+from ...bus.rpc.execution import thread_execution, with_thread_deadline
+from ...errors import ConnectionLost, Timeout, UsageError
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+CLOSED_MESSAGE = "this connection is closed"
+
+
+async def resolve(function: Callable[[], Any]) -> Any:
+    """Call a function, and await its result if it is awaitable."""
+    result = function()
+    return await result if inspect.isawaitable(result) else result
+
+
+class LoopThread:
+    """An event loop that runs functions and coroutine functions for other threads."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.new_event_loop()
+        self._stopped: asyncio.Future[None] = self._loop.create_future()
+        self._lock = threading.RLock()
+        self._closed = threading.Event()
+        self._pid = os.getpid()
+        self._finalizing: asyncio.Task[None] | None = None
+        self._thread = threading.Thread(target=self._main, name="covey-bus", daemon=True)
+        self._thread.start()
+
+    def _main(self) -> None:
+        with closing(asyncio.Runner(loop_factory=lambda: self._loop)) as runner:
+            while not self._stopped.done():
+                try:
+                    runner.get_loop().run_until_complete(self._stopped)
+                except (SystemExit, KeyboardInterrupt) as error:  # The task that raised it has failed with it.
+                    log.warning("%r cannot end the program from the connection's thread", error)
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a forked child of the one that has the thread."""
+        return self._pid != os.getpid()
+
+    def check_process(self) -> None:
+        """Raise ConnectionLost if the thread cannot run in this process."""
+        if self.is_inherited:
+            raise inherited_error()
+        if sys.is_finalizing():
+            raise ConnectionLost("the interpreter is shutting down")
+
+    def submit(self, function: Callable[[], Any]) -> Future[Any]:
+        """Start a function on the loop; raises ConnectionLost."""
+        self.check_process()
+        if threading.current_thread() is self._thread:
+            raise UsageError("an async handler cannot use the blocking connection", "make it a plain function")
+        with self._lock:
+            if self._closed.is_set():
+                raise ConnectionLost(CLOSED_MESSAGE)
+            return asyncio.run_coroutine_threadsafe(resolve(function), self._loop)
+
+    def run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """Run a function on the loop and return its result."""
+        future = self.submit(with_thread_deadline(partial(function, *arguments, **keywords)))
+        try:
+            return future.result()
+        except CancelledError:
+            raise ConnectionLost(CLOSED_MESSAGE) from None
+        finally:
+            future.cancel()  # This matters only after Ctrl-C.
+
+    def wait(self, future: Future[Any], timeout: float | None) -> BaseException | None:
+        """Like `future.exception`, but in a blocking handler, raise Timeout once its caller gives up."""
+        execution = thread_execution.get()
+        if execution is None:
+            return future.exception(timeout)
+        end = math.inf if timeout is None else time.monotonic() + timeout
+        while not future.done() and (seconds_left := end - time.monotonic()) > 0:
+            seconds = min(seconds_left, execution.next_wait_seconds(self._loop.time()))
+            with suppress(TimeoutError):
+                return future.exception(seconds)
+        return future.exception(0)
+
+    @contextmanager
+    def entered(self, context: AbstractAsyncContextManager[T]) -> Iterator[T]:
+        """Enter and leave an async context on the loop."""
+        value = self.run(context.__aenter__)
+        try:
+            yield value
+        finally:
+            with suppress(ConnectionLost):
+                self.run(context.__aexit__, None, None, None)
+
+    def close(self) -> None:
+        """Cancel everything on the loop and wait for the thread to end."""
+        if self.is_inherited or sys.is_finalizing():
+            return
+        self.stop()
+        self.join()
+
+    def stop(self) -> None:
+        """Make the thread end, without waiting for it."""
+        with self._lock:
+            if not self._closed.is_set():
+                self._closed.set()
+                self._loop.call_soon_threadsafe(self._stopped.set_result, None)
+
+    def join(self, timeout: float | None = None) -> None:
+        """Wait for the thread to end."""
+        self._thread.join(timeout)
+
+    def make_handle(self, on_dropped: Callable[[], Any]) -> Self:
+        """Return another object for this loop. Once that is garbage-collected, `on_dropped` runs on the loop.
+
+        The thread refers to the original, which is therefore never collected.
+        """
+        handle = copy.copy(self)
+        weakref.finalize(handle, self._start_from_finalizer, on_dropped).atexit = False
+        return handle
+
+    def _start_from_finalizer(self, function: Callable[[], Any]) -> None:
+        """Start a function on the loop. This can run on any thread at any point, so it takes no lock."""
+
+        def start() -> None:
+            self._finalizing = self._loop.create_task(resolve(function))
+
+        if not (self.is_inherited or self._closed.is_set()):
+            with suppress(RuntimeError):  # The loop has just been closed.
+                self._loop.call_soon_threadsafe(start)
+
+
+class ClosableIterator(Protocol[T_co]):
+    """An async iterator that can be ended early."""
+
+    async def __anext__(self) -> T_co: ...
+
+    async def aclose(self) -> None:
+        """End the iteration."""
+
+
+class SyncIterator(Generic[T]):
+    """A blocking iterator for use by one thread. As a context manager, it closes on exit.
+
+    A timeout or an interrupted wait loses no event, because the wait continues in the background. It ends when the
+    iterator is closed or garbage-collected.
+    """
+
+    def __init__(self, loop: LoopThread, events: ClosableIterator[T]) -> None:
+        self._loop = loop
+        self._events = events
+        self._pending: Future[T] | None = None
+
+    def __del__(self) -> None:
+        if self._pending is not None and not self._loop.is_inherited:
+            self._pending.cancel()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End the iteration, also for a thread that is waiting."""
+        with suppress(ConnectionLost):
+            self._loop.run(self._events.aclose)
+        self._pending = None
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        return self.get()
+
+    def get(self, timeout: float | None = None) -> T:
+        """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end.
+
+        In a handler, it also raises Timeout when that handler's caller gives up.
+        """
+        self._loop.check_process()
+        try:
+            future = self._pending = self._pending or self._loop.submit(self._events.__anext__)
+            error = self._loop.wait(future, timeout)
+        except TimeoutError:
+            raise Timeout(f"no event within {timeout:g} s") from None
+        except (CancelledError, ConnectionLost):
+            raise StopIteration from None
+        self._pending = None
+        if isinstance(error, StopAsyncIteration):
+            raise StopIteration
+        return future.result()

@@ -1,0 +1,239 @@
+"""The `applications` section of the cluster file."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+from collections.abc import Iterable, Iterator
+from typing import Annotated, Any
+
+from pydantic import AfterValidator, BaseModel, Field
+
+from ...bus.messages import MAX_NAME_LENGTH, Role, topic_matches
+from ...bus.rpc.service import verb
+from ...bus.server.names import RESERVED_PREFIXES, SERVICE_NAME
+from ...config.host.local_users import uids_of
+from ...config.loading.error_messages import validation_error
+from ...config.loading.findings import quoted
+from ...errors import BadKey, CoveyError, Refused
+from ...plugins.discovery import RESERVED
+from ..client.features import QUERY_TIMEOUT_SECONDS, require_feature
+from ..dcm.lifecycle.watcher import Watcher
+from ..dcm.node.applications import APPLICATIONS_PREFIX
+from ..dcm.node.config_file import roles_by_uid
+from ..dcm.node.state import LocalNode
+from ..dcm.plugins.status import PluginList
+from ..interfaces.cluster_file import Change
+from ..interfaces.dcm import call_dcm
+from ..interfaces.liveness import call_liveness
+from ..registry.keys import USER_PREFIX, check_prefix
+from ..registry.locks.queue import LOCKS_PREFIX
+from ..registry.permissions import FAILOVER_LOCKS
+from ..sections.plan import APPLICATIONS_SECTION
+from ..sections.section import Section, SectionDraft, SectionOwner
+
+FEATURE = "applications"
+
+MAX_APPLICATIONS = 200
+MAX_LIST_ITEMS = 100
+
+CATCH_UP_TIMEOUT_SECONDS = 10.0
+
+
+def _overlap(first: str, second: str) -> bool:
+    """Whether some name matches both patterns."""
+    return topic_matches(first, second.removesuffix("*")) or topic_matches(second, first.removesuffix("*"))
+
+
+def _validate_text(text: str) -> str:
+    if not text or text != text.strip() or not text.isprintable() or len(text) > MAX_NAME_LENGTH:
+        message = f"{quoted(text)} must be 1 to {MAX_NAME_LENGTH} printable characters, without surrounding spaces"
+        raise validation_error("bad_value", message)
+    return text
+
+
+def _validate_prefix(text: str) -> str:
+    example = f"for example {USER_PREFIX}shop/"
+    if not text.startswith(USER_PREFIX):
+        raise validation_error("bad_value", f"{quoted(text)} is not under {USER_PREFIX}", example)
+    if "*" in text:
+        raise validation_error("bad_value", f"{quoted(text)} must be a prefix, not a pattern", example)
+    if _overlap(f"{text}*", f"{LOCKS_PREFIX}*"):
+        message = f"{quoted(text)} reaches the locks under {LOCKS_PREFIX}"
+        raise validation_error("bad_value", message, f"{example}; list locks by name, under `locks`")
+    try:
+        return check_prefix(text)
+    except BadKey as error:
+        raise validation_error("bad_value", error.message, error.hint) from None
+
+
+def _validate_pattern(text: str) -> str:
+    if "*" in text.removesuffix("*"):
+        raise validation_error("bad_value", f"{quoted(text)} has a '*' before its end", "for example 'shop.*'")
+    return text
+
+
+def _validate_lock(text: str) -> str:
+    if _overlap(text, f"{FAILOVER_LOCKS}*"):
+        message = f"{quoted(text)} reaches the locks of failover services, '{FAILOVER_LOCKS}*'"
+        raise validation_error("bad_value", message, "begin with the application's name, as in 'shop.*'")
+    return text
+
+
+def _validate_service(text: str) -> str:
+    if text != "*" and not SERVICE_NAME.match(text.removesuffix("*")):  # `check` explains why `*` is refused.
+        hint = "use lowercase letters, digits and - _ . : and start with a letter"
+        raise validation_error("bad_value", f"{quoted(text)} matches no valid service name", hint)
+    return text
+
+
+_Text = Annotated[str, AfterValidator(_validate_text)]
+_Prefix = Annotated[_Text, AfterValidator(_validate_prefix)]
+_Pattern = Annotated[_Text, AfterValidator(_validate_pattern)]
+_Lock = Annotated[_Pattern, AfterValidator(_validate_lock)]
+_Service = Annotated[_Pattern, AfterValidator(_validate_service)]
+
+
+def _list_field(description: str) -> Any:
+    return Field(default=(), max_length=MAX_LIST_ITEMS, description=description)
+
+
+class ApplicationEntry(BaseModel, extra="forbid", frozen=True):
+    """What the users of an application may do besides reading."""
+
+    users: tuple[_Text, ...] = Field(
+        min_length=1,
+        max_length=MAX_LIST_ITEMS,
+        description="Users and groups, which each node looks up on its own host.",
+        examples=[["shop"]],
+    )
+    keys: tuple[_Prefix, ...] = _list_field("Prefixes of the keys that they may write, such as `/app/shop/`.")
+    locks: tuple[_Lock, ...] = _list_field("Locks that they may hold: names, or patterns such as `shop.*`.")
+    services: tuple[_Service, ...] = _list_field("Services that they may serve and call: names or patterns.")
+    calls: tuple[_Service, ...] = _list_field("Services that they may call but not serve: names or patterns.")
+    topics: tuple[_Pattern, ...] = _list_field("Topics that they may publish: names or patterns.")
+
+
+class ApplicationSection(Section):
+    """Validates and stores the entries."""
+
+    name = APPLICATIONS_SECTION
+    entry = ApplicationEntry
+    prefix = APPLICATIONS_PREFIX
+    left_to_the_cluster = "the users, and the names that the plugins of the nodes reserve"
+
+    def __init__(self, local_node: LocalNode, plugins: PluginList) -> None:
+        self._local_node = local_node
+        self._plugins = plugins
+
+    async def check(self, draft: SectionDraft) -> None:
+        """Check the new and the changed entries. Removing one is always possible."""
+        changed = {name: draft.entries[name] for name in draft.changed if name in draft.entries}
+        if not changed:
+            return
+        if len(draft.after) > MAX_APPLICATIONS:
+            draft.error((), f"there would be {len(draft.after)} applications; the limit is {MAX_APPLICATIONS}")
+            return
+        try:
+            await require_feature(self._local_node.bus, FEATURE, f"the section `{self.name}`")
+        except Refused as error:
+            draft.error((), error.message, error.hint)
+        _check_patterns(draft, changed, await self._component_names())
+        user_warnings = await asyncio.to_thread(self._check_users, changed)
+        for warning in (*user_warnings, *_check_prefixes(changed), *_find_shared(draft.after, changed)):
+            draft.warn(warning)
+
+    @classmethod
+    def check_file(cls, draft: SectionDraft) -> None:
+        """Check the patterns against the names of the core components."""
+        _check_patterns(draft, draft.entries, ())
+        for warning in _check_prefixes(draft.entries):
+            draft.warn(warning)
+
+    async def _component_names(self) -> set[str]:
+        """Return the names of the components on any node that responds."""
+        names = {plugin.name for plugin in self._plugins.components()}
+        bus, nodes = self._local_node.bus, await _online_nodes(self._local_node)
+        queries = (call_dcm(bus, node=node, timeout=QUERY_TIMEOUT_SECONDS).contributions() for node in nodes)
+        for components in await asyncio.gather(*queries, return_exceptions=True):
+            if not isinstance(components, BaseException):
+                names.update(component.name for component in components)
+        return names
+
+    def _check_users(self, entries: dict[str, ApplicationEntry]) -> list[str]:
+        """Warn of the users for whom an entry has no effect on this node. Blocks."""
+        privileged = {0, os.getuid(), *roles_by_uid(self._local_node.config)}
+        warnings = []
+        for name, entry in entries.items():
+            for user in entry.users:
+                uids, subject = uids_of(user), f"the application {name} lists {quoted(user)}"
+                if uids is None:
+                    warnings.append(f"{subject}, but {self._local_node.name} has no such user or group")
+                elif uids & privileged:
+                    warnings.append(f"{subject}, whose role on {self._local_node.name} is not limited by the entry")
+        return warnings
+
+
+def _check_patterns(draft: SectionDraft, entries: dict[str, ApplicationEntry], components: Iterable[str]) -> None:
+    """Refuse the patterns that reach the services or topics of components."""
+    names = sorted({*RESERVED, *components})
+    reserved = [*names, *(f"{name}.*" for name in names), *(f"{prefix}*" for prefix in RESERVED_PREFIXES)]
+    for name, entry in entries.items():
+        for field in ("services", "calls", "topics"):
+            for index, pattern in enumerate(getattr(entry, field)):
+                if reached := next((other for other in reserved if _overlap(pattern, other)), None):
+                    message = f"{quoted(pattern)} reaches '{reached}', which is reserved for covey's components"
+                    draft.error((name, field, index), message, f"use a narrower pattern, such as '{name}.*'")
+
+
+def _check_prefixes(entries: dict[str, ApplicationEntry]) -> Iterator[str]:
+    for name, entry in entries.items():
+        for prefix in entry.keys:
+            if prefix[-1].isalnum():
+                yield f"the prefix {prefix} of the application {name} also covers {prefix}2; did you mean {prefix}/?"
+
+
+def _find_shared(entries: dict[str, Any], changed: Iterable[str]) -> Iterator[str]:
+    """Warn of the services that two applications may serve, because either could receive the other's calls."""
+    for name, other in sorted({tuple(sorted(pair)) for pair in itertools.product(changed, entries)}):
+        pairs = itertools.product(entries[name].get("services", ()), entries[other].get("services", ()))
+        if name != other and (shared := next((max(pair, key=len) for pair in pairs if _overlap(*pair)), None)):
+            yield f"the applications {name} and {other} may both serve '{shared}'; `calls` allows only calling it"
+
+
+async def _online_nodes(local_node: LocalNode) -> list[int]:
+    view = (await call_liveness(local_node.bus).status()).view
+    return [member.number for member in view.members] if view else [local_node.require_replica().node.number]
+
+
+class ApplicationOwner(SectionOwner):
+    """The `Owner` of the section, and the method with which it waits for the other nodes."""
+
+    def __init__(self, local_node: LocalNode, plugins: PluginList, watcher: Watcher) -> None:
+        super().__init__(ApplicationSection(local_node, plugins), local_node.bus)
+        self._local_node = local_node
+        self._watcher = watcher
+
+    @verb(Role.COMPONENT)
+    async def applications_catch_up(self) -> None:
+        """Enforce the section `applications` that the registry has now."""
+        await self._watcher.reread()
+
+    async def applied(self, changes: list[Change]) -> list[str]:
+        """Wait until the online nodes enforce the changes, and report those that may not."""
+
+        async def catch_up(number: int, name: str) -> list[str]:
+            try:
+                await call_dcm(self._bus, node=number, timeout=CATCH_UP_TIMEOUT_SECONDS).applications_catch_up()
+            except CoveyError as error:
+                return [f"{name} may still enforce the previous applications: {error.message}"]
+            return []
+
+        online, nodes = await _online_nodes(self._local_node), self._local_node.nodes
+        results = await asyncio.gather(*(catch_up(number, nodes[number].name) for number in online if number in nodes))
+        return list(itertools.chain(*results))
+
+    async def dump(self) -> dict[str, dict[str, Any]]:
+        """Leave an empty section out, so that a node of an older release can apply the dump."""
+        return {name: entries for name, entries in (await super().dump()).items() if entries}

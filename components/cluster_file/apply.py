@@ -1,0 +1,358 @@
+"""Applies a cluster file, or an earlier version of the settings.
+
+1. Parse: find the sections that the file has.
+2. Plan: the owner of each section validates it and plans its part. With `plan`, this is the last step. So it is if
+   the plan has something that the caller wants to `ask` the user about.
+3. Confirm: check that the caller may make these changes, and that they are those that the user has confirmed.
+4. Commit: write the parts as one transaction, together with a version of the history. The transaction compares what
+   the owners read, and if that has changed, the file is planned again.
+5. Roll out: tell the owners, which wait for the nodes or notify them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Sequence
+from typing import Any, NamedTuple, cast
+
+import msgspec
+
+from ...bus.messages import Role
+from ...bus.rpc.service import Request, verb
+from ...config.loading.findings import Finding, render_findings, sort_findings
+from ...errors import Busy, ChangedMeanwhile, CoveyError, Denied, InvalidFile, NoService, Refused, TooLarge
+from ..dcm.lifecycle.rpc_context import RpcContext
+from ..dcm.membership.update_driver import compare_and_swap
+from ..dcm.node.cluster_queries import read_hold
+from ..dcm.node_transactions import Transaction
+from ..interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack
+from ..interfaces.hold import HELD
+from ..interfaces.resources import call_resources
+from ..registry.settings import MAX_OPERATIONS
+from ..sections import versions
+from ..sections.plan import ClusterFile, Owner, Plan
+from ..sections.service import TIMEOUT_SECONDS
+from .controller_section import check_failover_services
+from .declared_units import check_declared_units
+from .history.contents import show_contents
+from .history.recorder import SettingsHistory, require_version
+from .owners import SectionOwners, not_running_error
+
+MAX_APPLY_ATTEMPTS = 8
+"""How often a file is planned before concurrent changes make the call fail."""
+
+RETRY_DELAY_SECONDS = 0.05
+"""Maximum delay in seconds before the second attempt; it grows with each one."""
+
+MAX_KEYS = MAX_OPERATIONS - 1
+"""Registry keys that a file may change or depend on. The transaction also has the head of the history."""
+
+MAX_AUDITED_CHANGES = 100
+"""Changes that an audit record names."""
+
+
+class _Conditions(NamedTuple):
+    """The arguments of `cluster_apply` that make it conditional."""
+
+    if_version: int | None = None
+    ask: Sequence[Question] = ()
+    confirmed: str | None = None
+
+
+class ClusterFileHandlers:
+    """Applies, rolls back and dumps the cluster's settings."""
+
+    def __init__(self, rpc: RpcContext, owners: SectionOwners, history: SettingsHistory) -> None:
+        self._rpc = rpc
+        self._bus = rpc.local_node.bus
+        self._owners = owners
+        self._history = history
+        self._apply_lock = asyncio.Lock()
+
+    @verb(Role.OPERATOR)
+    async def cluster_apply(
+        self,
+        request: Request,
+        *,
+        text: str,
+        file: str = "",
+        plan: bool = False,
+        prune: bool = False,
+        sections: list[str] | None = None,
+        if_version: int | None = None,
+        ask: list[Question] | None = None,
+        confirmed: str | None = None,
+        undefine: list[tuple[str, str, str]] | None = None,
+        sources: dict[str, ContentSource] | None = None,
+    ) -> Applied:
+        """Apply a cluster file in one transaction.
+
+        `plan` only reports the changes. `prune` deletes the objects that a section of the file omits. `sections`
+        limits the sections that the file may have. Raises InvalidFile with all findings, and Denied if a change
+        requires a higher role.
+
+        If the changes have something that is listed in `ask`, only their plan is returned. Pass its `digest` as
+        `confirmed` to apply it. Raises ChangedMeanwhile if the plan is another by then, or if the settings are not at
+        `if_version`. `sources` describes the file of each `{source: PATH}`; see `resources.content_stage`.
+
+        `undefine` has the class, key and node name of resources that are no longer declared, for their nodes to remove.
+        """
+        conditions = _Conditions(if_version, ask or (), confirmed)
+        cluster_file = ClusterFile(text, file, prune, sources=sources or {}, undefine=undefine or [])
+        return await self.apply(request, cluster_file, conditions, plan=plan, sections=sections)
+
+    @verb(Role.OPERATOR)
+    async def cluster_rollback(
+        self,
+        request: Request,
+        *,
+        version: int,
+        plan: bool = False,
+        if_version: int | None = None,
+        ask: list[Question] | None = None,
+        confirmed: str | None = None,
+        undefine: list[tuple[str, str, str]] | None = None,
+    ) -> RolledBack:
+        """Apply a whole version, deleting the settings that it lacks. Returns and raises like `cluster_apply`."""
+        self._rpc.require_online("roll back the settings")
+        wanted, current = await self._history.content(version), await self._history.current()
+        sections, warnings = {}, []
+        for section in wanted | current:
+            if (entries := wanted.get(section, {})) is None:
+                warnings.append(f"the section '{section}' is left as it is: version {version} has no record of it")
+            elif entries != current.get(section, {}):
+                sections[section] = entries
+        if missing := sorted(sections.keys() - (await self._owners.read_settings(0)).keys()):
+            message = f"version {version} changes the section '{missing[0]}', and no component of this node owns it"
+            raise Refused(message, "see `covey plugin ls`, or use another node")
+        text = versions.as_cluster_file(sections)
+        file = ClusterFile(text, f"version {version}", prune=True, is_rollback=True, undefine=undefine or [])
+        conditions = _Conditions(if_version, ask or (), confirmed)
+        try:
+            applied = await self.apply(request, file, conditions, plan=plan, rollback_to=version)
+        except InvalidFile as error:
+            advice = f"to apply a corrected copy, edit the output of `covey cluster dump --version {version}`"
+            raise InvalidFile(error.message, "; ".join(filter(None, (error.hint, advice))), **error.details) from None
+        applied = msgspec.structs.replace(applied, warnings=[*warnings, *(applied.warnings or ())])
+        return RolledBack(**msgspec.structs.asdict(applied), version=version)
+
+    @verb(Role.OPERATOR)
+    async def cluster_dump(self, *, version: int | None = None) -> dict[str, Any]:
+        """Return the settings, or a version of them, as the data of a cluster file.
+
+        Raises NotOnline if an owner is not running. A version lacks the sections that it has no record of.
+        """
+        data: dict[str, Any] = {"covey": 1}
+        if version is not None:
+            self._rpc.require_online("read the history")
+            content = await self._history.content(version)
+            data |= {section: entries for section, entries in content.items() if entries is not None}
+        for owner in await self._owners.find(None) if version is None else ():
+            try:
+                data |= await owner.dump()
+            except NoService:
+                raise not_running_error(owner.sections[0]) from None
+        if entries := data.get("resources"):
+            data["resources"] = await call_resources(self._bus, timeout=TIMEOUT_SECONDS).spell_out_units(
+                entries=entries
+            )
+        return data
+
+    async def apply(
+        self,
+        request: Request,
+        file: ClusterFile,
+        conditions: _Conditions,
+        *,
+        plan: bool,
+        sections: Sequence[str] | None = None,
+        rollback_to: int | None = None,
+    ) -> Applied:
+        """Apply or plan a file, which may hold the version `rollback_to`."""
+        binds_effects = "interruption" in conditions.ask or conditions.confirmed is not None
+        file = msgspec.structs.replace(file, role=request.role, binds_effects=binds_effects)
+        if plan:
+            owners = await self._owners.find(sections, file.text)
+            version = await self._read_version(conditions)
+            planned = await self._plan_file(file, owners)
+            if request.role < planned.role:
+                planned.warnings.append(f"applying these changes requires the role {planned.role.name.lower()}")
+            result = _apply_result(planned, None, version, plan=True)
+            return msgspec.structs.replace(result, changes=await show_contents(self._bus, result.changes))
+        if rollback_to is None:
+            audited = self._rpc.audited(request, "cluster_apply", file=file.name or None, prune=file.prune or None)
+            command = "failover define" if sections == ["failover"] else "cluster apply"
+        else:
+            audited = self._rpc.audited(request, "cluster_rollback", version=rollback_to)
+            command = f"cluster rollback {rollback_to}"
+        async with audited as record:
+            owners = await self._owners.find(sections, file.text)
+            async with self._apply_lock:
+                planned, result = await self._commit(request, file, owners, record, command, conditions)
+            if not result.plan:
+                await self._roll_out(planned, owners)
+            changes = await show_contents(self._bus, result.changes)
+            return msgspec.structs.replace(result, changes=changes, warnings=planned.warnings)
+
+    # --- the steps --------------------------------------------------------------------------------------------
+
+    async def _read_version(self, conditions: _Conditions) -> int:
+        """Return the version of the settings. Call this before planning, so that a plan is never older than that."""
+        if conditions.if_version is not None:
+            await self._history.catch_up()
+        version = await self._history.newest()
+        require_version(version, conditions.if_version)
+        return version
+
+    async def _parse(self, file: ClusterFile, owners: list[Owner], skip: str = "") -> tuple[list[str], list[Finding]]:
+        """Return the sections that a file has, and the findings of its outline. The owners read the rest."""
+        from ...config.cluster_file import read_outline
+
+        dormant = self._owners.dormant_sections()
+        known = [*(name for owner in owners for name in owner.sections), *dormant]
+        present, findings = await asyncio.to_thread(read_outline, file.text, file.name, known, skip)
+        if unowned := [section for section in present if section in dormant]:
+            raise not_running_error(unowned[0])
+        return present, findings
+
+    async def _plan_file(self, file: ClusterFile, owners: list[Owner]) -> Plan:
+        """Merge the plans of the owners of a file's sections into one transaction. Raises InvalidFile, TooLarge."""
+        present, findings = await self._parse(file, owners, skip="resources")  # That is most of a large file.
+        hidden = self._owners.hidden_sections()
+        combined = Plan(findings, warnings=[f"{message}; the plugin must rename it" for message in hidden.values()])
+        for owner in owners:
+            if set(present).isdisjoint(owner.sections):
+                continue
+            file = msgspec.structs.replace(file, classes=combined.classes, removed_classes=combined.removed_classes)
+            try:
+                combined.merge(await owner.plan(file))
+            except NoService:
+                raise not_running_error(owner.sections[0]) from None
+        if not any(finding.severity == "error" for finding in combined.findings):
+            combined.findings += await check_failover_services(self._bus, file, combined)
+            combined.findings += await check_declared_units(self._bus, file, combined)
+        else:  # Each owner reports a syntax error with a code of its own. The outline's comes first, and is kept.
+            combined.findings[:0] = (await self._parse(file, owners))[1]
+        findings = without_duplicates(combined.findings)
+        if any(finding.severity == "error" for finding in findings):
+            hint = "; ".join(message for name, message in hidden.items() if name in present)
+            raise InvalidFile(render_findings(findings), hint, findings=[finding.as_dict() for finding in findings])
+        combined.warnings[:0] = [
+            f"{finding.file}:{finding.line}:{finding.column}: {finding.message}" for finding in findings
+        ]
+        ending = {effect.service for effect in combined.effects if effect.interrupts and effect.certain}
+        combined.effects = [
+            effect for effect in combined.effects if effect.action != "pending_restart" or effect.service not in ending
+        ]
+        if combined.changes and await read_hold(self._bus) is not None:
+            combined.warnings.append(f"changes of declared resources and failover services wait: {HELD}")
+            combined.effects = []
+        if (size := max(len(combined.compare), len(combined.put) + len(combined.delete))) > MAX_KEYS:
+            message = f"the changes involve {size} registry keys; one apply is limited to {MAX_KEYS}"
+            raise TooLarge(message, "apply the file in parts")
+        return combined
+
+    def _confirm(self, request: Request, plan: Plan) -> None:
+        """Raise Denied unless the caller may make the planned changes."""
+        if request.role < plan.role:
+            hint = f"an admin must apply the changes of {', '.join(plan.privileged)}"
+            raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
+
+    async def _commit(
+        self,
+        request: Request,
+        file: ClusterFile,
+        owners: list[Owner],
+        record: dict[str, Any],
+        command: str,
+        conditions: _Conditions,
+    ) -> tuple[Plan, Applied]:
+        """Plan and write until no concurrent change intervenes. The result is a plan if the caller must ask first."""
+        changes: list[Change] = []
+        version, must_ask = 0, False
+
+        async def plan_transaction() -> tuple[Transaction | None, Plan]:
+            nonlocal version, must_ask
+            version = await self._read_version(conditions)
+            plan = await self._plan_file(file, owners)
+            changes[:] = plan.changes
+            record["count"] = len(plan.changes)
+            record["changes"] = [
+                f"{change.action} {change.section}/{change.name}" for change in plan.changes[:MAX_AUDITED_CHANGES]
+            ]
+            if not plan.changes:
+                return None, plan
+            self._confirm(request, plan)
+            if conditions.confirmed is not None and conditions.confirmed != _digest(plan):
+                message = "the changes or their effects are no longer those that were confirmed; nothing was changed"
+                raise ChangedMeanwhile(message, "run the command again to see the new ones")
+            must_ask = _apply_result(plan, None, version, plan=False).raises(conditions.ask)
+            if must_ask:
+                record.update(count=0, changes=[], asked=True)
+                return None, plan
+            if plan.contents:
+                await call_resources(self._bus, timeout=TIMEOUT_SECONDS).content_commit(references=plan.contents)
+            return cast(Transaction, plan.transaction()), plan
+
+        async def submit(transaction: Transaction) -> int | None:
+            nonlocal version
+            origin = Origin(command, request.uid, request.node)
+            commit = await self._history.commit_version(transaction, changes, origin, conditions.if_version)
+            if commit is None:
+                return None
+            version = commit.version
+            return commit.revision
+
+        plan, revision = await compare_and_swap(
+            self._bus,
+            plan_transaction,
+            Busy("the settings keep changing concurrently; nothing was changed", "try again"),
+            max_attempts=MAX_APPLY_ATTEMPTS,
+            retry_delay=RETRY_DELAY_SECONDS,
+            submit=submit,
+        )
+        if revision is not None:
+            record["revision"] = revision
+        return plan, _apply_result(plan, revision, version, plan=must_ask)
+
+    async def _roll_out(self, plan: Plan, owners: list[Owner]) -> None:
+        """Tell the owners of their committed changes, and add their warnings to the plan."""
+        for owner in owners:
+            changes = [change for change in plan.changes if change.section in owner.sections]
+            if not changes and owner.sections[0] not in plan.follow_up:
+                continue
+            try:
+                plan.warnings += await owner.applied(changes) or ()
+            except CoveyError as error:
+                plan.warnings.append(f"the changes were committed, but cleaning up after them failed: {error.message}")
+
+
+def without_duplicates(findings: list[Finding]) -> list[Finding]:
+    """Drop the repeats of syntax findings, which every reader of the file reports."""
+    first: dict[tuple[int, int, str], Finding] = {}
+    for finding in findings:
+        first.setdefault((finding.line, finding.column, finding.message), finding)
+    return sort_findings(first.values())
+
+
+def _digest(plan: Plan) -> str:
+    """Identify what a user confirms: the changes, with the values that they replace, and the interruptions."""
+    changes = sorted(plan.changes, key=lambda change: (change.section, change.name))
+    interruptions = [effect for effect in plan.effects if effect.interrupts]
+    return hashlib.sha256(msgspec.json.encode([changes, interruptions], order="sorted")).hexdigest()
+
+
+def _apply_result(planned: Plan, revision: int | None, version: int, *, plan: bool) -> Applied:
+    return Applied(
+        plan=plan,
+        changed=bool(planned.changes),
+        changes=planned.changes,
+        node_changes=planned.node_changes,
+        kept=planned.kept,
+        revision=revision,
+        warnings=planned.warnings,
+        effects=planned.effects,
+        current_version=version,
+        digest=_digest(planned) if plan else msgspec.UNSET,
+    )

@@ -1,0 +1,282 @@
+"""The owner of the section `controllers`. Changed settings are tried on the online nodes before they are stored."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import Any, TypeVar
+
+from ...bus.messages import Role
+from ...bus.rpc.client import Client
+from ...config.loading.error_locator import Problem
+from ...config.loading.error_messages import suggestion_hint
+from ...config.loading.findings import Finding, quoted
+from ...controllers.runtime.options import known_options
+from ...controllers.runtime.trial import SECTION, OptionProblem, read_section
+from ...errors import CoveyError, Refused
+from ...plugins.manager import PluginManager
+from ..client.features import require_feature
+from ..dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, as_entry
+from ..dcm.node.cluster_queries import online_members
+from ..dcm.node.state import LocalNode
+from ..dcm.plugins.status import PluginList
+from ..dcm.settings import INSPECT_TIMEOUT_SECONDS
+from ..interfaces.cluster_file import Change, Effect
+from ..interfaces.dcm import call_dcm
+from ..registry.client import read_prefix
+from ..resources.rpc.failover_rules import DEFINITIONS_PREFIX
+from ..sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
+from ..sections.service import read_stored, revision_of
+from .controller_settings import SWITCH_WAIT_SECONDS, ControllerSettingsHandlers, NodeTrial, call_trials, digest_of
+
+T = TypeVar("T")
+
+GUARD_KEY = GUARDS + SECTION
+
+MAX_NAMED_NODES = 5
+"""Nodes that one message names."""
+
+
+class ControllerSection:
+    """The `Owner` of the controller settings that all nodes share."""
+
+    sections = (SECTION,)
+
+    def __init__(self, local_node: LocalNode, plugins: PluginList, handlers: ControllerSettingsHandlers) -> None:
+        self._local_node = local_node
+        self._bus = local_node.bus
+        self._plugins = plugins
+        self._handlers = handlers
+
+    async def plan(self, file: ClusterFile) -> Plan:
+        # Read the guard before the entries, so that comparing it covers them.
+        guard_revision, stored = (
+            await revision_of(self._bus, GUARD_KEY),
+            await read_stored(self._bus, CONTROLLERS_PREFIX),
+        )
+        folder = self._local_node.settings["folder"]
+        parsed = await asyncio.to_thread(
+            lambda: read_section(file.text, file.name, folder, known_options(PluginManager()), stored.values)
+        )
+        listed = parsed.written.get(SECTION)
+        desired = {name: as_entry(settings) for name, settings in parsed.entries[SECTION].items()}
+        after, plan = stored.updated(desired, listed, file.prune), Plan()
+        changes = plan.describe(SECTION, stored.values, after, listed)
+        plan.write(stored, after)
+        plan.guard(GUARD_KEY, guard_revision)
+        problems = list(self._uninstalled_controllers(changes))
+        if changes:
+            plan.role = Role.ADMIN
+        if changes and not problems and not any(finding.severity == "error" for finding in parsed.findings(())):
+            problems = await self._check_with_nodes(file, changes, plan)
+        plan.findings += await asyncio.to_thread(parsed.findings, problems)
+        is_valid = not any(finding.severity == "error" for finding in plan.findings)
+        if changes and is_valid and file.role >= Role.ADMIN:  # The nodes read the files that the options name.
+            plan.effects = await self._find_pending_restarts(after)
+        return plan
+
+    async def applied(self, changes: list[Change]) -> list[str]:
+        """Wait until the online nodes run the new settings, and report those that do not."""
+        digest = digest_of((await read_stored(self._bus, CONTROLLERS_PREFIX)).values)
+
+        async def wait(node: int) -> list[str]:
+            dcm = call_dcm(self._bus, node=node, timeout=SWITCH_WAIT_SECONDS + 5.0)
+            try:
+                return await dcm.controllers_wait(digest=digest, names=[change.name for change in changes])
+            except CoveyError as error:
+                return [f"it is unknown whether the new controller settings work: {error}"]
+
+        nodes_by_warning: dict[str, list[str]] = {}
+        for node, warnings in (await self._call_online_nodes(wait)).items():
+            for warning in warnings:
+                nodes_by_warning.setdefault(warning, []).append(node)
+        return [f"on {_format_names(nodes)}: {warning}" for warning, nodes in nodes_by_warning.items()]
+
+    async def dump(self) -> dict[str, dict[str, Any]]:
+        """Leave an empty section out, so that a node of an older release can apply the dump."""
+        entries = (await read_stored(self._bus, CONTROLLERS_PREFIX)).values
+        return {SECTION: entries} if entries else {}
+
+    def _uninstalled_controllers(self, changes: list[Change]) -> Iterator[Problem]:
+        """Only a node that has the controller can tell which of its options are secret."""
+        installed = self._plugins.controller_names()
+        for change in changes:
+            if change.action != "delete" and change.name not in installed:
+                message = f"no controller {quoted(change.name)} is installed on this node"
+                hint = f"{suggestion_hint(change.name, installed)}\nor apply the file on a node that has it"
+                yield Problem((SECTION, change.name), "unknown_controller", message, hint, at_key=True)
+
+    async def _check_with_nodes(self, file: ClusterFile, changes: list[Change], plan: Plan) -> list[Problem]:
+        """Add what the nodes report to the plan, and return the problems that refuse the file."""
+        try:
+            # Removing entries needs no support, so it stays possible while older nodes are members.
+            if any(change.action != "delete" for change in changes):
+                await require_feature(self._bus, "controllers", f"the section `{SECTION}`")
+            if any(map(_sets_check_level, changes)):
+                await require_feature(self._bus, "failover.3", "`check_level`")
+            if any(change.name == "postgresql" and change.action != "delete" for change in changes):
+                await require_feature(self._bus, "failover.3", "the controller postgresql")
+            if any(map(_has_exec_format_4, changes)):
+                await require_feature(self._bus, "rollouts", "an `exec` class with keys of format 4, such as `set`,")
+        except Refused as error:
+            return [Problem((SECTION,), "cluster.refused", error.message, error.hint, at_key=True)]
+        if file.role < Role.ADMIN:
+            plan.warnings.append("the controller settings were not tried on the nodes, which needs the role admin")
+            return []
+        entries = {change.name: change.after or {} for change in changes}
+        problems = []
+        current_classes: set[str] = set()
+        for name, trials in (await self._run_trials(file, entries, plan)).items():
+            for result in trials.values():
+                plan.findings += result.trial.findings
+                current_classes.update(result.current_classes)
+            problems += _report_problems(name, trials, plan.warnings)
+            _add_classes(trials, plan.classes)
+        plan.removed_classes = sorted(current_classes - plan.classes.keys())
+        return problems
+
+    async def _find_pending_restarts(self, entries: ControllerEntries) -> list[Effect]:
+        async def find(node: int) -> list[str]:
+            peer = call_trials(self._bus, node=node, timeout=INSPECT_TIMEOUT_SECONDS)
+            try:
+                return [service.name for service in await peer.controllers_dependents(entries=entries)]
+            except CoveyError:
+                return []  # The node names them after the apply.
+
+        note = "it keeps running with the controller settings that it was started with"
+        found = await self._call_online_nodes(find)
+        return [Effect(name, node, "pending_restart", False, note) for node, names in found.items() for name in names]
+
+    async def _run_trials(
+        self, file: ClusterFile, entries: ControllerEntries, plan: Plan
+    ) -> dict[str, dict[str, NodeTrial]]:
+        """Return the trials by controller and node. A third-party one costs a process, so it is tried only here."""
+        trials: dict[str, dict[str, NodeTrial]] = {name: {} for name in entries}
+        builtin = {name: entry for name, entry in entries.items() if self._plugins.is_shipped(name)}
+
+        async def try_builtin(node: int) -> dict[str, NodeTrial]:
+            peer = call_trials(self._bus, node=node, timeout=INSPECT_TIMEOUT_SECONDS + 5.0)
+            try:
+                return await peer.controllers_try(entries=builtin)
+            except CoveyError:
+                return {}
+
+        responses = await self._call_online_nodes(try_builtin) if builtin else {}
+        for node, response in responses.items():
+            for name, result in response.items():
+                trials[name][node] = result
+        names = [node.name for node in self._local_node.nodes.values()]
+        if builtin and (silent := [node for node in names if not responses.get(node)]):
+            plan.warnings.append(f"the controller settings were not tried on {_format_names(silent)}: no response")
+        for name in sorted((entries.keys() - builtin.keys()) & set(self._plugins.controller_names())):
+            own_name = self._local_node.require_replica().node.name
+            trials[name][own_name] = await self._handlers.try_entry(name, entries[name], file)
+        return trials
+
+    async def _call_online_nodes(self, call: Callable[[int], Awaitable[T]]) -> dict[str, T]:
+        """Call a function with the number of each online node. Return the results by name."""
+        online = {self._local_node.require_replica().node.number, *await online_members(self._bus)}
+        nodes = {node.name: number for number, node in sorted(self._local_node.nodes.items()) if number in online}
+        return dict(zip(nodes, await asyncio.gather(*map(call, nodes.values())), strict=True))
+
+
+async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) -> list[Finding]:
+    """Return an error for each resource that the plan of a whole file takes from a failover service, or breaks.
+
+    The services are read from the registry, since the file may lack their section and this node their component.
+    """
+    from ...config.cluster_file import Sections
+
+    if not plan.classes and not plan.removed_classes:
+        return []
+    guard_key = GUARDS + "failover"
+    # The file must not commit if a failover service changes after this check.
+    plan.compare.setdefault(guard_key, await revision_of(bus, guard_key))
+    values = {entry.key: entry.value for entry in await read_prefix(bus, DEFINITIONS_PREFIX)} | plan.put
+    problems = []
+    for key, service in values.items():
+        if not key.startswith(DEFINITIONS_PREFIX) or key in plan.delete:
+            continue
+        name = key.removeprefix(DEFINITIONS_PREFIX)
+        for resource in (each for field in ("resources", "checks", "requires") for each in service.get(field, ())):
+            cls, planned = resource["class"], plan.classes.get(resource["class"])
+            # `has_key` returns None if the keys are unknown, which is no reason to refuse the file.
+            if cls in plan.removed_classes or (planned and planned.has_key(resource["key"]) is False):
+                message = f"the failover service {name} uses {cls} {quoted(resource['key'])}, which would not exist"
+                hint = "keep the resource, or change or remove the service too"
+                problems.append(Problem((SECTION,), "cluster.in_use", message, hint, at_key=True))
+            elif planned and planned.unreadable:
+                message = f"the failover service {name} uses the class {cls}, which would stop working: "
+                hint = "correct the class, or install what it needs on that node first"
+                problems.append(Problem((SECTION,), "cluster.in_use", message + planned.unreadable, hint, at_key=True))
+    if not problems:
+        return []
+    return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
+
+
+def _sets_check_level(change: Change) -> bool:
+    """An older node would refuse the options, and lose all of its OCF resources at its next start."""
+    if change.name != "ocf":
+        return False
+    options = (change.after or {}).get("options") or {}
+    agents = options.get("agents") or {}
+    return any("check_level" in agent for agent in agents.values())
+
+
+def _has_exec_format_4(change: Change) -> bool:
+    """An older node would refuse the options, and lose all of its `exec` classes."""
+    if change.name != "exec":
+        return False
+    from ...controllers.builtin.exec.description import inline_format
+
+    options = (change.after or {}).get("options") or {}
+    return inline_format(options.get("classes")) >= 4
+
+
+def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings: list[str]) -> list[Problem]:
+    """Return the errors that all nodes find, or that would end a running controller. The rest become warnings."""
+    disabled = [node for node, result in trials.items() if result.disabled]
+    if unwanted := [node for node in disabled if not trials[node].opted_out]:
+        warnings.append(
+            f"the controller {controller} is blocked, or disabled by the node file, on {_format_names(unwanted)}"
+        )
+    nodes_by_problem: dict[OptionProblem, list[str]] = {}
+    nodes_by_path: dict[tuple[str | int, ...], set[str]] = {}
+    for node, result in trials.items():
+        for problem in result.trial.problems:
+            nodes_by_problem.setdefault(problem, []).append(node)
+            nodes_by_path.setdefault(problem.path, set()).add(node)
+    errors = []
+    for problem, nodes in nodes_by_problem.items():
+        everywhere = nodes_by_path[problem.path] >= trials.keys() - set(disabled)
+        # A problem without a path concerns no single option: the whole controller fails to start.
+        ends_controller = not problem.path and any(trials[node].running for node in nodes)
+        reason = problem.message if problem.path else f"the controller {controller} would not start: {problem.message}"
+        message = f"on {_format_names(nodes)}: {reason}"
+        if problem.severity == "error" and (everywhere or ends_controller):
+            path = (SECTION, controller, *(("options", *problem.path) if problem.path else ()))
+            errors.append(Problem(path, "cluster.refused", message, problem.hint, at_key=True))
+        else:
+            warnings.append("; ".join(filter(None, (message, problem.hint))))
+    return errors
+
+
+def _add_classes(trials: Mapping[str, NodeTrial], classes: dict[str, PlannedClass]) -> None:
+    """Add the classes of all nodes. A node that lacks an OCF agent has a stand-in, so the fullest variant is taken."""
+    for node, result in trials.items():
+        for description in result.trial.classes:
+            known = classes.get(description["name"], PlannedClass(description, keys=()))
+            listed, keys = result.trial.keys.get(description["name"]), None
+            # If one node cannot list its keys, the keys of the whole class are unknown (None).
+            if listed is not None and known.keys is not None:
+                keys = (*known.keys, *(key for key in listed if key not in known.keys))
+            fullest = max(known.description, description, key=lambda variant: len(variant["attributes"]))
+            unreadable = known.unreadable
+            if reason := result.unreadable.get(description["name"]):
+                unreadable = unreadable or f"on {node}, {reason}"
+            classes[description["name"]] = PlannedClass(fullest, (*known.nodes, node), keys, unreadable)
+
+
+def _format_names(nodes: list[str]) -> str:
+    more = len(nodes) - MAX_NAMED_NODES
+    return ", ".join(nodes[:MAX_NAMED_NODES]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,217 @@
+"""Keeps this node's controllers on the cluster's settings, and tries new settings for the node that applies them."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Protocol
+
+import msgspec
+
+from ...bus.messages import Role
+from ...bus.rpc.interface import Interface
+from ...bus.rpc.retry_delay import RetryDelay
+from ...bus.rpc.service import verb
+from ...config.overrides import merge_settings
+from ...controllers.api.base import Node
+from ...controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
+from ...errors import CoveyError, NoService
+from ..daemon.reload import ReloadHandlers
+from ..dcm.lifecycle.rpc_context import RpcContext
+from ..dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, opts_out, overrides, own_entries
+from ..dcm.node.cluster_queries import read_value
+from ..dcm.plugins.inspector import call_in_new_process, call_on_thread
+from ..dcm.plugins.status import PluginList
+from ..failover.interface import Dependent, call_failover
+from ..interfaces.cluster_file import SettingsStatus
+from ..sections.plan import ClusterFile
+from ..sections.service import read_stored
+from .trial_reads import find_unreadable
+
+log = logging.getLogger(__name__)
+
+SWITCH_WAIT_SECONDS = 20.0
+"""How long `cluster apply` waits for a node to switch to new settings."""
+
+RETRY_SECONDS = (1.0, 30.0)
+"""The first and the longest delay before a switch is tried again. Actions can start during it."""
+
+
+class NodeTrial(msgspec.Struct, frozen=True):
+    """A trial on one node. `running`: the controller runs there now. `disabled`: the node keeps it from running.
+
+    `current_classes` are those that the controller has there now. `unreadable` says, by class, why a resource of a
+    failover service could no longer be read there. A node that has `opted_out` is `disabled` on purpose.
+    """
+
+    trial: Trial = Trial()
+    running: bool = False
+    disabled: bool = False
+    current_classes: tuple[str, ...] = ()
+    unreadable: dict[str, str] = {}
+    opted_out: bool = False
+
+
+class _TrialMethods(Protocol):
+    async def controllers_try(self, *, entries: ControllerEntries) -> dict[str, NodeTrial]: ...
+    async def controllers_dependents(self, *, entries: ControllerEntries) -> list[Dependent]: ...
+
+
+call_trials = Interface("dcm", _TrialMethods)
+
+
+def digest_of(entries: Mapping[str, Any]) -> str:
+    """Identify a version of the `controllers` section."""
+    return hashlib.blake2b(msgspec.json.encode(entries, order="sorted"), digest_size=16).hexdigest()
+
+
+class ControllerSettingsHandlers:
+    """Applies, tries and reports the cluster's controller settings on this node."""
+
+    def __init__(self, rpc: RpcContext, plugins: PluginList, reload: ReloadHandlers) -> None:
+        self._local_node = rpc.local_node
+        self._daemon = rpc.daemon
+        self._plugins = plugins
+        self._reload = reload
+        self._obstacle = ""
+        self._switching = False
+        self._last_switched: list[str] = []
+        self._restart_warnings: list[str] = []
+
+    async def follow_cluster(self) -> None:
+        """Switch to the cluster's settings whenever they change, until cancelled."""
+        local_node, retry = self._local_node, RetryDelay(*RETRY_SECONDS)
+        while True:
+            while self._daemon.machine.state != "online" or self._is_current():
+                await self._daemon.wait_for_change()
+            self._switching = True
+            try:
+                self._restart_warnings = await self._find_dependent_services()
+                changed = await self._reload.switch_to_cluster_settings()
+            except (CoveyError, OSError) as error:
+                self._obstacle = getattr(error, "message", str(error))
+                log.warning("cannot apply the cluster's controller settings, will retry: %s", self._obstacle)
+            else:
+                self._obstacle = ""
+                self._last_switched = sorted({setting.split(".")[1] for setting in changed if "." in setting})
+                retry.reset()
+                log.info("applied the cluster's controller settings; changed: %s", ", ".join(changed) or "nothing")
+                await local_node.audit("dcm", "controller_settings", "done", changed=changed)
+            finally:
+                self._switching = False
+                self._daemon.wake()
+            if self._obstacle:
+                await retry.wait()
+
+    @verb()
+    def settings_status(self) -> SettingsStatus:
+        """Return the cluster's section `controllers` as this node runs it, and how the node departs from it."""
+        entries = self._local_node.cluster_controllers
+        return SettingsStatus(
+            controllers=entries,
+            pending="" if self._is_current() else self._obstacle or "the node is switching to them",
+            overrides=[".".join(keys) for keys in overrides(self._local_node.config, entries)],
+            not_installed=sorted(entries.keys() - set(self._plugins.controller_names())),
+        )
+
+    @verb(Role.COMPONENT)
+    async def controllers_try(self, *, entries: ControllerEntries) -> dict[str, NodeTrial]:
+        """Try these settings of the cluster, with this node's overrides. Nothing is changed."""
+        trials = await asyncio.gather(*(self.try_entry(name, entry) for name, entry in entries.items()))
+        return dict(zip(entries, trials, strict=True))
+
+    @verb(Role.COMPONENT)
+    async def controllers_dependents(self, *, entries: ControllerEntries) -> list[Dependent]:
+        """Return the failover services that run here with settings that this section `controllers` would change."""
+        changed = await self._reload.changed_controller_settings(self._local_node.config, entries)
+        try:
+            return await call_failover(self._local_node.bus).dependents(settings=changed, controllers=[])
+        except NoService:
+            return []  # The component has no process while no service is defined.
+
+    @verb(Role.COMPONENT)
+    async def controllers_wait(self, *, digest: str, names: list[str]) -> list[str]:
+        """Wait until this node runs a version of the settings. Return warnings about the named controllers."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SWITCH_WAIT_SECONDS):
+                while self._switching or digest_of(self._local_node.cluster_controllers) != digest:
+                    if self._obstacle and not self._is_current():
+                        return [f"the controller settings will be applied later: {self._obstacle}"]
+                    await self._daemon.wait_for_change()
+                configured = self._local_node.cluster_controllers.keys() - set(self._plugins.controller_names())
+                missing = [f"the controller {name} is not installed" for name in names if name in configured]
+                return [*missing, *await self._reload.controller_warnings(names), *self._restart_warnings]
+        return ["the controllers do not run with the new settings yet; see `covey cluster drift`"]
+
+    @verb(Role.COMPONENT)
+    async def controllers_catch_up(self) -> None:
+        """Wait a limited time for the settings that the registry has now, and the controllers that they restart."""
+        entries = (await read_stored(self._local_node.bus, CONTROLLERS_PREFIX)).values
+        await self.controllers_wait(digest=digest_of(entries), names=[])
+        await self._reload.controller_warnings(self._last_switched)
+
+    @verb(Role.COMPONENT)
+    async def controller_is_current(self, *, name: str) -> bool:
+        """Return whether this node has finished switching a controller to the settings that the registry has now."""
+        entry, _ = await read_value(self._local_node.bus, CONTROLLERS_PREFIX + name)
+        return not self._switching and entry == self._local_node.cluster_controllers.get(name)
+
+    async def pending_reason(self) -> str:
+        """Return why this node does not run the settings that the registry has now, or ""."""
+        stored = (await read_stored(self._local_node.bus, CONTROLLERS_PREFIX)).values
+        if not self._switching and stored == self._local_node.cluster_controllers:
+            return ""
+        return self._obstacle or "the node is switching to them"
+
+    async def try_entry(self, name: str, entry: dict[str, Any], file: ClusterFile | None = None) -> NodeTrial:
+        """Try a controller's entry of the cluster's section. With `file`, validate it there with the options model."""
+        local_node, daemon = self._local_node, self._daemon
+        own_entry = own_entries(local_node.config).get(name, {})
+        settings = merge_settings(entry, own_entry)
+        runs = settings.get("enabled", True) and name not in local_node.blocked
+        # This is set only if the cluster wants the controller and this node prevents it from running.
+        disabled = bool(entry) and entry.get("enabled", True) and not runs
+        row = self._plugins.find_row(name, daemon.crashed, daemon.machine.running)
+        current_classes = tuple(row.classes or ()) if row else ()
+        not_run = NodeTrial(disabled=disabled, current_classes=current_classes, opted_out=opts_out(own_entry, entry))
+        # Options in a file are validated even if the controller will not run here, since they get stored.
+        if not (runs or (file and entry.get("options"))):
+            return not_run
+        replica = local_node.require_replica()
+        node = Node(replica.node.number, replica.node.name, replica.cluster.name, str(local_node.layout.state_dir))
+        source = (file.text, file.name) if file and entry else ("", "")
+        request = TrialRequest(name, settings.get("options", {}), local_node.settings["folder"], node, *source)
+        # Third-party code is kept out of the DCM's process, unless the node runs everything in one.
+        in_process = self._plugins.is_shipped(name) or local_node.config.isolation == "inline"
+        try:
+            trial = await (call_on_thread if in_process else call_in_new_process)(try_controller, request)
+        except (CoveyError, OSError) as error:
+            trial = Trial(problems=[OptionProblem((), str(error))])
+        if not runs and not trial.validated:
+            return NodeTrial(trial)  # Nothing may be stored that could hold a secret.
+        if not runs:
+            return not_run
+        if not (entry or settings.get("options")):  # The entry may be removed even if the controller needs options.
+            trial = Trial(classes=trial.classes, keys=trial.keys)
+        running, unreadable = row is not None and row.state == "running", {}
+        if running and name == "exec":
+            unreadable = await find_unreadable(local_node, request, {each["name"] for each in trial.classes})
+        return NodeTrial(trial, running=running, current_classes=current_classes, unreadable=unreadable)
+
+    async def _find_dependent_services(self) -> list[str]:
+        """Return a warning for each failover service that runs here with settings that are about to change."""
+        try:
+            services = await self.controllers_dependents(entries=self._local_node.newest_controllers)
+        except CoveyError as error:
+            return [f"it is unknown whether a failover service needs a restart: {error.message}"]
+        return [
+            f"the failover service {service.name} needs a restart, since it keeps the settings that it was started "
+            f"with; {service.hint}"
+            for service in services
+        ]
+
+    def _is_current(self) -> bool:
+        return self._local_node.cluster_controllers == self._local_node.newest_controllers

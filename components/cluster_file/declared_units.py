@@ -1,0 +1,86 @@
+"""Refuses declarations of systemd units that would stop covey, or that contradict a failover service."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from ...bus.rpc.client import Client
+from ...config.loading.error_locator import Problem
+from ...config.loading.findings import Finding
+from ...controllers.schema.key_notation import UNIT_CLASS, to_key_text
+from ..declared.declaration import GUARD_KEY, PREFIX, SECTION
+from ..resources.rpc.failover_rules import DEFINITIONS_PREFIX, controls_unit
+from ..sections.plan import GUARDS, ClusterFile, Plan
+from ..sections.service import read_stored, revision_of
+
+DEFAULT_UNIT = "covey.service"
+
+
+async def check_declared_units(bus: Client, file: ClusterFile, plan: Plan) -> list[Finding]:
+    """Return the errors in the plan of a whole file. Each node checks the aliases, which only it knows."""
+    from ...config.cluster_file import Sections
+
+    declared, defined = _written(plan, PREFIX), _written(plan, DEFINITIONS_PREFIX)
+    if not any(_declared_units(declared)) and not any(_failover_units(defined)):
+        return []
+    services = await _read_planned(bus, plan, DEFINITIONS_PREFIX, GUARDS + "failover")
+    problems = find_unit_problems(await _read_planned(bus, plan, PREFIX, GUARD_KEY), services, declared, defined)
+    if not problems:
+        return []
+    return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
+
+
+def find_unit_problems(
+    declarations: Mapping[str, Any], services: Mapping[str, Any], declared: Collection[str], defined: Collection[str]
+) -> list[Problem]:
+    """Check the stored forms of both sections. `declared` and `defined` name the entries that the file changes."""
+    owners = dict(_failover_units(services))
+    problems = []
+    for name, unit, values in _declared_units(declarations):
+        if name in declared and values.get("ShouldRun") in (False, "false") and unit in (DEFAULT_UNIT, _own_unit()):
+            message, hint = f"{unit} runs covey itself, so it cannot be declared stopped", "use `covey node offline`"
+            problems.append(Problem((SECTION, name), "cluster.refused", message, hint, at_key=True))
+        service = owners.get(unit)
+        if service and controls_unit(UNIT_CLASS, values) and (name in declared or service in defined):
+            path = (SECTION, name) if name in declared else ("failover", service)
+            message = f"the failover service {service} starts and stops {unit}, and so does {SECTION}/{name}"
+            hint = "declare only `StartAtBoot: false` for that unit, or remove the declaration with --prune"
+            problems.append(Problem(path, "cluster.in_use", message, hint, at_key=True))
+    return problems
+
+
+def _written(plan: Plan, prefix: str) -> dict[str, Any]:
+    return {key.removeprefix(prefix): value for key, value in plan.put.items() if key.startswith(prefix)}
+
+
+async def _read_planned(bus: Client, plan: Plan, prefix: str, guard_key: str) -> dict[str, Any]:
+    """Return the entries of a section as the plan leaves them. The plan then fails if another apply changes one."""
+    plan.compare.setdefault(guard_key, await revision_of(bus, guard_key))
+    stored, deleted = (await read_stored(bus, prefix)).values, set(plan.delete)
+    return {name: value for name, value in stored.items() if prefix + name not in deleted} | _written(plan, prefix)
+
+
+def _declared_units(declarations: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
+    """Yield the name, unit and values of each declaration of a unit, and of each variant for a node."""
+    for name, entry in declarations.items():
+        if entry["class"] != UNIT_CLASS:
+            continue
+        overridden = [entry["values"] | override for override in entry.get("per_node", {}).values()]
+        for values in (entry["values"], *overridden):
+            yield name, to_key_text(UNIT_CLASS, values.get("Name", "")), values
+
+
+def _failover_units(services: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield each unit that a failover service starts and stops, with the name of that service."""
+    for name, service in services.items():
+        for resource in service.get("resources", ()):
+            if resource["class"] == UNIT_CLASS:
+                yield to_key_text(UNIT_CLASS, resource["key"]), name
+
+
+def _own_unit() -> str:
+    from ...controllers.builtin.service.cgroups import find_own_unit
+
+    return find_own_unit()

@@ -1,0 +1,126 @@
+"""The reports of `covey cluster drift`, and their comparison. Pure: no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from typing import Literal, TypeVar
+
+import msgspec
+
+from ....config.fields.quantities import format_seconds
+
+Value = TypeVar("Value", bound=Hashable)
+
+MAX_NAMED = 5
+"""Nodes or settings that one message names."""
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """Something that differs on a node, or could not be checked. `name` tells those of one `kind` apart.
+
+    `is_failure` marks a declared resource that the node has failed to correct.
+    """
+
+    kind: str
+    message: str
+    hint: str = ""
+    name: str = ""
+    state: Literal["differs", "unknown"] = "differs"
+    is_failure: bool = False
+
+
+class Correction(msgspec.Struct, frozen=True):
+    """A declared resource that had drifted, and that its node has restored."""
+
+    name: str
+    at: str
+    message: str
+
+
+class Report(msgspec.Struct, frozen=True):
+    """What a node runs, and the `differences` that it finds by itself.
+
+    `plugins` maps third-party plugins to their versions. `secrets` has a proof of each shared secret, for the caller's
+    nonce; it allows guessing, so it must reach only components.
+    """
+
+    version: str
+    liveness_interval: float
+    plugins: dict[str, str] = {}
+    secrets: frozenset[bytes] = frozenset()
+    differences: tuple[Difference, ...] = ()
+    corrected: tuple[Correction, ...] = ()
+
+
+def compare_reports(reports: Mapping[int, Report], names: Mapping[int, str]) -> Iterator[tuple[int, Difference]]:
+    """Yield what each node has found, and where it deviates from the value that most nodes have."""
+    for number, report in reports.items():
+        yield from ((number, difference) for difference in report.differences)
+
+    def deviations(values: Mapping[int, Value]) -> Iterator[tuple[int, Value, Value, str]]:
+        """Yield each deviating node, its value, the most common value, and the nodes that have that."""
+        for usual, _ in Counter(values.values()).most_common(1):  # This runs once, or not at all without values.
+            others = enumerate_some(names[number] for number, value in values.items() if value == usual)
+            yield from ((number, value, usual, others) for number, value in values.items() if value != usual)
+
+    for number, version, usual, others in deviations({number: each.version for number, each in reports.items()}):
+        yield number, Difference("version", f"covey is {version}, but {usual} on {others}", "finish the upgrade")
+    intervals = {number: format_seconds(each.liveness_interval) for number, each in reports.items()}
+    for number, interval, usual, others in deviations(intervals):
+        message = f"liveness.interval is {interval}, but {usual} on {others}"
+        yield number, Difference("liveness", message, "use one value in all node files, and restart the node")
+    # All nodes were given one nonce, so equal secrets have equal proofs.
+    proofs = {number: each.secrets for number, each in reports.items() if each.secrets}
+    for number, own, theirs, others in deviations(proofs):
+        consequence = "a rotation is not finished" if own & theirs else "they have no secret in common"
+        message = f"the secret file differs from that of {others}: {consequence}"
+        yield number, Difference("secret", message, "copy the same file to every node")
+    for plugin in sorted({plugin for report in reports.values() for plugin in report.plugins}):
+        versions = {number: each.plugins[plugin] for number, each in reports.items() if plugin in each.plugins}
+        hint = "install the same version on every node, and run `covey reload` there"
+        for number, version, usual, others in deviations(versions):
+            message = f"the plugin {plugin} is {version}, but {usual} on {others}"
+            yield number, Difference("plugin", message, hint, plugin)
+        message = f"the plugin {plugin} is not installed, but is on {enumerate_some(names[each] for each in versions)}"
+        for number in sorted(reports.keys() - versions.keys()):
+            yield number, Difference("missing_plugin", message, hint, plugin)
+
+
+def compare_servers(entries: Mapping[str, int | None], servers: Mapping[int, str]) -> Iterator[Difference]:
+    """Compare `cluster.servers` with the registry servers' names by number.
+
+    `entries` has the node to which each entry leads: 0 for none, and None if its name could not be resolved.
+    """
+    for entry, number in entries.items():
+        if number is None:
+            message = f"cluster.servers lists {entry}, which could not be resolved"
+            yield Difference("servers", message, "check the name service on that node", entry, "unknown")
+        elif number not in servers:
+            message = f"cluster.servers lists {entry}, which is not a registry server"
+            hint = (
+                "a listed host normally becomes one by itself once its node is online: wait, or start it. Delete "
+                "the entry and run `covey reload` only if the server was removed on purpose, or will never exist"
+            )
+            yield Difference("servers", message, hint, entry)
+    unlisted: Sequence[str] = [name for number, name in servers.items() if number not in entries.values()]
+    # Each unresolved entry may stand for one of these servers, so only a surplus proves that one is missing.
+    if len(unlisted) > list(entries.values()).count(None):
+        message = f"cluster.servers lacks the registry server{'s' * (len(unlisted) > 1)} {', '.join(unlisted)}"
+        hint = f"add {', '.join(unlisted)} to cluster.servers in the node file, and run `covey reload`"
+        yield Difference("servers", f"{message}, so a reinstalled node may not find the cluster", hint)
+
+
+def compare_runtimes(running: str, installed: str) -> Iterator[Difference]:
+    """Compare the names of two runtimes of the Debian package, which have the form `VERSION-REVISION.RANDOM`."""
+    if running != installed:
+        old, new = (name.rpartition(".")[0] for name in (running, installed))
+        change = "it has been installed again" if old == new else f"{new} has been installed"
+        message = f"the node runs the package {old}, but {change} since the node started"
+        yield Difference("package", message, "run `covey node restart` there")
+
+
+def enumerate_some(names: Iterable[str]) -> str:
+    """Return the first names, and how many more there are."""
+    listed = list(names)
+    return ", ".join(listed[:MAX_NAMED]) + (f" and {len(listed) - MAX_NAMED} more" if len(listed) > MAX_NAMED else "")

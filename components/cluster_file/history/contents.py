@@ -1,0 +1,125 @@
+"""The DCM's part of the content store: it shows contents in changes, and deletes those that nothing refers to."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from ....bus.rpc.client import Client
+from ....config.known_secrets import REDACTED
+from ....config.secret_text import hide_private_keys, is_literal_secret
+from ....controllers.schema.content import REFERENCE_PATTERN
+from ....errors import CoveyError
+from ...dcm.lifecycle.driver import Daemon
+from ...dcm.membership.update_driver import submit_transaction
+from ...dcm.node.state import LocalNode
+from ...dcm.node_transactions import Transaction
+from ...declared.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PREFIX
+from ...declared.declaration import GUARD_KEY, PREFIX
+from ...declared.rollout_store import CHANGES_KEY, decode_changes
+from ...interfaces.cluster_file import Change
+from ...interfaces.registry import call_registry
+from ...interfaces.resources import call_resources
+from ...registry.client import read_prefix
+from ...sections.service import read_stored, revision_of
+from ...sections.versions import HEAD_KEY
+from .recorder import SettingsHistory
+
+log = logging.getLogger(__name__)
+
+REFERRING_PREFIXES = (PREFIX, CHANGES_KEY)
+"""The keys that hold declarations. A reference gets there only in a transaction that rewrites their guard key."""
+
+COLLECTION_SECONDS = 600.0
+"""The time between two searches. A content is deleted if both found it unused, which spares an apply in progress."""
+
+MAX_DELETIONS = 1000
+"""The contents that one search deletes."""
+
+
+async def show_contents(bus: Client, changes: list[Change]) -> list[Change]:
+    """Return changes with text in place of the references to changed contents, as far as that is possible.
+
+    The result is printed, and often ends up in the log of a pipeline, so it has no private keys or fence passwords.
+    """
+    if _find_references(changes):
+        with suppress(CoveyError):
+            changes = await call_resources(bus).content_show(changes=changes)
+    return [
+        msgspec.structs.replace(each, before=_hide_secrets(each, each.before), after=_hide_secrets(each, each.after))
+        for each in changes
+    ]
+
+
+def _hide_secrets(change: Change, entry: Any) -> Any:
+    """A fence device that an earlier release stored may have a secret among its parameters."""
+    if change.section == "fencing" and entry and "parameters" in entry:
+        secrets = [name for name, value in entry["parameters"].items() if is_literal_secret(name, value)]
+        entry = entry | {"parameters": entry["parameters"] | dict.fromkeys(secrets, REDACTED)}
+    return hide_private_keys(entry)
+
+
+class ContentCollector:
+    """Deletes the contents that no declaration, rollout or version of the history refers to."""
+
+    def __init__(self, local_node: LocalNode, history: SettingsHistory) -> None:
+        self._local_node = local_node
+        self._bus = local_node.bus
+        self._history = history
+        self._unused: Mapping[str, int] = {}  # What the last search found, with the revision of each content.
+        self._in_history: set[str] = set()
+        self._history_identity = ("", -1)  # The cluster, and the revision of the head that `_in_history` describes.
+
+    async def run(self, daemon: Daemon) -> None:
+        """Collect while this node is the registry's primary."""
+        while not self._bus.closed:
+            await asyncio.sleep(COLLECTION_SECONDS)
+            if daemon.machine.state != "online" or not self._local_node.is_server:
+                continue
+            try:
+                if (await call_registry(self._bus).status()).primary == self._bus.node.number:
+                    await self._collect(self._local_node.require_replica().cluster.id)
+            except CoveyError as error:
+                log.info("cannot collect unused contents: %s", error)
+
+    async def _collect(self, cluster_id: str) -> None:
+        stored = (await read_stored(self._bus, SIZES_PREFIX)).revisions
+        if not stored:
+            return
+        # The guards are read before what they cover, so the deletion fails if a reference appears during the search.
+        guards = {key: await revision_of(self._bus, key) for key in (GUARD_KEY, HEAD_KEY)}
+        referring = {entry.key: entry.value for entry in await read_prefix(self._bus, REFERRING_PREFIXES)}
+        referring[CHANGES_KEY] = decode_changes(referring.get(CHANGES_KEY))
+        unused = stored.keys() - _find_references(referring)
+        if unused and self._history_identity != (cluster_id, guards[HEAD_KEY]):
+            self._in_history = await self._search_history()
+            self._history_identity = (cluster_id, guards[HEAD_KEY])
+        before, self._unused = self._unused, {reference: stored[reference] for reference in unused - self._in_history}
+        doomed = [reference for reference, _ in sorted(before.items() & self._unused.items())][:MAX_DELETIONS]
+        if not doomed:
+            return
+        deletions = [
+            {"op": "delete", "key": prefix + each} for each in doomed for prefix in (DATA_PREFIX, SIZES_PREFIX)
+        ]
+        transaction = Transaction(
+            compare=[{"key": key, "mod_revision": revision} for key, revision in guards.items()],
+            then=[*deletions, {"op": "put", "key": COLLECTED_KEY, "value": {}}],
+        )
+        if await submit_transaction(self._bus, transaction, cluster=cluster_id):
+            log.info("deleted %d contents that nothing refers to", len(doomed))
+
+    async def _search_history(self) -> set[str]:
+        references: set[str] = set()
+        for summary in await self._history.summaries():
+            references |= _find_references(await self._history.content(summary.version))
+        return references
+
+
+def _find_references(data: object) -> set[str]:
+    """Return everything that looks like a reference, which needs no knowledge of the classes."""
+    return set(REFERENCE_PATTERN.findall(msgspec.json.encode(data).decode()))

@@ -1,0 +1,150 @@
+"""Reports and ends the hold after a restore."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from ...bus.messages import Role
+from ...bus.rpc.client import Client
+from ...bus.rpc.service import Request, verb
+from ...errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
+from ..client.features import require_feature
+from ..dcm.lifecycle.rpc_context import RpcContext
+from ..dcm.membership.update_driver import submit_transaction
+from ..dcm.node.cluster_queries import read_hold, read_value
+from ..dcm.node_transactions import Transaction
+from ..declared.removals import read_removals
+from ..failover.interface import call_failover
+from ..failover.model.messages import SERVICES
+from ..interfaces.cluster_file import NodeChange
+from ..interfaces.dcm import call_dcm
+from ..interfaces.hold import HOLD_FEATURE, HOLD_KEY, Hold, Resumed, ServiceStep
+from ..interfaces.resources import call_resources
+from ..interfaces.rollouts import FAILED_STATES
+from ..registry.client import read_prefix
+from ..sections.versions import HEAD_KEY
+from .apply import ClusterFileHandlers
+from .history.recorder import SettingsHistory
+from .owners import not_running_error
+
+UNCHANGED_DECLARATIONS = "covey: 1\nresources: {}\n"
+"""The plan of this file lists what the nodes have yet to do for the stored declarations."""
+
+FAILOVER_TIMEOUT_SECONDS = 30.0
+"""How long the failover component may take to plan, which includes a probe of each service."""
+
+
+async def describe_hold(bus: Client) -> str:
+    """Return a sentence about the hold, or "" if there is none. Raises CoveyError."""
+    hold = await read_hold(bus)
+    if hold is None:
+        return ""
+    text = (
+        f"the cluster has been held since a restore at {hold.since}: "
+        "it changes no declared resource, and starts no service"
+    )
+    try:
+        await require_feature(bus, HOLD_FEATURE, "the hold")
+    except Refused as error:
+        return f"{text}; but {error.message}"
+    return text
+
+
+class HoldHandlers:
+    """Plans and commits the end of the hold."""
+
+    def __init__(self, rpc: RpcContext, files: ClusterFileHandlers, history: SettingsHistory) -> None:
+        self._rpc = rpc
+        self._bus = rpc.local_node.bus
+        self._files = files
+        self._history = history
+
+    @verb(Role.OPERATOR)
+    async def cluster_resume(self, request: Request, *, plan: bool = False, confirmed: str | None = None) -> Resumed:
+        """End the hold after a restore, which needs the role admin. `plan` only reports what would follow.
+
+        Raises ChangedMeanwhile if `confirmed` is not the `digest` of the current plan.
+        """
+        self._rpc.require_online("resume the cluster")
+        if plan:
+            return (await self._plan(request, plan=True))[0]
+        async with self._rpc.audited(request, "cluster_resume"):
+            if request.role < Role.ADMIN:
+                raise Denied("resuming the cluster requires the role admin; nothing was changed")
+            result, transaction = await self._plan(request, plan=False)
+            if result.hold is None:
+                return result
+            transaction["then"] += await self._plan_rollout(result.node_changes)
+            is_confirmed = confirmed in (None, result.digest)
+            if not is_confirmed or await submit_transaction(self._bus, transaction) is None:
+                raise ChangedMeanwhile(
+                    "the plan has changed meanwhile, and the cluster stays held", "run the command again"
+                )
+            return result
+
+    async def _plan(self, request: Request, *, plan: bool) -> tuple[Resumed, Transaction]:
+        """Return the result, and a transaction that ends the hold unless the settings have changed since."""
+        with suppress(CoveyError):  # Otherwise the version that records the restore might be added during the prompt.
+            await self._history.catch_up()
+        value, hold_revision = await read_value(self._bus, HOLD_KEY)
+        _, head_revision = await read_value(self._bus, HEAD_KEY)
+        compare = [{"key": HOLD_KEY, "mod_revision": hold_revision}, {"key": HEAD_KEY, "mod_revision": head_revision}]
+        transaction = Transaction(compare=compare, then=[{"op": "delete", "key": HOLD_KEY}])
+        if value is None:
+            return Resumed(plan=plan, hold=None, node_changes=[], services=[], digest=""), transaction
+        declared = await self._files.cluster_apply(request, text=UNCHANGED_DECLARATIONS, plan=True)
+        node_changes = [*(declared.node_changes or ()), *await self._plan_removals()]
+        services = await self._plan_services(probe=not plan)
+        result = Resumed(
+            plan=plan,
+            hold=msgspec.convert(value, Hold),
+            node_changes=node_changes,
+            services=services,
+            effects=declared.effects,
+            digest=hashlib.sha256(msgspec.json.encode([compare, node_changes, services])).hexdigest(),
+            warnings=[*await self._warn_of_absent_nodes(), *await self._warn_of_retry()],
+        )
+        return result, transaction
+
+    async def _plan_removals(self) -> list[NodeChange]:
+        """A removal that was pending in a snapshot of etcd may hit a resource that has been created since."""
+        removals, _ = await read_removals(self._bus)
+        nodes, rows = self._rpc.local_node.nodes, []
+        for item in removals.items:
+            names = [nodes[number].name for number in item.nodes if number in nodes]
+            note = f"this destroys its data; `covey resource keep {item.cls} {item.key}` prevents that"
+            rows.append(NodeChange("resources", item.name, names, item.cls, item.key, "undefine", note))
+        return rows
+
+    async def _plan_rollout(self, changes: list[NodeChange]) -> list[dict[str, Any]]:
+        """Return the writes that let one node make its changes before the others."""
+        due = [change for change in changes if change.action in ("define", "set")]
+        names, nodes = [change.name for change in due], [node for change in due for node in change.nodes]
+        values = await call_resources(self._bus).rollout_after_hold(names=names, nodes=nodes)
+        return [{"op": "put", "key": key, "value": value} for key, value in values.items()]
+
+    async def _warn_of_retry(self) -> list[str]:
+        rollout = await call_resources(self._bus).rollout_status()
+        return [f"{rollout.message}; resuming retries it"] if rollout.state in FAILED_STATES else []
+
+    async def _plan_services(self, *, probe: bool) -> list[ServiceStep]:
+        try:
+            return await call_failover(self._bus, timeout=FAILOVER_TIMEOUT_SECONDS).plan_resume(probe=probe)
+        except NoService:  # The component has no process while no service is defined.
+            if await read_prefix(self._bus, SERVICES):
+                raise not_running_error("failover") from None
+            return []
+
+    async def _warn_of_absent_nodes(self) -> list[str]:
+        nodes = (await call_dcm(self._bus).cluster_status()).nodes
+        absent = ", ".join(node.name for node in nodes if node.state != "online")
+        if not absent:
+            return []
+        return [
+            f"not online, and so not in the plan: {absent}. Such a node applies the declarations when it joins. "
+            "If it was undefined after the backup, run `covey node undefine` again"
+        ]

@@ -1,0 +1,104 @@
+"""Finds the owners of the sections on this node, and wakes those that start on demand."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+
+from ...errors import CoveyError, NotOnline
+from ..daemon.hosting.host import ComponentHost
+from ..dcm.lifecycle.rpc_context import RpcContext
+from ..sections.plan import APPLICATIONS_SECTION, FUNCTION, Owner, hidden_sections
+from ..sections.service import RemoteOwner
+from ..sections.versions import Settings
+
+PLUGIN_START_WAIT_SECONDS = 10.0
+"""Seconds to wait for plugin components that are starting, since they may own sections."""
+
+DUMP_TIMEOUT_SECONDS = 5.0
+"""Seconds for which an owner that does not respond may delay a change of other sections."""
+
+
+class SectionOwners:
+    """The owners of the DCM's own sections, and those that other components serve."""
+
+    def __init__(
+        self, rpc: RpcContext, host: ComponentHost, controllers: Owner, networks: Owner, applications: Owner
+    ) -> None:
+        self._rpc = rpc
+        self._local_node = rpc.local_node
+        self._host = host
+        self._controllers = controllers
+        self._networks = networks
+        self._applications = applications
+
+    async def read_settings(self, plugin_wait: float) -> Settings:
+        """Return the sections that this node knows, after waiting up to `plugin_wait` seconds for starting plugins."""
+
+        async def dump(owner: Owner) -> Settings:
+            with suppress(CoveyError, TimeoutError):
+                async with asyncio.timeout(DUMP_TIMEOUT_SECONDS):
+                    dumped = await owner.dump()
+                return {section: dumped.get(section, {}) for section in owner.sections}
+            return dict.fromkeys(owner.sections)
+
+        await self._host.wake_needed()
+        await self._host.settled(plugin_wait)
+        settings: Settings = {section: {} for section in self.dormant_sections()}
+        for sections in await asyncio.gather(*map(dump, self._active_owners())):
+            settings |= sections
+        return settings
+
+    async def find(self, sections: Sequence[str] | None, text: str = "") -> list[Owner]:
+        """Return the owners. One that is dormant has nothing stored, so it is woken only if `text` has its section."""
+        from ...config.cluster_file import read_outline
+
+        self._rpc.require_online("apply or dump a cluster file")
+        await self._host.settled(PLUGIN_START_WAIT_SECONDS)
+        dormant = self.dormant_sections()
+        # Searching the text first saves parsing it, but a name may also be part of a value such as /var/backups.
+        if any(section in text for section in dormant):
+            for section in (await asyncio.to_thread(read_outline, text, "", dormant))[0]:
+                self._host.wake(dormant[section])
+        await self._host.wake_needed()
+        await self._host.settled(PLUGIN_START_WAIT_SECONDS)
+        return [owner for owner in self._active_owners() if sections is None or set(sections) & set(owner.sections)]
+
+    def dormant_sections(self) -> dict[str, str]:
+        """Return the plugin of each section whose owner has no process yet."""
+        return {
+            function.removeprefix(FUNCTION): plugin
+            for plugin, declaration in self._host.dormant().items()
+            for function in declaration.offers
+            if function.startswith(FUNCTION)
+        }
+
+    def hidden_sections(self) -> dict[str, str]:
+        """Explain each plugin's section that a built-in one hides."""
+        return hidden_sections(self._host.graphs().offered_by)
+
+    def _active_owners(self) -> list[Owner]:
+        bus, node = self._local_node.bus, self._local_node.require_replica().node.number
+        # The controllers come first, because other sections may use their classes.
+        owners: list[Owner] = [
+            self._controllers,
+            self._networks,
+            RemoteOwner(bus, node, "conditions", "responses"),
+            RemoteOwner(bus, node, "resources"),
+        ]
+        if not self._host.plugin_offering(FUNCTION + APPLICATIONS_SECTION):
+            owners.append(self._applications)
+        taken = {"covey", *(name for owner in owners for name in owner.sections)}
+        offered = {
+            function.removeprefix(FUNCTION)
+            for function in self._host.graphs().offered_by
+            if function.startswith(FUNCTION)
+        }
+        return owners + [RemoteOwner(bus, node, name) for name in sorted(offered - taken)]
+
+
+def not_running_error(section: str) -> NotOnline:
+    """Return the error for a section whose owner has no process."""
+    message = f"the component that owns the section '{section}' is not running on this node"
+    return NotOnline(message, "see `covey plugin ls`, or use another node")

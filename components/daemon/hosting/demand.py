@@ -1,0 +1,20 @@
+"""Watches the registry for the keys that make an `on_demand` component necessary."""
+
+from __future__ import annotations
+
+from ....bus.rpc.client import Client
+from ....bus.rpc.retry_delay import RetryDelay
+from ...dcm.settings import LONG_POLL_SECONDS, READ_TIMEOUT_SECONDS, WATCH_BACKOFF_SECONDS
+from ...interfaces.registry import call_registry
+from ...registry.watch import RegistryWatch
+
+
+async def has_key(bus: Client, prefix: str) -> tuple[bool, int]:
+    """Return whether a key exists under a prefix, and the revision."""
+    listing = await call_registry(bus, timeout=READ_TIMEOUT_SECONDS).ls(prefix=prefix, limit=1)
+    return bool(listing.items), listing.revision
+
+
+async def wait_for_key(bus: Client, prefix: str) -> None:
+    """Return once a key exists under a prefix, or the connection has been closed."""
+    await anext(RegistryWatch(bus, prefix, poll=LONG_POLL_SECONDS, retry=RetryDelay(*WATCH_BACKOFF_SECONDS)), None)

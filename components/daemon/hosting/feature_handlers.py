@@ -1,0 +1,69 @@
+"""Tells other nodes which version this node runs, and what its components declare."""
+
+from __future__ import annotations
+
+import logging
+
+from .... import __version__
+from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.service import verb
+from ....errors import CoveyError
+from ...client.features import advertise_features
+from ...dcm.lifecycle.rpc_context import RpcContext
+from ...dcm.settings import WATCH_BACKOFF_SECONDS
+from ...interfaces.cluster_file import Contributions
+from .host import ComponentHost
+
+log = logging.getLogger(__name__)
+
+LOAD_WAIT_SECONDS = 2.0
+"""How long a request waits for plugins that are loading. It is less than `require_feature` waits for a node."""
+
+
+class FeatureHandlers:
+    """Reports this node's features on request, and keeps a copy in the registry."""
+
+    def __init__(self, rpc: RpcContext, host: ComponentHost) -> None:
+        self._host = host
+        self._local_node = rpc.local_node
+        self._daemon = rpc.daemon
+
+    @verb()
+    def version(self) -> str:
+        """Return the version of covey that this node is running."""
+        return __version__
+
+    @verb()
+    async def features(self) -> list[str]:
+        """Return the features that this node's components declare."""
+        await self._host.loaded(LOAD_WAIT_SECONDS)
+        return self._declared_features()
+
+    @verb()
+    async def contributions(self) -> list[Contributions]:
+        """Return the features, finding codes and public settings of each component."""
+        await self._host.loaded(LOAD_WAIT_SECONDS)
+        return self._host.contributions()
+
+    async def advertise(self) -> None:
+        """Store the features at each join, and when a plugin changes them, until cancelled."""
+        machine, retry = self._daemon.machine, RetryDelay(*WATCH_BACKOFF_SECONDS)
+        advertised: tuple[str, list[str]] | None = None
+        while True:
+            await self._host.loaded()
+            boot_id, features = machine.boot_id, self._declared_features()
+            if machine.state not in ("configuring", "online") or (boot_id, features) == advertised:
+                await self._host.wait_for_change()
+                continue
+            node = self._local_node.require_replica().node
+            try:
+                await advertise_features(self._local_node.bus, node.number, node.definition_id, features)
+            except CoveyError as error:
+                log.debug("cannot advertise this node's features: %s", error)
+                await retry.wait()
+            else:
+                advertised = boot_id, features
+                retry.reset()
+
+    def _declared_features(self) -> list[str]:
+        return sorted({feature for component in self._host.contributions() for feature in component.features})

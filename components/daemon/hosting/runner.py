@@ -1,0 +1,73 @@
+"""Runs the `main` of a plugin component in its own process, thread or task."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pkgutil import resolve_name
+from typing import Any, Protocol
+
+from ....bus.rpc import component_context
+from ....bus.rpc.interface import Interface
+from ....bus.rpc.results import Result
+from ....errors import CoveyError, PluginError
+from ....plugins import log_handlers
+from ....plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
+from ...client.connection import Connection
+from ...client.context import ComponentContext
+from ...dcm.plugins.declaration import Declaration
+from ...dcm.plugins.loading import load_options_model, parse_options
+
+
+class Assignment(Result, frozen=True):
+    """What a plugin component is to run, and with which options."""
+
+    declaration: Declaration
+    options: dict[str, Any]
+
+
+class _HostMethods(Protocol):
+    """The handlers are in `components/daemon/hosting/component_handlers.py`."""
+
+    async def component_assignment(self, *, component: str) -> Assignment: ...
+    async def component_started(self, *, component: str) -> None: ...
+    async def component_raised(self, *, component: str, reason: str, detail: str) -> None: ...
+
+
+_call_host = Interface("dcm", _HostMethods)
+
+
+async def run_plugin(base: component_context.ComponentContext) -> None:
+    """Run a component until it is cancelled. Any other end is reported to the DCM and raised as an exception."""
+    bus, name = base.bus, base.name
+    assert isinstance(bus, Connection)
+    assignment = await _call_host(bus).component_assignment(component=name)
+    declaration = assignment.declaration
+    step = "import"
+    try:
+        main = resolve_name(declaration.main)
+        options = parse_options(load_options_model(declaration), assignment.options, base.local.settings["folder"])
+        log_handlers.restore()
+        step = "main"
+        await _call_host(bus).component_started(component=name)
+        await main(ComponentContext(name, bus, base.local, base.kept, options))
+        raise PluginError("it returned, but must run until it is cancelled")
+    except BaseException as error:
+        log_handlers.restore()
+        task = asyncio.current_task()
+        # Only a cancellation of this task is a requested stop. One that escapes from the plugin's own tasks is a crash.
+        if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+            raise
+        cause = error
+        while isinstance(cause, BaseExceptionGroup):
+            cause = cause.exceptions[0]
+        plugin_root = find_plugin_root(declaration.main.partition(":")[0])
+        message = format_failure(step, cause, plugin_root)
+        # The process exit reports a reason too.
+        with suppress(CoveyError):
+            detail = format_traceback_tail(cause, plugin_root)
+            await _call_host(bus, timeout=2).component_raised(component=name, reason=message, detail=detail)
+        if isinstance(error, Exception):
+            raise
+        # SystemExit, for example, would end an inline node.
+        raise PluginError(message) from error

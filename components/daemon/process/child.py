@@ -1,0 +1,302 @@
+"""Entry points of a node's forked processes.
+
+A child dies with its parent, shuts down gracefully on SIGTERM and ignores SIGINT. On failure it sends its parent a
+one-line reason. A third-party controller or component is imported only in its own process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import socket
+import sys
+import traceback
+from collections.abc import Callable, Coroutine
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from ....bus import loop
+from ....bus.rpc.client import Client, connect, opened
+from ....bus.rpc.component_context import ComponentContext, Local
+from ....bus.server.broker import BrokerSettings
+from ....bus.server.broker_service import run_broker
+from ....bus.transport.credentials_check import check_peer_credentials
+from ....bus.transport.keys import load_keys
+from ....config.host.host_addresses import usable_addresses
+from ....config.known_secrets import scrub
+from ....errors import CoveyError
+from ....plugins import journal, log_handlers
+from ....plugins.discovery import CORE, rescan
+from ....plugins.manager import PluginManager
+from ...client.connection import Connection
+from ...dcm.join_token import TOKEN_PATTERN
+from ...dcm.lifecycle.component_runs import POLL_GRACE_SECONDS, POLL_SECONDS
+from ...dcm.node.config_file import roles_by_uid
+from ...dcm.settings import JOIN_TOPICS, STOP_TIMEOUT_SECONDS
+from ...dcm.storage.node_log import JournalFormatter, LogFile, ScrubbingFormatter
+from ...interfaces.dcm import call_dcm
+from ...liveness.messages import PROBE_KEY_TOPIC
+from ..hosting.runner import run_plugin
+from . import printed_output
+from .signal_state import die_with_parent, ignore_signal, set_process_name
+
+log = logging.getLogger(__name__)
+
+MAX_REASON_BYTES = 2000
+"""Maximum bytes of a failure reason; it must fit in a pipe buffer."""
+
+
+TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+
+def sighup_reloads() -> bool:
+    """Return whether SIGHUP means reload. On a terminal it means hangup."""
+    try:
+        return not os.isatty(0)
+    except OSError:
+        return True
+
+
+def run_child(name: str, parent: int, work: Callable[[], None], reason_pipe: int, log_file: Path) -> int:
+    """Set up a forked process, run `work` and return the exit code.
+
+    A failure reason goes to the pipe `reason_pipe`, which works even when the disk is full.
+    """
+    if not die_with_parent(parent):
+        return 1
+    # A signal to the parent's process group is meant for the node, and the parent then stops its children in order.
+    os.setpgid(0, 0)
+    set_process_name(f"covey:{name}")
+    ignore_signal(signal.SIGINT)
+    set_up_logging(name, log_file)
+    try:
+        with printed_output.redirect_to_log():
+            work()
+    except Exception as error:
+        reason = summarize_failure(error)
+        # A CoveyError explains itself, so a traceback is logged only for other exceptions.
+        expected = all(isinstance(cause, CoveyError) for cause in flatten_exceptions(error))
+        log.error("%s", reason, exc_info=None if expected else error)
+        with contextlib.suppress(OSError):
+            os.write(reason_pipe, reason.encode()[:MAX_REASON_BYTES])
+        return 1
+    return 0
+
+
+def begin_exit() -> None:
+    """Give the interpreter `STOP_TIMEOUT_SECONDS` to run atexit hooks and flush files, undisturbed by further signals.
+
+    The limit is needed because it also waits for threads, and a crashed process is restarted only once it is gone.
+    """
+    for number in (*TERMINATION_SIGNALS, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.setitimer(signal.ITIMER_REAL, STOP_TIMEOUT_SECONDS)
+
+
+def flatten_exceptions(error: BaseException) -> list[BaseException]:
+    """Flatten nested exception groups."""
+    if isinstance(error, BaseExceptionGroup):
+        return [cause for nested in error.exceptions for cause in flatten_exceptions(nested)]
+    return [error]
+
+
+def summarize_failure(error: BaseException) -> str:
+    """Summarize a failure in one line, with the source location of unexpected exceptions."""
+    parts = []
+    for cause in flatten_exceptions(error):
+        if isinstance(cause, CoveyError):
+            parts.append(f"error[{cause.code}]: {cause}")
+            continue
+        frames = traceback.extract_tb(cause.__traceback__)
+        location = f" (at {frames[-1].filename}:{frames[-1].lineno})" if frames else ""
+        parts.append(f"{type(cause).__name__}: {cause}{location}")
+    summary = "; ".join(" ".join(scrub(part).split()) for part in dict.fromkeys(parts))
+    # The text of an exception may contain lone surrogates, which could not be encoded later.
+    return summary.encode(errors="replace").decode()
+
+
+def set_up_logging(name: str, file: Path) -> None:
+    """Log to standard error, with the process's name, and into the file that all processes of the node share."""
+    line_format = f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s"
+    console = logging.StreamHandler()
+    console.setFormatter((JournalFormatter if journal.is_connected() else ScrubbingFormatter)(line_format))
+    log_handlers.install(console, LogFile(file, name))
+
+
+def run_until_terminated(main: Coroutine[Any, Any, None]) -> None:
+    """Run a coroutine until it returns or SIGTERM cancels it."""
+
+    async def guarded() -> None:
+        task = asyncio.ensure_future(main)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        try:
+            await task
+        except asyncio.CancelledError:
+            pass
+
+    loop.run(guarded())
+
+
+def broker_main(config: Any, plugins: PluginManager, ready_socket: socket.socket) -> None:
+    """Run the broker, reporting readiness or the startup error on `ready_socket`."""
+
+    async def main() -> None:
+        try:
+            async with run_broker(await asyncio.to_thread(broker_settings, config, plugins)):
+                ready_socket.sendall(b"ready")
+                ready_socket.close()
+                await asyncio.Event().wait()
+        except CoveyError as error:
+            ready_socket.sendall(str(error).encode())
+            raise
+
+    run_until_terminated(main())
+
+
+def dcm_main(config: Any, plugins: PluginManager, link: socket.socket, running: list[str], restarted: bool) -> None:
+    """Run the DCM, which requests processes from the supervisor over `link`."""
+    from .control_channel import ForkSpawner
+
+    async def main() -> None:
+        spawner = ForkSpawner(link, running)
+        async with connect(endpoint=bus_endpoint_of(config), name="dcm", component=True) as bus:
+            await run_dcm(config, bus, plugins, spawner, spawner.shutdown, spawner.report_serving)
+
+    if restarted:  # The supervisor's list dates from its start, and there may have been a reload since.
+        plugins.update(rescan())
+    # The shutdown request comes over the link instead.
+    ignore_signal(signal.SIGTERM)
+    loop.run(main())
+
+
+async def run_dcm(
+    config: Any,
+    bus: Client,
+    plugins: PluginManager,
+    spawner: Any,
+    shutdown: asyncio.Event,
+    on_serving: Callable[[], None],
+) -> None:
+    """Run the DCM until `shutdown` is set and the node has left its cluster."""
+    from ..wiring.dcm import DcmContext, main
+
+    await main(DcmContext(config, Path(config.node.state_dir), spawner, bus, plugins, shutdown, on_serving))
+
+
+def component_main(bus_endpoint: str, plugins: PluginManager, name: str) -> None:
+    """Run a component, all built-in controllers, or one third-party controller."""
+    if is_plugin(name):
+        # Cached bytecode would hide an edit made within the same second.
+        sys.dont_write_bytecode = True
+        rescan()
+    run_until_terminated(run_connected(bus_endpoint, plugins, name, own_process=True))
+
+
+def is_plugin(name: str) -> bool:
+    """Return whether a process runs one plugin component or one third-party controller."""
+    return name not in (*CORE, "broker", "controllers")
+
+
+async def run_connected(bus_endpoint: str, plugins: PluginManager, name: str, *, own_process: bool = False) -> None:
+    """Connect to the bus and run a component. A plugin is looked up again, since it may be new or changed."""
+    async with opened(Connection(bus_endpoint, name, component=True)) as bus:
+        await run_component(name, bus, PluginManager() if is_plugin(name) else plugins, own_process=own_process)
+
+
+async def run_component(name: str, bus: Client, plugins: PluginManager, *, own_process: bool = False) -> None:
+    """Run a component, restarting it with fresh configuration for each new run (see `ComponentRuns`).
+
+    `own_process` means that nothing else runs in this process.
+    """
+    bus.relays_errors = not is_plugin(name)
+    main = _entry_point(name, plugins, own_process)
+    retained: dict[str, Any] = {}
+    while True:
+        context = ComponentContext(name, bus, await _fetch_local_config(bus), retained)
+        boot_id = context.local.boot_id
+        work = asyncio.ensure_future(main(context))
+        run_ended = asyncio.ensure_future(_wait_for_other_run(bus, name, boot_id))
+        try:
+            await asyncio.wait((work, run_ended), return_when=asyncio.FIRST_COMPLETED)
+            if work.done():
+                return work.result()
+        finally:
+            for task in (work, run_ended):
+                task.cancel()
+            await asyncio.gather(work, run_ended, return_exceptions=True)
+        # Polling with an empty boot id tells the DCM that the run has ended, and waits for the next one.
+        await _wait_for_other_run(bus, name, "")
+
+
+def _entry_point(
+    name: str, plugins: PluginManager, own_process: bool
+) -> Callable[[ComponentContext], Coroutine[Any, Any, None]]:
+    if name == "controllers" or name.startswith("controller:"):
+        from ....controllers.runtime.runner import run_controllers
+
+        return partial(run_controllers, plugins=plugins, name=name.partition(":")[2], alone=own_process)
+    if is_plugin(name):
+        return run_plugin
+    # No plugin can replace or change a core component, so its declaration is read directly.
+    module, _, function = import_module(f"covey.components.{name}").covey_component().main.partition(":")
+    main: Callable[[ComponentContext], Coroutine[Any, Any, None]] = getattr(import_module(module), function)
+    return main
+
+
+async def _fetch_local_config(bus: Client) -> Local:
+    """Fetch the local configuration from the DCM, retrying until it responds."""
+    while True:
+        try:
+            return await call_dcm(bus).local()
+        except CoveyError:
+            # The DCM is being restarted.
+            await asyncio.sleep(0.02)
+
+
+async def _wait_for_other_run(bus: Client, name: str, boot_id: str) -> None:
+    """Wait until the DCM wants this process to run under a boot id other than `boot_id`."""
+    dcm = call_dcm(bus, timeout=POLL_SECONDS + POLL_GRACE_SECONDS / 2)
+    while True:
+        try:
+            if await dcm.life(component=name, boot_id=boot_id) != boot_id:
+                return
+        except CoveyError:
+            # The DCM is being restarted.
+            await asyncio.sleep(0.1)
+
+
+def bus_endpoint_of(config: Any) -> str:
+    """Return the endpoint at which the node's broker listens for its own processes."""
+    return f"ipc://{Path(config.node.state_dir).absolute()}/run/bus.sock"
+
+
+def load_core_components(plugins: PluginManager) -> None:
+    """Load the core components: once, for all processes of a node."""
+    plugins.load("covey.components", CORE)
+
+
+def broker_settings(config: Any, plugins: PluginManager) -> BrokerSettings:
+    """Return the broker settings from the node file, if a broker can run here. Raises CoveyError otherwise. Blocks."""
+    directory = Path(config.node.state_dir).absolute() / "run"
+    check_peer_credentials(directory)
+    reserved = [plugin.name for plugin in plugins.candidates("covey.components")]
+    curve = config.security.mode == "curve"
+    return BrokerSettings(
+        folder=str(directory),
+        adapters=usable_addresses(config.node.adapters, loopback_only=not curve or config.lab).present,
+        port=config.node.port,
+        roles=roles_by_uid(config),
+        grants=None,
+        reserved=(*reserved, "bus", "controllers"),
+        keys=load_keys(config.security.key.file) if curve else None,
+        join_topics=JOIN_TOPICS if curve else (),
+        lab=config.lab,
+        secret=TOKEN_PATTERN,
+        hidden=(PROBE_KEY_TOPIC,),
+    )

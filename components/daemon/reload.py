@@ -1,0 +1,318 @@
+"""Reload, by RPC or on SIGHUP: apply a changed node file and changes in the installed plugins.
+
+A reload applies all changes or none. Only the settings of plugins and the roles are reloadable.
+
+`node/crash_points.py` defines the labels f1 to f5, which are logged steps and crash-injection points.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from ...bus.messages import Role
+from ...bus.rpc.service import Request, verb
+from ...errors import CoveyError, InvalidFile, Refused
+from ...plugins import discovery
+from ...plugins.discovery import Candidate
+from ...plugins.manager import PluginManager
+from ..dcm.lifecycle.rpc_context import RpcContext
+from ..dcm.node import config_file
+from ..dcm.node.cluster_controllers import ControllerEntries, with_cluster_controllers
+from ..dcm.node.cluster_section import ListedNodeFinder, enrolment_only_settings
+from ..dcm.node.crash_points import reach_step
+from ..dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
+from ..dcm.settings import DRAIN_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS, STOP_TIMEOUT_SECONDS
+from ..interfaces.plugins import PluginChange, Reload, SettingChange
+from .hosting.controllers import ControllerProcesses, describe_actions
+from .hosting.host import ComponentHost
+from .hosting.plugin_handlers import INLINE_CODE_WARNING
+
+log = logging.getLogger(__name__)
+
+RELOADABLE_PREFIXES = ("cluster", "components.", "controllers.", "security.roles.")
+"""Prefixes of reloadable settings."""
+
+POLLING_SUFFIXES = (".poll", ".discover")
+"""Suffixes of the controller settings that the Resource Manager uses."""
+
+
+@dataclass(frozen=True)
+class _Changes:
+    """The changed settings by dotted name, and `added`, `removed` or `updated` by plugin group and name."""
+
+    settings: list[str]
+    plugins: dict[tuple[str, str], str]
+
+    def affected(self, group: str) -> list[str]:
+        """Return the plugins of a group that are affected."""
+        section = group.removeprefix("covey.") + "."
+        configured = {name.split(".")[1] for name in self.settings if name.startswith(section)}
+        return sorted(configured | {name for kind, name in self.plugins if kind == group})
+
+    @property
+    def affects_polling(self) -> bool:
+        """Whether the Resource Manager must restart."""
+        return any(name.startswith("controllers.") and name.endswith(POLLING_SUFFIXES) for name in self.settings)
+
+
+class ReloadHandlers:
+    """Reloads the node file and the list of plugins. `lock` is held by whatever else restarts plugins."""
+
+    def __init__(
+        self,
+        rpc: RpcContext,
+        plugins: PluginList,
+        host: ComponentHost,
+        controllers: ControllerProcesses,
+        lock: asyncio.Lock,
+        find_listed_nodes: ListedNodeFinder,
+    ) -> None:
+        self._rpc = rpc
+        self._local_node = rpc.local_node
+        self._daemon = rpc.daemon
+        self._plugins = plugins
+        self._host = host
+        self._controllers = controllers
+        self._lock = lock
+        self._find_listed_nodes = find_listed_nodes
+
+    @verb(Role.ADMIN)
+    async def reload(self, request: Request, *, plan: bool = False, force: bool = False) -> Reload:
+        """Apply the changes in the node file and in the installed plugins, or with `plan` only list them.
+
+        A setting with `enrolment_only` does not change the cluster that this node is in, and has a warning.
+        Raises InvalidFile, Refused if a change requires a restart, or Busy if running actions do not finish in time
+        and `force` is not set; nothing is applied in these cases.
+        """
+        if plan:
+            return await self._reread_file(plan=True)
+        async with self._rpc.audited(request, "reload") as record:
+            result = await self._reload(force)
+            record["changed"] = _changed_names(result)
+            return result
+
+    async def reload_on_request(self, requested: asyncio.Event) -> None:
+        """Reload each time the event is set."""
+        while True:
+            await requested.wait()
+            requested.clear()
+            try:
+                result = await self._reload()
+            except (CoveyError, OSError) as error:
+                await self._local_node.audit("dcm", "reload", getattr(error, "code", "core.error"))
+            else:
+                await self._local_node.audit("dcm", "reload", "done", changed=_changed_names(result))
+
+    async def switch_to_cluster_settings(self) -> list[str]:
+        """Apply the cluster's newest controller settings, and return the names of those that changed. Raises Busy."""
+        local_node = self._local_node
+        async with self._lock:
+            boot_id, entries = local_node.boot_id, local_node.newest_controllers
+            changes = _Changes(await self.changed_controller_settings(local_node.config, entries), {})
+            async with self._controllers.drained(self._stopping_controllers(changes)):
+                # A join reads the settings by itself, possibly those of another cluster.
+                if local_node.boot_id == boot_id:
+                    await local_node.save_controllers(entries)
+                    await self._apply_or_roll_back(local_node.config, entries, changes, self._plugins.installed())
+        return changes.settings
+
+    async def changed_controller_settings(self, config: Any, entries: ControllerEntries) -> list[str]:
+        """Return the controller settings that would change with this node file and this section of the cluster."""
+        effective = with_cluster_controllers(config, entries)
+        flat = await asyncio.to_thread(config_file.flatten_settings, effective, "controllers")
+        return config_file.changed_settings(self._local_node.flat_controllers, flat)
+
+    def _stopping_controllers(self, changes: _Changes) -> list[str]:
+        """Return the controllers whose running actions these changes would interrupt."""
+        # The Resource Manager restarts, and every action passes through it.
+        if changes.affects_polling:
+            return self._plugins.controller_names()
+        return self._controllers.sharing_process(changes.affected(CONTROLLERS))
+
+    async def _reload(self, force: bool = False) -> Reload:
+        """Apply the changes and log the result."""
+        try:
+            result = await self._reread_file(force=force)
+        except (CoveyError, OSError) as error:
+            log.warning("reload failed, keeping the current settings: %s", error)
+            raise
+        log.info("configuration reloaded; changed: %s", ", ".join(_changed_names(result)) or "nothing")
+        # After a SIGHUP there is no caller to show the warnings to.
+        for warning in result.warnings or ():
+            log.warning("%s", warning)
+        return result
+
+    async def _reread_file(self, *, plan: bool = False, force: bool = False) -> Reload:
+        """Apply the changes in the node file and the installed plugins, or with `plan` only report them."""
+        file = getattr(self._local_node.config, "file", None)
+        if file is None:
+            raise Refused("this node was not started from a file", "there is nothing to reload")
+        if file.exists() and not file.is_file():
+            # Reading a pipe could block forever.
+            raise Refused(f"{file} is no longer a regular file", "restore the file")
+        async with self._lock:
+            previous = self._local_node.config
+            installed = await asyncio.to_thread(discovery.rescan)
+            new, warnings = await asyncio.to_thread(
+                config_file.load_node_file, file, PluginManager(), self._local_node.sources
+            )
+            names = config_file.changed_settings(self._local_node.flat_settings, config_file.flatten_settings(new))
+            entries = self._local_node.cluster_controllers
+            # Controller settings are also compared as they take effect, merged with those of the cluster.
+            names = sorted({*names, *await self.changed_controller_settings(new, entries)})
+            changes = _Changes(names, _plugin_differences(self._plugins.installed(), installed))
+            needs_restart = [name for name in names if not name.startswith(RELOADABLE_PREFIXES)]
+            if needs_restart and not plan:
+                raise Refused(
+                    f"{', '.join(needs_restart)}: changed in {file}, but requires a restart",
+                    "restart the node to apply the file; nothing was changed",
+                )
+            await self._check_options(new, changes, installed)
+            stopping = self._stopping_controllers(changes)
+            actions = await self._controllers.running_actions(stopping)
+            if applied := bool(names or changes.plugins) and not plan:
+                async with self._controllers.drained(stopping, force=force):
+                    await self._apply_or_roll_back(new, entries, changes, installed)
+            elif not plan:
+                # The file may now spell out a default, which overrides what the cluster sets later.
+                self._daemon.spawner.configure(new)
+                self._local_node.configure(new)
+        if applied:
+            warnings += await self._start_warnings(changes)
+        elif actions:
+            warnings.append(
+                f"reload waits up to {DRAIN_TIMEOUT_SECONDS:g} s for {describe_actions(actions)}, and is then refused"
+            )
+        if self._local_node.config.isolation == "inline":
+            warnings += [
+                f"{name}: {INLINE_CODE_WARNING}" for (_, name), change in changes.plugins.items() if change == "updated"
+            ]
+        notes = await enrolment_only_settings(
+            previous.cluster, new.cluster, self._local_node.replica, self._find_listed_nodes
+        )
+        warnings += [f"{name}: {note}" for name, note in notes.items()]
+        changed = [
+            SettingChange(name, at_once=False, enrolment_only=True)
+            if name in notes
+            else SettingChange(name, at_once=name not in needs_restart)
+            for name in names
+        ]
+        plugins = [PluginChange(name, group, change) for (group, name), change in changes.plugins.items()]
+        return Reload(str(file), applied, changed, plugins, actions, warnings)
+
+    async def _check_options(self, config: Any, changes: _Changes, installed: list[Candidate]) -> None:
+        """Raise InvalidFile if the new settings of an enabled component have invalid options."""
+        # A plugin that was only installed or updated is left out, since this check is about the file.
+        edited = _Changes(changes.settings, {}).affected(COMPONENTS)
+        for plugin in installed:
+            if (
+                plugin.group != COMPONENTS
+                or plugin.name not in edited
+                or plugin.shadowed
+                or plugin.name in self._local_node.blocked
+            ):
+                continue
+            section = config.components.get(plugin.name)
+            if section is None or section.enabled:
+                inspection = await self._host.inspect(plugin, section and section.model_dump(mode="json"))
+                if inspection.invalid_options:
+                    hint = "nothing was changed; `covey config check` shows the positions"
+                    raise InvalidFile(f"{config.file}: components.{plugin.name}: {inspection.problem}", hint)
+
+    async def _apply_or_roll_back(
+        self, config: Any, entries: ControllerEntries, changes: _Changes, installed: list[Candidate]
+    ) -> None:
+        """Switch to the new settings. On any failure, even a cancellation, switch the same plugins back."""
+        before = self._local_node.config, self._local_node.cluster_controllers, changes, self._plugins.installed()
+        try:
+            await self._switch_to(config, entries, changes, installed)
+        except BaseException:
+            log.error("cannot apply the new settings; rolling back")
+            await self._switch_to(*before)
+            raise
+
+    async def _switch_to(
+        self, config: Any, entries: ControllerEntries, changes: _Changes, installed: list[Candidate]
+    ) -> None:
+        """Switch to these settings and plugins, and restart what `changes` affects."""
+        reach_step("f1", self._local_node)
+        # Do this first, so that a process that restarts now gets all the new settings.
+        self._daemon.spawner.configure(config)
+        self._plugins.update(installed)
+        self._local_node.cluster_controllers = entries
+        self._local_node.configure(config)
+        self._rpc.on_reload()
+        self._host.configure(restart=changes.affected(COMPONENTS))
+        reach_step("f2", self._local_node)
+        if any(name.startswith("security.") for name in changes.settings):
+            await self._local_node.configure_roles()
+        reach_step("f3", self._local_node)
+        if changes.affects_polling:
+            await self._restart_run("resources")
+        reach_step("f4", self._local_node)
+        changed = changes.affected(CONTROLLERS)
+        for process in sorted({self._plugins.process_of(name) for name in changed}):
+            await self._controllers.restart_process(process)
+        for name in changed:
+            switched = f"controllers.{name}.enabled" in changes.settings or (CONTROLLERS, name) in changes.plugins
+            # A controller also starts when it gets its first options.
+            if switched or self._plugins.has_work(name):
+                await self._controllers.announce(name)
+        reach_step("f5", self._local_node)
+
+    async def controller_warnings(self, names: list[str]) -> list[str]:
+        """Wait for these controllers to start; return a warning for each that does not."""
+        names = [name for name in names if name in self._plugins.controller_names()]
+        # Do not wait for a controller that will not start: it has no work, or the node is offline.
+        names = [name for name in names if self._plugins.has_work(name) and self._daemon.machine.running]
+        warnings = []
+        for name, (state, reason) in zip(
+            names, await asyncio.gather(*map(self._controllers.wait_until_started, names)), strict=True
+        ):
+            if state == "failed":
+                warnings.append(f"controller {name} failed: {reason}")
+            elif state != "running":
+                warnings.append(f"controller {name} has not started yet; see `covey plugin why {name}`")
+        return warnings
+
+    async def _start_warnings(self, changes: _Changes) -> list[str]:
+        """Wait for the affected plugins to start; return a warning for each that does not."""
+        warnings = await self.controller_warnings(changes.affected(CONTROLLERS))
+        components = changes.affected(COMPONENTS)
+        await self._host.wait_for_restart(PLUGIN_RESTART_WAIT_SECONDS / 2, components)
+        for name in components:
+            report = self._plugins.hosted.get(name)
+            if report is not None and report.state in ("failed", "incompatible"):
+                warnings.append(f"component {name} failed: {report.reason}")
+            elif self._host.machine.is_busy(name):
+                warnings.append(f"component {name} has not started yet; see `covey plugin why {name}`")
+        return warnings
+
+    async def _restart_run(self, component: str) -> None:
+        """Restart a core component within its process, so that it reads its settings again."""
+        daemon = self._daemon
+        if component in daemon.machine.running:
+            await daemon.runs.end(component, STOP_TIMEOUT_SECONDS, keep=True)
+            await daemon.runs.begin(component, self._local_node.boot_id)
+
+
+def _plugin_differences(before: Iterable[Candidate], after: Iterable[Candidate]) -> dict[tuple[str, str], str]:
+    """Compare the third-party plugins. Built-in ones change only when the node restarts."""
+    old, new = (
+        {(plugin.group, plugin.name): plugin for plugin in plugins if not plugin.shadowed}
+        for plugins in (before, after)
+    )
+    return {
+        key: "added" if key not in old else "removed" if key not in new else "updated"
+        for key in sorted(old.keys() | new.keys())
+        if old.get(key) != new.get(key) and not (new.get(key) or old[key]).shipped
+    }
+
+
+def _changed_names(result: Reload) -> list[str]:
+    plugins = [f"plugin {each.name} ({each.change})" for each in result.plugins or ()]
+    return [*(each.setting for each in result.changed), *dict.fromkeys(plugins)]

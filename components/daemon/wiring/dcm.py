@@ -1,0 +1,265 @@
+"""The DCM's entry point: wires up its parts and serves the `dcm` RPC methods."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ....bus.rpc.client import Client
+from ....plugins.discovery import CORE
+from ....plugins.hookspecs import Component
+from ....plugins.manager import PluginManager
+from ...cluster_file.application_section import ApplicationOwner
+from ...cluster_file.apply import ClusterFileHandlers
+from ...cluster_file.controller_section import ControllerSection
+from ...cluster_file.controller_settings import ControllerSettingsHandlers
+from ...cluster_file.drift.handlers import DriftHandlers
+from ...cluster_file.drift.local_report import LocalReporter
+from ...cluster_file.history.contents import ContentCollector
+from ...cluster_file.history.handlers import HistoryHandlers
+from ...cluster_file.history.recorder import SettingsHistory
+from ...cluster_file.hold import HoldHandlers
+from ...cluster_file.network_sections import NetworkSections
+from ...cluster_file.owners import SectionOwners
+from ...dcm.enrolment.driver import Enroller
+from ...dcm.enrolment.local_state import LocalState
+from ...dcm.enrolment.sponsor import SponsorHandlers
+from ...dcm.identity.sources import installed_sources
+from ...dcm.lifecycle.adapter_monitor import AdapterMonitor
+from ...dcm.lifecycle.driver import Daemon
+from ...dcm.lifecycle.relocator import Relocator
+from ...dcm.lifecycle.rpc_context import RpcContext
+from ...dcm.lifecycle.watcher import Watcher
+from ...dcm.membership.cluster_handlers import ClusterHandlers
+from ...dcm.membership.define_driver import DefineDriver
+from ...dcm.membership.modify_handlers import ModifyHandlers
+from ...dcm.membership.server_handlers import ServerHandlers
+from ...dcm.membership.token_handlers import TrustHandlers
+from ...dcm.membership.undefine import Undefiner
+from ...dcm.move.balance_handlers import BalanceHandlers
+from ...dcm.move.driver import Mover
+from ...dcm.network.handlers import NetworkHandlers
+from ...dcm.node import lifecycle_events
+from ...dcm.node.spawner import Spawner
+from ...dcm.node.state import LocalNode
+from ...dcm.node_handlers import NodeHandlers
+from ...dcm.plugins import dependencies
+from ...dcm.plugins.status import PluginList
+from ...dcm.settings import SHUTDOWN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS
+from ...dcm.status.handlers import StatusHandlers
+from ...diagnostics.doctor.handlers import DoctorHandlers
+from ...diagnostics.readiness_handlers import ReadinessHandlers
+from ...diagnostics.support.handlers import LogHandlers
+from ..denial_audit import DenialAuditor
+from ..hosting.component_handlers import ComponentHandlers
+from ..hosting.controllers import ControllerProcesses
+from ..hosting.feature_handlers import FeatureHandlers
+from ..hosting.host import ComponentHost
+from ..hosting.plugin_handlers import PluginHandlers
+from ..reload import ReloadHandlers
+
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class DcmContext:
+    """The DCM's dependencies."""
+
+    config: Any
+    state_dir: Path
+    spawner: Spawner
+    bus: Client
+    plugins: PluginManager
+    shutdown: asyncio.Event
+    on_serving: Callable[[], None]
+    """Called once the DCM accepts requests, which is before the node has joined its cluster."""
+
+
+async def main(context: DcmContext) -> None:
+    """Run the DCM until the node has shut down gracefully or one of its tasks fails."""
+    sources = installed_sources(context.plugins)
+    core = core_components(context.plugins)
+    graphs = dependencies.build_graphs(core)
+    local_node = await asyncio.to_thread(LocalNode, context.config, context.state_dir, context.bus, sources)
+    await _recover(local_node, context.spawner)
+
+    order = tuple(name for name in graphs.order if name != "dcm")
+    daemon = Daemon(local_node, context.spawner, lifecycle_events.StartPlan(order, dict(graphs.offered_by)))
+    definer = DefineDriver(local_node, daemon)
+    plugins = PluginList(context.plugins, local_node.settings["controllers"], local_node.settings["components"])
+    plugins.blocked = local_node.blocked
+    local_node.on_configured = lambda: plugins.configure(
+        local_node.settings["controllers"], local_node.settings["components"]
+    )
+    daemon.hosted = host = ComponentHost(local_node, daemon, plugins, core)
+    # Core components are never retired, and `processes` lists only the controllers that may still run.
+    daemon.is_retired = lambda process: process not in order and process not in plugins.processes()
+    controllers = ControllerProcesses(local_node, daemon, plugins)
+    watcher = Watcher(local_node, daemon)
+    mover = Mover(local_node, daemon)
+    section = getattr(context.config, "cluster", None)
+    relocator = Relocator(local_node, daemon, watcher, section.endpoints(local_node.port) if section else ())
+    adapters = AdapterMonitor(local_node, relocator.host_changed)
+    rpc, undefiner = RpcContext(local_node, daemon), Undefiner(local_node, daemon)
+    enrolment = LocalState(local_node, daemon)
+    status = StatusHandlers(rpc)
+    nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover, status)
+    # `owners` is created below and needs `networks`, so the lambda postpones the lookup.
+    history = SettingsHistory(local_node, lambda wait: owners.read_settings(wait))  # noqa: PLW0108
+    networks = NetworkHandlers(rpc, watcher, host.graphs, history.commit)
+    plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
+    reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
+    features = FeatureHandlers(rpc, host)
+    drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins))
+    shared = ControllerSettingsHandlers(rpc, plugins, reload)
+    applications = ApplicationOwner(local_node, plugins, watcher)
+    owners: SectionOwners = SectionOwners(
+        rpc,
+        host,
+        ControllerSection(local_node, plugins, shared),
+        NetworkSections(local_node, watcher, networks.services),
+        applications,
+    )
+    files = ClusterFileHandlers(rpc, owners, history)
+    methods = rpc_methods(
+        applications,
+        shared,
+        drift,
+        features,
+        status,
+        nodes,
+        networks,
+        relocator,
+        plugin_handlers,
+        reload,
+        BalanceHandlers(rpc, mover),
+        files,
+        HoldHandlers(rpc, files, history),
+        HistoryHandlers(rpc, history),
+        ClusterHandlers(rpc, undefiner),
+        ComponentHandlers(rpc, plugins, host),
+        DoctorHandlers(rpc, plugins, status.cluster_status, networks.network_measure, host, drift.findings),
+        LogHandlers(local_node),
+        ModifyHandlers(rpc, watcher),
+        ReadinessHandlers(rpc, plugins, host, enrolment.is_forming, shared.pending_reason),
+        ServerHandlers(rpc),
+        SponsorHandlers(rpc, enrolment, definer, watcher),
+        TrustHandlers(rpc, definer, undefiner, enrolment),
+    )
+    # Resume an interrupted move before any request can query it.
+    mover.start()
+    denials = DenialAuditor(local_node)
+    async with context.bus.serve("dcm", methods) as served:
+        served.on_denied = denials.record
+        context.on_serving()
+        coroutines = (
+            daemon.run(),
+            host.run(),
+            definer.run(),
+            watcher.run(),
+            status.absences.run(),
+            history.run(daemon),
+            ContentCollector(local_node, history).run(daemon),
+            mover.run(),
+            relocator.run(),
+            adapters.run(),
+            shared.follow_cluster(),
+            features.advertise(),
+            reload.reload_on_request(context.spawner.reload),
+            Enroller(rpc, enrolment, definer).run(),
+        )
+        try:
+            await _run_until_shutdown(daemon, coroutines, context.shutdown)
+        finally:
+            await denials.close()
+            await definer.close()
+            await daemon.close()
+
+
+async def _run_until_shutdown(daemon: Daemon, coroutines: Iterable[Awaitable[None]], requested: asyncio.Event) -> None:
+    """Run the DCM's tasks until one ends or a shutdown is requested, and then leave the cluster."""
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
+    shutdown: asyncio.Task[Any] = asyncio.ensure_future(requested.wait())
+    try:
+        daemon.start()
+        await asyncio.wait([*tasks, shutdown], return_when=asyncio.FIRST_COMPLETED)
+        # A task that failed ends the DCM with its error and without leaving, so that the supervisor restarts it.
+        for task in tasks:
+            if task.done():
+                task.result()
+        await _leave(daemon)
+    finally:
+        for task in (*tasks, shutdown):
+            task.cancel()
+        await asyncio.gather(*tasks, shutdown, return_exceptions=True)
+
+
+async def _leave(daemon: Daemon) -> None:
+    """Leave the cluster before the daemon shuts down."""
+    daemon.feed(lifecycle_events.OfflineRequested("the daemon is shutting down", operator=False))
+    try:
+        async with daemon.stop_extensions.timeout(SHUTDOWN_TIMEOUT_SECONDS):
+            await daemon.wait_for_state(("undefined", "offline", "failed"))
+    except TimeoutError:
+        log.error("the node did not leave within %g s", SHUTDOWN_TIMEOUT_SECONDS)
+
+
+async def _recover(local_node: LocalNode, spawner: Spawner) -> None:
+    """Load the local state, and clean up after an earlier DCM or daemon that crashed."""
+    for cluster_id in await asyncio.to_thread(_load_and_clean_up, local_node):
+        await local_node.audit("dcm", "local_erased", "done", cluster=cluster_id, reason="cleanup after a crash")
+    await local_node.report_repairs()
+    await local_node.configure_broker(force=True)
+    # Processes that outlived a crashed DCM still use its boot id, and the next join starts them under a new one. They
+    # are sorted by name only to make the order repeatable. An inline spawner has no such processes.
+    for name in sorted(getattr(spawner, "running", ()), reverse=True):
+        await spawner.stop(name, STOP_TIMEOUT_SECONDS)
+
+
+def rpc_methods(*groups: object) -> dict[str, Callable[..., Any]]:
+    """Return the `@verb` methods of the handler groups by name. Raises ValueError for a duplicate name."""
+    methods: dict[str, Callable[..., Any]] = {}
+    for group in groups:
+        for name, _ in inspect.getmembers(type(group), lambda member: hasattr(member, "__covey_role__")):
+            if name in methods:
+                raise ValueError(f"duplicate RPC method {name!r}")
+            methods[name] = getattr(group, name)
+    return methods
+
+
+def core_components(plugins: PluginManager) -> list[Component]:
+    """Return the declarations of the core components. Hook wrappers see them, but cannot change them."""
+
+    def declared_by(manager: PluginManager) -> list[Component]:
+        manager.load("covey.components", CORE)
+        return [component for plugin, component in manager.call("covey_component") if plugin in CORE]
+
+    # A safe manager loads no third-party plugin, so no wrapper takes part in this call.
+    core = declared_by(PluginManager(safe=True))
+    wrapped = declared_by(plugins)
+    if changed := [component.name for component in core if component not in wrapped]:
+        log.warning("ignoring a hook wrapper's changes to the core components %s", ", ".join(changed))
+    return core
+
+
+def _load_and_clean_up(local_node: LocalNode) -> list[str]:
+    """Clean up after a crash and load the local state. Return the ids of the erased clusters.
+
+    A corrupt file prevents the clean-up, but does not stop the daemon.
+    """
+    local_node.load()
+    erased: list[str] = []
+    if not local_node.problem:
+        # Erasing changes the list of clusters and may move the pointers, so the state is loaded again.
+        erased = local_node.store.erase_incomplete()
+        local_node.load()
+    if local_node.replica is not None:
+        local_node.store.repair_spares(local_node.replica)
+        local_node.selection = local_node.scan_adapters()
+    local_node.read_original_id()
+    return erased

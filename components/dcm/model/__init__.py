@@ -1,1 +1,0 @@
-"""Data types and rules shared across the DCM."""

@@ -1,0 +1,91 @@
+"""RPC methods for `covey cluster balance`.
+
+A node that is in another cluster is called on its join port, where it accepts members of any of its clusters.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from ....bus.messages import Role
+from ....bus.rpc.service import Request, verb
+from ....errors import CoveyError, NotFound
+from ...interfaces.nodes import MoveSummary, NodePlacement, Whereabouts
+from ..definitions import NodeDefinition
+from ..lifecycle.rpc_context import RpcContext
+from .driver import Mover
+
+
+class BalanceHandlers:
+    """Locates and moves nodes that may currently be in another cluster."""
+
+    def __init__(self, rpc: RpcContext, mover: Mover) -> None:
+        self._rpc = rpc
+        self._local_node = rpc.local_node
+        self._daemon = rpc.daemon
+        self._mover = mover
+
+    # --- called on the node, in whichever cluster it is ---------------------------------------------------------
+
+    @verb(anywhere=True)
+    async def whereabouts(self, request: Request, *, cluster_id: str) -> Whereabouts:
+        """Report this node's current cluster to a member of one of its clusters."""
+        await self._rpc.require_peer(request, cluster_id)
+        return self._whereabouts()
+
+    @verb(anywhere=True)
+    async def called(self, request: Request, *, cluster_id: str, to: str) -> MoveSummary:
+        """Start moving to a cluster at the request of a member of one of this node's clusters."""
+        await self._rpc.require_peer(request, cluster_id)
+        async with self._rpc.audited(request, "called", to=to, by=request.key[:16] or None, cluster=cluster_id):
+            target, _ = self._rpc.find_cluster(to)
+            return await self._mover.move_to(target, False, False)
+
+    def _whereabouts(self) -> Whereabouts:
+        local_node, machine = self._local_node, self._daemon.machine
+        cluster = local_node.replica.cluster if local_node.replica is not None else None
+        return Whereabouts(
+            cluster=cluster.name if cluster else None,
+            cluster_id=cluster.id if cluster else None,
+            clusters=tuple(sorted(known.name for known in local_node.clusters.defined().values())),
+            state=machine.state,
+            server=local_node.is_server,
+            move=self._mover.progress(),
+        )
+
+    # --- called on a member ------------------------------------------------------------------------------------
+
+    @verb()
+    async def cluster_places(self, *, numbers: list[int]) -> list[NodePlacement]:
+        """Return the current cluster, state and move progress of the given nodes."""
+        replica = self._local_node.require_replica()
+        unknown = [number for number in numbers if number not in replica.nodes.nodes]
+        if unknown:
+            raise NotFound(f"no node has the number {unknown[0]}", "`covey node ls` lists the nodes")
+        return list(await asyncio.gather(*(self._query_placement(replica.nodes.nodes[number]) for number in numbers)))
+
+    async def _query_placement(self, node: NodeDefinition) -> NodePlacement:
+        """Query the node itself, even if it is online in this cluster, because only it knows all its clusters."""
+        try:
+            cluster_id = self._local_node.require_replica().cluster.id
+            if self._rpc.is_remote(node.number):
+                response = await self._rpc.call_join_port(node, lambda dcm: dcm.whereabouts(cluster_id=cluster_id))
+            else:
+                response = self._whereabouts()
+        except CoveyError as error:
+            return NodePlacement(node.number, node.name, None, problem=error.message)
+        return NodePlacement(node.number, node.name, **msgspec.structs.asdict(response))
+
+    @verb(Role.ADMIN)
+    async def node_send(self, request: Request, *, number: int, to: str) -> MoveSummary:
+        """Start moving a node from its current cluster to another of its clusters."""
+        async with self._rpc.audited(request, "node_send", number=number, to=to):
+            replica = self._local_node.require_replica()
+            node = replica.nodes.nodes.get(number)
+            if node is None:
+                raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
+            if number == replica.node.number:
+                return await self._mover.move_to(self._rpc.find_cluster(to)[0], False, False)
+            return await self._rpc.call_join_port(node, lambda dcm: dcm.called(cluster_id=replica.cluster.id, to=to))

@@ -1,0 +1,1 @@
+"""What is installed on this node: the plugins' declarations, dependencies and status."""

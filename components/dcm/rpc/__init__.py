@@ -1,1 +1,0 @@
-"""The handler groups of the `dcm` service."""

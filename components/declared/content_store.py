@@ -1,0 +1,196 @@
+"""Keeps each declared content once in the registry.
+
+A new content is first staged in the memory of the node that plans the file. The DCM has it written once the caller may
+make the changes, and before the apply's transaction, which would be too large with it. That transaction compares
+`COLLECTED_KEY`, so it fails if a content that it relies on may have been collected since it was planned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import copy
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from ...bus.rpc.client import Client
+from ...controllers.schema.classes import ClassDescription, from_wire
+from ...controllers.schema.content import (
+    MAX_CONTENT_BYTES,
+    MAX_STAGED_BYTES,
+    as_text,
+    content_reference,
+    is_content_reference,
+)
+from ...controllers.schema.values import format_value
+from ...errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, Refused, TooLarge
+from ..client.features import require_feature
+from ..interfaces.cluster_file import Change
+from ..interfaces.registry import Consistency, Operation, call_registry
+from ..registry.keys import CONTENT_PREFIX
+from ..resources.rpc.class_variants import ClassVariants
+from ..sections.plan import ClusterFile, Plan
+from ..sections.service import read_stored, revision_of
+from .content_values import TOO_LARGE, Resolved, list_places, resolve_contents, warn_about_secrets
+from .declaration import FEATURE, SECTION
+
+DATA_PREFIX = CONTENT_PREFIX + "data/"
+"""The bytes of each reference, in base64. Only components can write here."""
+
+SIZES_PREFIX = CONTENT_PREFIX + "sizes/"
+"""The size of each content, so that they can be listed without their bytes."""
+
+COLLECTED_KEY = "/collected/content"
+"""Rewritten whenever contents are deleted. It is outside their prefix, so the quota never refuses that."""
+
+STAGING_SECONDS = 300.0
+"""How long the staged contents outlast the last addition."""
+
+MIN_STAGED_BYTES = 1024
+"""What a small content counts as, which bounds their number."""
+
+CONCURRENT_WRITES = 8
+
+MAX_SHOWN_BYTES = 1024 * 1024
+"""The text that one plan or diff shows. Further contents appear by their size and digest."""
+
+
+class ContentStore:
+    """The contents in the registry, and those that are staged on this node."""
+
+    def __init__(self, bus: Client, variants: ClassVariants) -> None:
+        self._bus = bus
+        self._variants = variants
+        self._staged: dict[str, bytes] = {}
+        self._staged_bytes = 0
+        self._expiry: asyncio.TimerHandle | None = None
+
+    def stage(self, contents: Collection[bytes]) -> None:
+        """Keep contents for a plan or an apply, in place of the oldest ones if necessary. Raises TooLarge."""
+        for data in contents:
+            if len(data) > MAX_CONTENT_BYTES:
+                raise TooLarge(f"a content {TOO_LARGE}")
+            self._unstage([reference := content_reference(data)])
+            self._staged[reference] = data
+            self._staged_bytes += max(len(data), MIN_STAGED_BYTES)
+            while self._staged_bytes > 2 * MAX_STAGED_BYTES:
+                self._unstage([next(iter(self._staged))])
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expiry = asyncio.get_running_loop().call_later(STAGING_SECONDS, self._unstage, list(self._staged))
+
+    async def missing(self, references: Sequence[str]) -> list[str]:
+        """Return the references that are neither stored nor staged, and keep the staged ones for longer."""
+        stored = await self._read_sizes()
+        self.stage(())
+        return [reference for reference in references if reference not in stored and reference not in self._staged]
+
+    async def resolve(
+        self, file: ClusterFile, entries: Mapping[str, Any], stored: Mapping[str, Any]
+    ) -> tuple[Resolved, Plan]:
+        """Give a file's entries references, and return the part of the plan that makes their contents available."""
+        classes: dict[str, ClassDescription] = {}
+        needed = {entry["class"] for name, entry in entries.items() if entry != stored.get(name)}
+        if needed - {*file.classes, *self._variants.table.variants()}:
+            await self._variants.wait_for_reports()
+        for cls in needed:
+            if planned := file.classes.get(cls):
+                classes[cls] = from_wire(planned.description)
+            elif cls in self._variants.table.variants() and (variants := await self._variants.fetch_variants(cls)):
+                classes[cls] = variants[0][0]
+        resolved = await asyncio.to_thread(resolve_contents, entries, classes, file.sources, stored)
+        if not resolved.places:
+            return resolved, Plan()
+        try:
+            await require_feature(self._bus, FEATURE, "a value of the type content")
+        except Refused as error:
+            resolved.problems.append(resolved.places[0].problem(error.message, error.hint))
+        plan = Plan(compare={COLLECTED_KEY: await revision_of(self._bus, COLLECTED_KEY)})
+        sizes = await self._read_sizes()
+        self.stage([data for reference, data in resolved.texts.items() if reference not in sizes])
+        new = [place for place in resolved.places if place.value not in sizes]
+        plan.contents = sorted({place.value for place in new})
+        for place in new:
+            if place.value not in self._staged:
+                message = f"{place.attribute}: the cluster does not have the content {place.value}"
+                hint = "write its text or {source: PATH}, as `covey cluster dump --files` does, or else try again"
+                resolved.problems.append(place.problem(message, hint))
+        resolved.problems += warn_about_secrets(resolved, file.sources)
+        return resolved, plan
+
+    async def commit(self, references: Sequence[str]) -> None:
+        """Write staged contents, each in a transaction of its own. Raises CoveyError, such as QuotaExceeded."""
+        try:
+            for start in range(0, len(references), CONCURRENT_WRITES):
+                await asyncio.gather(*map(self._write, references[start : start + CONCURRENT_WRITES]))
+        except QuotaExceeded as error:
+            message = "the registry's quota has no room for the new contents; the settings were not changed"
+            raise QuotaExceeded(message, error.hint, **error.details) from None
+
+    async def show(self, changes: Sequence[Change]) -> list[Change]:
+        """Return changes in which each changed reference is replaced by its text, or followed by its size."""
+        sizes = await self._read_sizes() | {reference: len(data) for reference, data in self._staged.items()}
+        shown = copy.deepcopy(list(changes))
+        remaining = MAX_SHOWN_BYTES
+        for change in shown:
+            if change.section != SECTION or change.action == "delete":
+                continue
+            before, after = {change.name: change.before}, {change.name: change.after}
+            places = [place for place in list_places(before) if place.value != place.find_in(after)]
+            places += [place for place in list_places(after) if place.value != place.find_in(before)]
+            places = [place for place in places if is_content_reference(place.value) and place.value in sizes]
+            needed = sum(sizes[place.value] for place in places)
+            fits = needed <= remaining
+            remaining -= needed if fits else 0
+            for place in places:
+                text = await self._read_text(place.value) if fits else None
+                summary = f"{place.value} ({sizes[place.value]} bytes)"
+                place.holder[place.attribute] = summary if text is None else text
+        return shown
+
+    async def read(self, reference: str) -> bytes:
+        """Return a staged or stored content. Raises as `read_content`."""
+        return self._staged[reference] if reference in self._staged else await read_content(self._bus, reference)
+
+    async def _read_text(self, reference: str) -> str | None:
+        with suppress(CoveyError):
+            return as_text(await self.read(reference))
+        return None
+
+    async def _write(self, reference: str) -> None:
+        if (data := self._staged.get(reference)) is None:
+            raise Busy("this node no longer has the new contents; nothing was changed", "try again")
+        operations = (
+            Operation("put", DATA_PREFIX + reference, base64.b64encode(data).decode()),
+            Operation("put", SIZES_PREFIX + reference, len(data)),
+        )
+        await call_registry(self._bus).txn(then=operations)
+
+    async def _read_sizes(self) -> dict[str, int]:
+        return (await read_stored(self._bus, SIZES_PREFIX)).values
+
+    def _unstage(self, references: Collection[str]) -> None:
+        for reference in references:
+            if (data := self._staged.pop(reference, None)) is not None:
+                self._staged_bytes -= max(len(data), MIN_STAGED_BYTES)
+
+
+async def read_content(bus: Client, reference: str) -> bytes:
+    """Return a stored content. Raises KeyNotFound, or Failed if it does not match its reference."""
+    if not is_content_reference(reference):
+        raise BadAttribute(f"{format_value(reference)} is not a reference to a content")
+    with suppress(CoveyError):  # A content never changes, so any replica that has it will do.
+        return await _read_verified(bus, reference, "stale")
+    try:
+        return await _read_verified(bus, reference, "linear")
+    except KeyNotFound:
+        raise KeyNotFound(f"the cluster does not have the content {reference}", "apply its text or source") from None
+
+
+async def _read_verified(bus: Client, reference: str, consistency: Consistency) -> bytes:
+    stored = await call_registry(bus).get(key=DATA_PREFIX + reference, consistency=consistency)
+    with suppress(TypeError, ValueError):
+        if content_reference(data := base64.b64decode(stored.value)) == reference:
+            return data
+    raise Failed(f"the stored content {reference} does not match its digest")

@@ -1,0 +1,151 @@
+"""Turns the text and the sources in the entries of a cluster file into references to contents. Pure: no I/O."""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ...config.secret_text import PRIVATE_KEY_START
+from ...controllers.schema.classes import ClassDescription
+from ...controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
+from ..interfaces.cluster_file import ContentSource
+from .declaration import SECTION, has_reference
+
+if TYPE_CHECKING:
+    from ...config.loading.error_locator import Problem
+    from ...config.loading.findings import Severity
+
+TOO_LARGE = f"is larger than {MAX_CONTENT_BYTES // 1024} KiB"
+
+PRIVATE_KEY_PATTERN = re.compile(PRIVATE_KEY_START.encode())
+_MODE_PATTERN = re.compile("[0-7]{3,5}")
+_READABLE_BY_OTHERS = 0o004
+
+
+class Place(NamedTuple):
+    """An attribute of an entry: under `values`, or under `per_node` for a `node`. `holder` is that mapping."""
+
+    name: str
+    cls: str
+    node: str
+    attribute: str
+    holder: dict[str, Any]
+
+    @property
+    def value(self) -> Any:
+        """The attribute's value."""
+        return self.holder[self.attribute]
+
+    @property
+    def source(self) -> str | None:
+        """The path, if the value has the form `{source: PATH}`."""
+        is_source = isinstance(self.value, dict) and list(self.value) == ["source"]
+        return self.value["source"] if is_source and isinstance(self.value["source"], str) else None
+
+    def find_in(self, entries: Mapping[str, Any]) -> Any:
+        """Return the value at the same place of other entries, or None."""
+        return _holders(entries.get(self.name)).get(self.node, {}).get(self.attribute)
+
+    def problem(self, message: str, hint: str = "", severity: Severity = "error") -> Problem:
+        """Return a problem at this place of the file."""
+        from ...config.loading.error_locator import Problem
+
+        parent = ("per_node", self.node) if self.node else ("values",)
+        return Problem((SECTION, self.name, *parent, self.attribute), "refused", message, hint, severity)
+
+
+def list_places(entries: Mapping[str, Any]) -> Iterator[Place]:
+    """Yield every attribute of every entry. The entries may have any shape."""
+    for name, entry in entries.items():
+        for node, holder in _holders(entry).items():
+            yield from (Place(name, str(entry.get("class")), node, attribute, holder) for attribute in holder)
+
+
+def _holders(entry: Any) -> dict[str, dict[str, Any]]:
+    if not isinstance(entry, dict):
+        return {}
+    per_node = entry["per_node"] if isinstance(entry.get("per_node"), dict) else {}
+    return {node: values for node, values in ({"": entry.get("values")} | per_node).items() if isinstance(values, dict)}
+
+
+def attribute_type(description: ClassDescription | None, name: str) -> str:
+    """Return the type of an attribute, or "" if it is not known."""
+    attribute = description and description.attribute(description.current_name(name))
+    return attribute.type if attribute else ""
+
+
+@dataclass
+class Resolved:
+    """Entries with references. `texts` has the inline contents, and `places` the contents of the changed entries."""
+
+    entries: dict[str, Any]
+    texts: dict[str, bytes] = field(default_factory=dict)
+    places: list[Place] = field(default_factory=list)
+    problems: list[Problem] = field(default_factory=list)
+
+
+def resolve_contents(
+    entries: Mapping[str, Any],
+    classes: Mapping[str, ClassDescription],
+    sources: Mapping[str, ContentSource],
+    stored: Mapping[str, Any],
+) -> Resolved:
+    """Replace each value of `type: content` by its reference. `stored` has the entries that the cluster has now.
+
+    Where the class is unknown, a value is a content if its reference is stored in its place, so a dump still applies.
+    """
+    result = Resolved(copy.deepcopy(dict(entries)))
+    for place in list_places(result.entries):
+        type_name = attribute_type(classes.get(place.cls), place.attribute)
+        if place.value is None or type_name not in ("content", ""):
+            continue
+        given = _read_value(place, sources)
+        if not type_name and (given.problem or given.reference != place.find_in(stored)):
+            continue
+        if given.problem:
+            result.problems.append(place.problem(f"{place.attribute}: {given.problem}"))
+        elif isinstance(place.value, str) and place.value != given.reference:
+            result.texts[given.reference] = place.value.encode()
+        # A valid placeholder keeps the check of the values from reporting the same problem again.
+        place.holder[place.attribute] = given.reference or content_reference(b"")
+        if not given.problem:
+            result.places.append(place)
+    result.places = [place for place in result.places if result.entries[place.name] != stored.get(place.name)]
+    return result
+
+
+def _read_value(place: Place, sources: Mapping[str, ContentSource]) -> ContentSource:
+    if place.source is not None:
+        return sources.get(place.source, ContentSource(problem="only `covey cluster apply` reads a source"))
+    if not isinstance(place.value, str):
+        return ContentSource(problem="write text, in quotes if it looks like a number, or {source: PATH}")
+    if is_content_reference(place.value):
+        return ContentSource(place.value)
+    if len(data := place.value.encode()) > MAX_CONTENT_BYTES:
+        return ContentSource(problem=f"the text {TOO_LARGE}")
+    return ContentSource(content_reference(data))
+
+
+def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource]) -> Iterator[Problem]:
+    """Yield a warning for each content of a changed entry that looks secret."""
+    with_key = {source.reference for source in sources.values() if source.has_private_key}
+    with_key |= {reference for reference, data in resolved.texts.items() if PRIVATE_KEY_PATTERN.search(data)}
+    private = {source.reference for source in sources.values() if source.is_private}
+    for place in resolved.places:
+        holders = _holders(resolved.entries[place.name]).values()
+        modes = [str(holder.get("Mode")) for holder in holders]
+        if place.value in with_key or PRIVATE_KEY_PATTERN.search(repr(place.holder).encode()):
+            reason = "it holds a private key"
+        elif any(has_reference(list(holder.values())) for holder in holders):
+            continue  # The entry takes its secrets from files on the nodes, which explains a strict mode.
+        elif any(_MODE_PATTERN.fullmatch(mode) and not int(mode, 8) & _READABLE_BY_OTHERS for mode in modes):
+            reason = "its Mode suggests a secret"
+        elif place.value in private:
+            reason = "its source is not readable by other users"
+        else:
+            continue
+        message = f"every local user of every node can read the {place.attribute} of {place.name}, but {reason}"
+        yield place.problem(message, "keep a secret in a file on each node, and write {file: PATH}", "warning")

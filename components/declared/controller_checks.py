@@ -1,0 +1,74 @@
+"""Asks this node's controllers about declarations that are not stored yet."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from ...bus.rpc.client import Client
+from ...controllers.runtime.interface import call_controller
+from ...controllers.schema.classes import ClassDescription
+from ...controllers.schema.key_notation import UNIT_CLASS
+from ...controllers.schema.queries import AssignedResource
+from ...errors import CoveyError, Gone
+from .declaration import Declaration, Target, interpret
+from .validation import split_by_node
+
+TIMEOUT_SECONDS = 10.0
+READ_SECONDS = 3.0
+
+READABLE_CLASSES = {"File": "file", "Service": "service"}
+"""These controllers do not discover all that exists, but can read any key."""
+
+
+async def read_unlisted(bus: Client, cls: ClassDescription | None, targets: Mapping[str, Target]) -> dict[str, Any]:
+    """Return the attributes of each target, or None if it does not exist. They are empty if they cannot be read."""
+    if cls is None or READABLE_CLASSES.get(cls.name) != cls.controller:
+        return {}
+    controller = call_controller(bus, service=f"controller.{cls.controller}")
+    found: dict[str, Any] = {name: {} for name in targets}
+    with suppress(TimeoutError):
+        async with asyncio.timeout(READ_SECONDS):
+            for name, target in targets.items():
+                try:
+                    found[name] = (await controller.read(cls=cls.name, key=target.key, stored=target.values)).attributes
+                except CoveyError as error:
+                    found[name] = None if isinstance(error, Gone) else {}
+    return found
+
+
+async def is_unremovable(bus: Client, description: ClassDescription | None) -> bool:
+    """Return whether `--undefine` could never succeed for a class. It does not try for a unit, which stays as it is."""
+    if description is None or description.name == UNIT_CLASS:
+        return False
+    controller = call_controller(bus, service=f"controller.{description.controller}", timeout=READ_SECONDS)
+    with suppress(CoveyError):
+        return not await controller.can_undefine(cls=description.name)
+    return False
+
+
+async def find_rejections(
+    bus: Client, description: ClassDescription, declarations: Mapping[str, Declaration]
+) -> dict[str, str]:
+    """Return a message by name. A controller that does not respond rejects nothing; its nodes report failures later."""
+    with suppress(CoveyError):
+        candidates = await asyncio.to_thread(_list_candidates, description, declarations)
+        controller = call_controller(bus, service=f"controller.{description.controller}", timeout=TIMEOUT_SECONDS)
+        messages = await controller.validate(cls=description.name, items=[item for _, item in candidates])
+        return {name: message for (name, _), message in zip(candidates, messages, strict=True) if message}
+    return {}
+
+
+def _list_candidates(
+    description: ClassDescription, declarations: Mapping[str, Declaration]
+) -> list[tuple[str, AssignedResource]]:
+    candidates = []
+    for name, declaration in declarations.items():
+        # The common values alone may be incomplete if there are overrides, so they count only on a listed node.
+        for part in split_by_node(declaration, ()).values():
+            with suppress(CoveyError):
+                target = interpret(description, part.values)
+                candidates.append((name, AssignedResource(target.key, target.values)))
+    return candidates

@@ -1,0 +1,133 @@
+"""Tells this node's controllers which of their resources are declared, and which nodes the cluster has."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ...bus.rpc.client import Client
+from ...controllers.schema.classes import ClassDescription
+from ...controllers.schema.conformance import checked_key
+from ...controllers.schema.key_notation import ID_PATTERN, to_key_text
+from ...controllers.schema.queries import AssignedResource, AssignedResources, ClusterMember
+from ...controllers.schema.values import from_text
+from ...errors import CoveyError, NoQuorum, Retry
+from ..interfaces.dcm import call_dcm
+from ..interfaces.health import main_address
+from ..resources.change_roles import requires_admin
+from .declaration import Declaration, interpret
+from .unit_record import UnitRecord
+from .units import Units, with_units
+
+FIRST_LISTING_SECONDS = 1.0
+"""How long a controller waits for the declarations at a join, since both are loaded at the same time."""
+
+
+class _Inputs(NamedTuple):
+    """The declarations of a class, and the keys that `on_change` and pending removals name."""
+
+    declarations: list[Declaration]
+    trigger_keys: list[str]
+    operator_keys: set[str]
+    """Those of `trigger_keys` that no admin has named."""
+
+
+class _Listing(NamedTuple):
+    description: ClassDescription
+    inputs: _Inputs
+    result: AssignedResources
+
+
+class ControllerView:
+    """The last known assignment by class. `rediscover` is called for a class whose controller has an outdated one."""
+
+    def __init__(self, rediscover: Callable[[str], None], units: UnitRecord) -> None:
+        self.too_early: set[str] = set()
+        """The classes whose controllers had to discover without the declarations."""
+        self._rediscover = rediscover
+        self._units = units
+        self._declarations: Mapping[str, Declaration] = {}
+        self._removals: Sequence[tuple[str, str]] = ()
+        self._listings: dict[str, _Listing] = {}
+        self._is_known = asyncio.Event()
+
+    def update(self, declarations: Mapping[str, Declaration], removals: Sequence[tuple[str, str]] = ()) -> None:
+        """Replace the declarations that this node enforces, and the classes and keys of its pending removals."""
+        self._declarations, self._removals = declarations, removals
+        self._is_known.set()
+        outdated = {cls for cls, listing in self._listings.items() if listing.inputs != self._inputs(cls)}
+        for cls in outdated | self.too_early:
+            self._listings.pop(cls, None)
+            self._rediscover(cls)
+        self.too_early = set()
+
+    async def listing(self, description: ClassDescription, known: str) -> AssignedResources:
+        """Return the resources of a class, or only their version if it is `known`. Raises CoveyError."""
+        cls = description.name
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._is_known.wait(), FIRST_LISTING_SECONDS)
+        if not self._is_known.is_set():
+            self.too_early.add(cls)
+            raise Retry("this node has not received the declarations yet")
+        while cls not in self._listings or self._listings[cls].description is not description:
+            inputs = self._inputs(cls)
+            units = await self._units.fetch(description, [each.values for each in inputs.declarations], complete=True)
+            if inputs == self._inputs(cls):
+                self._listings[cls] = _Listing(description, inputs, _list_resources(description, inputs, units))
+        result = self._listings[cls].result
+        return AssignedResources(known) if result.version == known else result
+
+    def _inputs(self, cls: str) -> _Inputs:
+        declarations = [declaration for _, declaration in sorted(self._declarations.items())]
+        named = [(each, trigger.key) for each in declarations for trigger in each.on_change if trigger.cls == cls]
+        keys = {key for declaration, key in named if declaration.approval}
+        keys |= {key for removed_class, key in self._removals if removed_class == cls}
+        operator_keys = {key for _, key in named} - keys
+        return _Inputs([each for each in declarations if each.cls == cls], sorted(keys | operator_keys), operator_keys)
+
+
+def _list_resources(description: ClassDescription, inputs: _Inputs, units: Units) -> AssignedResources:
+    """Leave out what does not fit the class, which `cluster drift` reports."""
+    by_key: dict[bytes, AssignedResource] = {}
+    for declaration in (each for each in inputs.declarations if not each.lacks_approval(description)):
+        with suppress(CoveyError):
+            target = interpret(description, with_units(description, declaration.values, units))
+            by_key.setdefault(msgspec.json.encode(target.key), AssignedResource(target.key, target.values))
+    for text in inputs.trigger_keys:
+        if text in inputs.operator_keys and requires_admin(description):
+            continue  # Listing the resource would give operators its actions.
+        with suppress(CoveyError, ValueError):
+            key = parse_key(description, text)
+            by_key.setdefault(msgspec.json.encode(key), AssignedResource(key, {}))
+    items = list(by_key.values())
+    return AssignedResources(hashlib.sha256(msgspec.json.encode(items)).hexdigest(), items)
+
+
+def parse_key(description: ClassDescription, text: str) -> dict[str, Any]:
+    """Read `VALUE,…` or `NAME=VALUE,…`. Raises BadAttribute or ValueError."""
+    if not text or ID_PATTERN.fullmatch(text):
+        raise ValueError("this can only name a resource that was discovered")
+    words = to_key_text(description.name, text).split(",", len(description.key) - 1)
+    values = {name: value for name, _, value in (word.strip().partition("=") for word in words)}
+    if values.keys() != set(description.key):
+        values = dict(zip(description.key, words, strict=True))
+    fields = [field for field in description.attributes if field.name in values]
+    return checked_key(description, {field.name: from_text(values[field.name], field) for field in fields})
+
+
+async def list_members(bus: Client) -> list[ClusterMember]:
+    """Return the defined nodes. Raises NoQuorum, since a node that is cut off does not know which are online."""
+    status = await call_dcm(bus).cluster_status()
+    if not status.quorate:
+        raise NoQuorum("this node has no quorum")
+    members = []
+    for node in sorted(status.nodes, key=lambda node: node.number):
+        # This node counts as online while it joins, so that what is derived from the list does not change twice.
+        is_online = node.state == "online" or node.number == bus.node.number
+        members.append(ClusterMember(node.name, main_address(node.addresses), is_online, node.number))
+    return members

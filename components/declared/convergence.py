@@ -1,0 +1,435 @@
+"""Decides what follows a node's changes across classes: dependants, actions, checks and outcomes. Pure: no I/O.
+
+The caller makes the records durable before it carries out anything that is returned from here.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from ...controllers.schema.key_notation import names_resource, to_key_text
+from .assignment import Assignment, Outcome, Turn
+from .declaration import Declaration, RolloutPolicy, Trigger
+from .order import stages
+from .planner import ClassPlanner, Entry, Observation, Wait, Work
+from .record import Attempts, Record, Records
+
+CHECK_INTERVAL_SECONDS = 1.0
+
+CHECK_PASSES = 2
+"""Successes in a row. A reload is often asynchronous, so the first may come from the old configuration."""
+
+CHECK_FAILURES = 4
+"""The failures after which a change is given up."""
+
+MAX_RUNNING_ACTIONS = 16
+MAX_RUNNING_CHECKS = 4
+
+UNRELATED_WAIT_SECONDS = 5.0
+"""How long an action or a check waits for changes that have nothing to do with it."""
+
+UNKNOWN_GRACE_SECONDS = 8.0
+"""How long a turn keeps quiet about a resource that cannot be checked. The same apply may restart its controller."""
+
+RUNNING_ATTRIBUTE = "ShouldRun"
+"""A resource of any class is meant to be stopped where this is declared as false."""
+
+
+class Job(NamedTuple):
+    """An action, or else one try of a check, on behalf of some records."""
+
+    trigger: Trigger | None
+    command: tuple[str, ...]
+    timeout: float
+    records: list[tuple[Record, Attempts]]
+
+    @property
+    def current(self) -> list[Record]:
+        """The records that have not moved on since it began."""
+        return [record for record, attempts in self.records if record.attempts is attempts]
+
+
+@dataclass
+class Step:
+    """The jobs to start, a new outcome to report, and when to step again."""
+
+    jobs: list[Job] = field(default_factory=list)
+    report: tuple[Turn, Outcome] | None = None
+    next_at: float = math.inf
+
+
+@dataclass
+class _TurnState:
+    """`failure` is final, and `checked` names the declarations whose checks have been scheduled."""
+
+    turn: Turn
+    started_at: float
+    timeout: float
+    is_guarded: bool
+    checked: set[str] = field(default_factory=set)
+    failure: tuple[str, str] | None = None
+    reported: Outcome | None = None
+    is_over: bool = False
+
+
+class Convergence:
+    """All declarations of a node. `records` is the content of its journal."""
+
+    def __init__(
+        self, records: Records, new_planner: Callable[[], ClassPlanner], observe: Callable[[str], Observation]
+    ) -> None:
+        self.planners: dict[str, ClassPlanner] = {}
+        self.entries: dict[str, Entry] = {}
+        self._records = records
+        self._new_planner = new_planner
+        self._observe = observe
+        self.node_name = ""
+        self._turn: _TurnState | None = None
+        self._jobs: list[Job] = []
+        self._depends: dict[str, tuple[str, ...]] = {}
+        self._ordered: list[str] = []
+        self._linked: list[str] = []  # Those of `_ordered` that may wait for another, or that another may wait for.
+        self._stopped: dict[str, list[str]] = {}
+
+    def assign(
+        self, now: float, node_name: str, assignment: Assignment, since: float, applied: Mapping[str, str]
+    ) -> None:
+        """Replace the declarations. A changed one needs a discovery that began at `since` or later."""
+        self.node_name = node_name
+        by_class: dict[str, dict[str, Declaration]] = {}
+        for name, declaration in assignment.declarations.items():
+            by_class.setdefault(declaration.cls, {})[name] = declaration
+        for cls in sorted((by_class.keys() | self._records.keys()) - self.planners.keys()):
+            self.planners[cls] = self._new_planner()
+            self.planners[cls].records = self._records.setdefault(cls, {})
+        for cls, planner in self.planners.items():
+            planner.node_name = node_name
+            planner.declare(since, by_class.get(cls, {}), applied)
+        self.entries = {name: entry for each in self.planners.values() for name, entry in each.entries.items()}
+        if assignment.turn != (self._turn and self._turn.turn):
+            self._begin_turn(now, since, assignment.turn)
+        self._share_turn()
+        self._sort()
+
+    def start_over(self, now: float) -> None:
+        """Compare everything with a new discovery, and retry what has failed and is not given up."""
+        for planner in self.planners.values():
+            planner.start_over(now, planner.entries)
+
+    def given_up(self) -> dict[str, str]:
+        """Return why each declaration is given up, except for those whose failure the present turn reports."""
+        turn = self._turn.turn.id if self._turn else None
+        return {
+            record.name: record.describe_failure()
+            for planner, resource_id, record in self._active_records()
+            if record.has_failed and record.turn != turn and not planner.is_outdated(resource_id)
+        }
+
+    def plan(self, now: float, cls: str, observation: Observation) -> Work:
+        """Decide what to do next about a class."""
+        planner = self.planners[cls]
+        planner.needs_plan = False
+        if observation.description and self._depends.get(cls, ()) != observation.description.depends:
+            self._depends[cls] = observation.description.depends
+            self._sort()
+        work = planner.plan(now, observation)
+        self._follow_order()
+        entries = [(name, planner.entries[name]) for name in work.due]
+        work.due = [name for name, entry in entries if not entry.wait and entry.declared_at <= observation.listed_at]
+        return work
+
+    def step(self, now: float) -> Step:
+        """Decide what follows the changes. Afterwards, each planner with `needs_plan` must plan."""
+        step, self._stopped = Step(), {}
+        if (state := self._turn) and not state.is_over:
+            self._advance_turn(now, state)
+        self._follow_order()
+        self._start_jobs(now, step)
+        if state and not state.is_over:
+            self._conclude_turn(now, state, step)
+        self._close_records()
+        return step
+
+    def finish(self, now: float, job: Job, error: str) -> None:
+        """Note the result of a job."""
+        self._jobs = [each for each in self._jobs if each is not job]
+        planners = {id(record): planner for planner, _, record in self._active_records()}
+        for record in job.current:
+            if (planner := planners.get(id(record))) is None:
+                continue
+            planner.needs_plan |= record.has_failed
+            if job.trigger is None:
+                self._finish_check(now, planner, record, error)
+            elif not error:
+                record.owed, record.error = [each for each in record.owed if each != job.trigger], ""
+                record.attempts = Attempts(record.attempts.since)
+            else:
+                planner.record_error(now, record, f"on_change failed: {job.trigger}: {error}")
+
+    def _finish_check(self, now: float, planner: ClassPlanner, record: Record, error: str) -> None:
+        attempts = record.attempts
+        attempts.retry_at = now + CHECK_INTERVAL_SECONDS
+        attempts.passes = 0 if error else attempts.passes + 1
+        attempts.failures += bool(error)
+        if attempts.passes >= CHECK_PASSES:
+            record.check = None
+        elif error and (attempts.failures >= CHECK_FAILURES or attempts.retry_at >= attempts.deadline):
+            planner.record_error(now, record, f"the check failed: {error}")
+
+    def _sort(self) -> None:
+        declarations = {name: entry.declaration for name, entry in self.entries.items()}
+        classes = {linked for cls, depends in self._depends.items() if depends for linked in (cls, *depends)}
+        names = {linked for name, each in declarations.items() if each.after for linked in (name, *each.after)}
+        names |= {name for name, entry in self.entries.items() if entry.wait or entry.declaration.cls in classes}
+        ordered = stages(declarations, self._depends) if names else [list(declarations)]
+        self._ordered = [name for stage in ordered for name in stage]
+        self._linked = [name for name in self._ordered if name in names]
+
+    def _follow_order(self) -> None:
+        """Tell each entry what it waits for, and require a discovery after another class has changed before it."""
+        passed_on: dict[str, Wait | None] = {}
+        class_waits: dict[str, Wait] = {}
+        class_changed_at: dict[str, float] = {}
+        failure = self._turn and self._turn.failure
+        for name in self._ordered if failure else self._linked:
+            entry = self.entries[name]
+            cls, depends = entry.declaration.cls, self._depends.get(entry.declaration.cls, ())
+            after = [other for other in entry.declaration.after if other in passed_on]
+            waits = [*map(passed_on.get, after), *map(class_waits.get, depends)]
+            if self._turn and failure and name in self._turn.turn.names:
+                waits.append(Wait(failure[0], "failed"))
+            wait = max(filter(None, waits), key=_is_stuck, default=None)
+            times = [self.entries[other].changed_at for other in after if self.entries[other].declaration.cls != cls]
+            changed_at = max([*times, *(class_changed_at.get(other, -math.inf) for other in depends), -math.inf])
+            self.planners[cls].follow(entry, wait, changed_at)
+
+            own = Wait(name, entry.standing) if entry.standing in ("busy", "unknown", "failed") else None
+            passed_on[name] = result = max(filter(None, [own, wait]), key=_is_stuck, default=None)
+            if result and (cls not in class_waits or _is_stuck(result)):
+                class_waits[cls] = result
+            class_changed_at[cls] = max(class_changed_at.get(cls, -math.inf), entry.changed_at)
+
+    def _active_records(self) -> Iterator[tuple[ClassPlanner, str, Record]]:
+        for planner in self.planners.values():
+            yield from ((planner, key, record) for key, record in planner.records.items() if record.phase != "idle")
+
+    def _close_records(self) -> None:
+        """Those of a guarded turn stay open while it lasts. Until its success is stored, the rollout may halt."""
+        for planner, resource_id, record in list(self._active_records()):
+            is_replaced = record.is_guarded and planner.is_outdated(resource_id)
+            if record.is_verified and record.name not in planner.guarded and not is_replaced:
+                planner.close(resource_id)
+
+    def _start_jobs(self, now: float, step: Step) -> None:
+        records = [record for _, _, record in self._active_records()]
+        running = {id(record) for job in self._jobs for record in job.current}
+        owing = [each for each in records if (each.owed or each.check) and each.phase in ("open", "held")]
+        if not (owing := [each for each in owing if not each.is_pending and id(each) not in running]):
+            return
+        returning = {each.name for each in records if each.phase in ("failed", "returning") and not each.error}
+        changing = self._unfinished(returning | {name for name, entry in self.entries.items() if entry.is_busy})
+        acting = self._unfinished({each.name for each in records if each.owed and not (each.error or each.is_pending)})
+
+        ready: list[Record] = []
+        for record in owing:
+            unfinished = [each for each in ([changing] if record.owed else [changing, acting]) if each.names]
+            not_before = record.attempts.retry_at
+            if any(self._is_related(record, each) for each in unfinished):
+                continue
+            if unfinished and record.phase == "open":
+                not_before = max(not_before, record.attempts.since + UNRELATED_WAIT_SECONDS)
+            if not_before > now:
+                step.next_at = min(step.next_at, not_before)
+            elif self._skip_stopped(record):
+                step.next_at = now
+            else:
+                ready.append(record)
+
+        # The longest list goes first, since a shorter one may begin with an action that the longer one has last.
+        for record in sorted(ready, key=lambda each: -len(each.owed)):
+            if id(record) in running:
+                continue
+            checks = sum(each.trigger is None for each in self._jobs)
+            if record.owed and len(self._jobs) - checks < MAX_RUNNING_ACTIONS:
+                sharing = [each for each in owing if record.owed[0] in each.owed]
+                job = Job(record.owed[0], (), 0.0, [(each, each.attempts) for each in sharing])
+            elif not record.owed and checks < MAX_RUNNING_CHECKS:
+                job = self._check_job(now, [each for each in ready if not each.owed and each.check == record.check])
+            else:
+                continue
+            running.update(id(each) for each in job.current)
+            self._jobs.append(job)
+            step.jobs.append(job)
+
+    def _check_job(self, now: float, records: list[Record]) -> Job:
+        policy = records[0].check
+        assert policy is not None
+        for record in records:
+            record.attempts.deadline = min(record.attempts.deadline, now + policy.timeout_seconds)
+        timeout = max(min(record.attempts.deadline for record in records) - now, CHECK_INTERVAL_SECONDS)
+        return Job(None, policy.check, timeout, [(record, record.attempts) for record in records])
+
+    def _unfinished(self, names: set[str]) -> _Unfinished:
+        entries = [self.entries[name] for name in names if name in self.entries]
+        triggers = {str(trigger) for entry in entries for trigger in entry.declaration.on_change}
+        targets = {(each.declaration.cls, to_key_text(each.declaration.cls, each.key)) for each in entries}
+        return _Unfinished(names, triggers, targets, bool(self._turn and names & self._turn.turn.names))
+
+    def _is_related(self, record: Record, unfinished: _Unfinished) -> bool:
+        """Return whether some unfinished work must precede a record's actions or its check."""
+        is_in_turn = self._turn is not None and record.name in self._turn.turn.names and record.phase == "open"
+        if record.name in unfinished.names or (is_in_turn and unfinished.has_turn):
+            return True
+        return any(
+            str(trigger) in unfinished.triggers
+            or (record.phase == "open" and (trigger.cls, to_key_text(trigger.cls, trigger.key)) in unfinished.targets)
+            for trigger in record.on_change
+        )
+
+    def _skip_stopped(self, record: Record) -> bool:
+        """Drop the actions and the check that concern something stopped. Return whether there were any."""
+        before = (record.owed, record.check)
+        record.owed = [trigger for trigger in record.owed if not self.is_stopped(trigger.cls, trigger.key)]
+        if record.check and self._proves_nothing(record.name):
+            record.check = None
+        if not record.owed:
+            record.error = ""
+        return before != (record.owed, record.check)
+
+    def _proves_nothing(self, name: str) -> bool:
+        """Return whether a declaration's check cannot work here, or its actions do not run."""
+        if (entry := self.entries.get(name)) is None or entry.standing in ("absent", "skipped"):
+            return True
+        declaration = entry.declaration
+        subjects = [(trigger.cls, trigger.key) for trigger in declaration.on_change]
+        if declaration.rollout and declaration.rollout.check:
+            subjects.append((declaration.cls, entry.key))
+        return any(self.is_stopped(cls, key) for cls, key in subjects)
+
+    def is_stopped(self, cls: str, key: str) -> bool:
+        """Return whether failover or a declaration means a resource not to run on this node."""
+        if cls not in self._stopped:
+            keys = [each.key for each in self._observe(cls).managed if each.is_stopped_on(self.node_name)]
+            for entry in self.planners[cls].entries.values() if cls in self.planners else ():
+                if entry.target and entry.target.values.get(RUNNING_ATTRIBUTE) is False:
+                    keys.append(entry.key)
+            self._stopped[cls] = [to_key_text(cls, each) for each in keys]
+        stopped, text = self._stopped[cls], to_key_text(cls, key)
+        if text in stopped:
+            return True
+        found = self._observe(cls).find(text) if stopped else None
+        return found is not None and any(names_resource(each, *found) for each in stopped)
+
+    def _begin_turn(self, now: float, since: float, turn: Turn | None) -> None:
+        self._turn = None
+        if turn is not None:
+            policies = [self.entries[name].declaration.rollout for name in turn.names & self.entries.keys()]
+            timeout = max(each.timeout_seconds for each in [*filter(None, policies)] or [RolloutPolicy()])
+            self._turn = _TurnState(turn, now, timeout, any(policies))
+            for planner in self.planners.values():
+                planner.start_over(since, turn.names, turn.id)
+                planner.forget_errors(turn.names)
+
+    def _share_turn(self) -> None:
+        """A turn with one `rollout` is guarded as a whole, because its check judges all its changes."""
+        state = self._turn
+        guarded = dict.fromkeys(state.turn.names, state.turn.id) if state and state.is_guarded else {}
+        for planner in self.planners.values():
+            planner.guarded = guarded
+
+    def _advance_turn(self, now: float, state: _TurnState) -> None:
+        """Schedule the checks of a turn, or give up all its changes."""
+        if state.is_guarded and not state.failure:
+            state.failure = self._final_failure(now, state)
+        if state.failure:
+            for planner, _, record in self._active_records():
+                if record.phase == "open" and record.is_guarded and record.name in state.turn.names:
+                    is_cause = record.name == state.failure[0]
+                    record.fail(now, state.failure[1] if is_cause else _blame(state.failure[0]), state.turn.id)
+                    planner.needs_plan = True
+            return
+        for name in (state.turn.names & self.entries.keys()) - state.checked:
+            entry = self.entries[name]
+            if entry.standing == "ok" and entry.declaration.rollout and entry.declaration.rollout.check:
+                state.checked.add(name)
+                self.planners[entry.declaration.cls].require_check(now, name)
+
+    def _final_failure(self, now: float, state: _TurnState) -> tuple[str, str] | None:
+        records = [record for _, _, record in self._active_records()]
+        if failed := [record for record in records if record.has_failed and record.turn == state.turn.id]:
+            blames = {_blame(record.name) for record in failed}
+            cause = min(failed, key=lambda record: record.failure in blames)
+            return cause.name, cause.failure
+        for name in sorted(state.turn.names & self.entries.keys()):
+            if self.entries[name].standing == "failed":
+                return name, self.entries[name].reason
+        if now < state.started_at + state.timeout:
+            return None
+        return self._problem(state) or self._overdue(state)
+
+    def _problem(self, state: _TurnState) -> tuple[str, str] | None:
+        """Return a declaration of the turn that makes no progress, and why."""
+        entries = [(name, self.entries[name]) for name in self._ordered if name in state.turn.names]
+        problems = [(name, entry.reason) for name, entry in entries if entry.standing in ("failed", "unknown")]
+        problems += [(each.name, each.error) for _, _, each in self._active_records() if each.error]
+        problems += [
+            (name, f"it {each.wait}") for name, each in entries if each.standing == "busy" and not each.is_busy
+        ]
+        return next((problem for problem in problems if problem[0] in state.turn.names), None)
+
+    def _overdue(self, state: _TurnState) -> tuple[str, str] | None:
+        """Return the first unfinished step of the turn, described as having timed out."""
+        steps = [(name, "the change") for name in self._ordered if self.entries[name].standing == "busy"]
+        records = [record for _, _, record in self._active_records()]
+        steps += [(each.name, "on_change") for each in records if each.owed or each.is_pending]
+        steps += [(each.name, "the check") for each in records if each.check]
+        late = ((name, f"{step} did not finish within {state.timeout:g} s") for name, step in steps)
+        return next((each for each in late if each[0] in state.turn.names), None)
+
+    def _conclude_turn(self, now: float, state: _TurnState, step: Step) -> None:
+        step.next_at = min(step.next_at, now + CHECK_INTERVAL_SECONDS)  # A class can vanish without an event.
+        absent = frozenset[str]()
+        problem = state.failure or self._problem(state)
+        if state.failure:
+            records = [each for _, _, each in self._active_records() if each.has_failed and each.turn == state.turn.id]
+            if any((each.phase != "held" or each.owed) and not each.error for each in records):
+                return
+            name, message = state.failure
+            parts = [each.describe_failure() for each in records if each.name == name] or [message]
+            notable = [each for each in records if each.name != name and (each.is_new or each.error or each.staying)]
+            parts += [f"{each.name}: {each.describe_failure()}" for each in notable[:3]]
+            problem = (name, "; ".join(parts))
+        elif problem and (entry := self.entries.get(problem[0])) and entry.standing == "unknown":
+            if now < state.started_at + UNKNOWN_GRACE_SECONDS:
+                return
+        elif not problem and (overdue := self._overdue(state)):
+            changed_at = [self.entries[name].changed_at for name in state.turn.names & self.entries.keys()]
+            if state.is_guarded or now < max([state.started_at, *changed_at]) + state.timeout:
+                return
+            problem = overdue
+        elif not problem:
+            absent = frozenset(filter(self._proves_nothing, state.turn.names))
+        outcome = Outcome(*(problem or ("", "")), is_final=bool(state.failure), absent=absent)
+        if outcome != state.reported:
+            state.reported, step.report = outcome, (state.turn, outcome)
+        state.is_over = outcome.is_final or not outcome.failed
+
+
+class _Unfinished(NamedTuple):
+    """Some declarations, with the actions that they trigger and the classes and keys of their resources."""
+
+    names: set[str]
+    triggers: set[str]
+    targets: set[tuple[str, str]]
+    has_turn: bool
+
+
+def _is_stuck(wait: Wait) -> bool:
+    return wait.standing != "busy"
+
+
+def _blame(name: str) -> str:
+    return f"it was applied together with {name}, which has failed"

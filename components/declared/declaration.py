@@ -1,0 +1,231 @@
+"""A declaration as it is stored, and what it means for a class. Pure: no I/O."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, NamedTuple, TypeVar
+
+import msgspec
+
+from ...config.fields.quantity_text import parse_seconds
+from ...controllers.schema.classes import ClassDescription, Field
+from ...controllers.schema.conformance import checked_definition, redact_attributes
+from ...controllers.schema.values import from_text
+from ...errors import BadAttribute, CoveyError
+from ..resources.change_roles import requires_admin
+from ..sections.plan import GUARDS
+from .units import parse_quantities
+
+SECTION = "resources"
+
+FEATURE = "rollouts"
+"""A node with this feature takes turns, and understands every key of a declaration."""
+
+PREFIX = "/declared/"
+"""A `Declaration` for each name."""
+
+GUARD_KEY = GUARDS + SECTION
+"""Rewritten with every change of the declarations, so its revision identifies their state."""
+
+MAX_DECLARATIONS = 2000
+"""Replacing all of them takes twice as many operations, which must fit in one transaction."""
+
+MAX_SECTION_BYTES = 512 * 1024
+"""The size of all declarations as JSON, chosen so that they fit in one request to etcd."""
+
+Secrets = Mapping[str, str | CoveyError]
+"""The contents of secret files by path, or the reason why one cannot be used."""
+
+F = TypeVar("F", bound=Field)
+
+
+class Trigger(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """An entry of `on_change`: an action of a resource on the same node."""
+
+    cls: str = msgspec.field(name="class")
+    key: str = ""
+    action: str
+    arguments: dict[str, Any] = {}
+    by_operator: bool = False
+    """Whether an operator has chosen the arguments. Only `Declaration.triggers` sets it."""
+
+    def __str__(self) -> str:
+        return f"{self.action} of {self.cls} {self.key}".strip()
+
+
+class RolloutPolicy(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """The key `rollout` of a declaration. Without `at_once`, one node goes first and then all the others."""
+
+    at_once: int | Literal["all"] | None = None
+    check: tuple[str, ...] = ()
+    timeout: str = "1m"
+
+    @property
+    def timeout_seconds(self) -> float:
+        return parse_seconds(self.timeout) or 0.0
+
+
+class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """An entry of the section, as written. Without `nodes`, it concerns every node that has the class."""
+
+    cls: str = msgspec.field(name="class")
+    nodes: tuple[str, ...] = ()
+    values: dict[str, Any]
+    per_node: dict[str, dict[str, Any]] = {}
+    drift: Literal["correct", "report"] = "correct"
+    after: tuple[str, ...] = ()
+    on_change: tuple[Trigger, ...] = ()
+    rollout: RolloutPolicy | None = None
+    approval: str = ""
+    """Set if an admin has applied it: `required` if its class required that at the time, and otherwise `given`."""
+
+    @property
+    def digest(self) -> str:
+        """Identifies the wanted state of the resource."""
+        return hashlib.sha256(msgspec.json.encode([self.cls, self.values], order="sorted")).hexdigest()[:16]
+
+    @property
+    def needs_rollouts(self) -> bool:
+        """Whether it has a key that a release without rollouts would ignore."""
+        return bool(self.per_node or self.after or self.on_change or self.rollout)
+
+    @property
+    def triggers(self) -> tuple[Trigger, ...]:
+        """`on_change`, marked with who has chosen the arguments, since an action can be owed beyond its declaration."""
+        return tuple(
+            msgspec.structs.replace(each, by_operator=bool(each.arguments) and not self.approval)
+            for each in self.on_change
+        )
+
+    def lacks_approval(self, description: ClassDescription) -> bool:
+        """Return whether a class requires the role admin, and no admin is known to have applied this."""
+        return requires_admin(description) and not self.approval
+
+    def concerns(self, node_name: str) -> bool:
+        """Return whether it applies to a node, provided that the node has the class."""
+        return not self.nodes or node_name in self.nodes
+
+    def for_node(self, node_name: str) -> Declaration:
+        """Return it with a node's own values in place of `per_node`. An override of a mapping keeps its other keys."""
+        if not self.per_node:
+            return self
+        values = dict(self.values)
+        for name, value in self.per_node.get(node_name, {}).items():
+            is_merged = isinstance(value, dict) and isinstance(values.get(name), dict)
+            values[name] = values[name] | value if is_merged else value
+        return msgspec.structs.replace(self, values=values, per_node={})
+
+
+class Target(NamedTuple):
+    """The wanted state of a resource in normal form.
+
+    `values` are those that a discovery can show, so sensitive parts are redacted. `files` has the paths of the secret
+    files of each attribute.
+    """
+
+    key: dict[str, Any]
+    values: dict[str, Any]
+    files: dict[str, list[str]]
+
+
+def interpret(description: ClassDescription, values: Mapping[str, Any]) -> Target:
+    """Validate a declaration's values without reading its secret files. Raises BadAttribute."""
+    files: dict[str, list[str]] = {}
+
+    def record(attribute: str, path: str, _: Field) -> str:
+        files.setdefault(attribute, []).append(path)
+        return path
+
+    with_paths = _replace_references(description, values, record)
+    relaxed = msgspec.structs.replace(description, attributes=tuple(map(_accept_paths, description.attributes)))
+    key, checked = checked_definition(relaxed if files else description, with_paths, as_text=True)
+    hidden = {attribute.name for attribute in description.attributes if attribute.sensitive}
+    visible = {description.current_name(name) for name in values} - hidden
+    wanted = {name: value for name, value in checked.items() if name in visible}
+    return Target(key, redact_attributes(description, wanted), files)
+
+
+def resolve(description: ClassDescription, values: Mapping[str, Any], secrets: Secrets) -> dict[str, Any]:
+    """Return the declared values in normal form, with the key and the contents of secret files. Raises CoveyError."""
+
+    def read(attribute: str, path: str, field: Field) -> Any:
+        if isinstance(secret := secrets[path], CoveyError):
+            raise BadAttribute(f"{attribute}: {secret.message}", secret.hint)
+        try:
+            return from_text(secret, field)
+        except ValueError as error:
+            raise BadAttribute(f"{attribute}: {path}: {error}") from None
+
+    key, checked = checked_definition(description, _replace_references(description, values, read), as_text=True)
+    declared = {description.current_name(name) for name in values}
+    return key | {name: value for name, value in checked.items() if name in declared}
+
+
+def declared_key(description: ClassDescription, values: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the key of a declaration in normal form, whatever its other values are, or None if it is invalid."""
+    fields = tuple(attribute for attribute in description.attributes if attribute.name in description.key)
+    given = {name: value for name, value in values.items() if name in description.key}
+    try:
+        return checked_definition(msgspec.structs.replace(description, attributes=fields), given, as_text=True)[0]
+    except BadAttribute:
+        return None
+
+
+def has_reference(value: Any) -> bool:
+    """Return whether anything in a value has the form `{file: PATH}`."""
+    if isinstance(value, Mapping):
+        return _is_reference(value) or any(map(has_reference, value.values()))
+    return isinstance(value, list | tuple) and any(map(has_reference, value))
+
+
+def _is_reference(value: Any) -> bool:
+    return isinstance(value, Mapping) and list(value) == ["file"] and isinstance(value["file"], str)
+
+
+def _replace_references(
+    description: ClassDescription, values: Mapping[str, Any], replace: Callable[[str, str, Field], Any]
+) -> dict[str, Any]:
+    """Replace each sensitive part, which must be a reference, by `replace(attribute, path, field)`."""
+
+    def visit(attribute: str, value: Any, field: Field | None) -> Any:
+        def error(message: str, hint: str) -> BadAttribute:
+            return BadAttribute(f"{description.name}: {attribute} {message}", hint, attribute=attribute)
+
+        if field is None or value is None:
+            return value
+        if field.sensitive and _is_reference(value):
+            if not value["file"].startswith("/") or not value["file"].isprintable():
+                raise error("needs an absolute path", "each node reads the file itself")
+            return replace(attribute, value["file"], field)
+        if not field.has_secrets:
+            if _is_reference(value) and not field.parts:
+                raise error(
+                    "is not sensitive, so the registry would show the file's contents", "write the value itself"
+                )
+            items = value if field.many and isinstance(value, list) else [value]
+            if field.type == "string" and any(isinstance(item, int | float) for item in items):
+                raise error("takes text, but YAML reads a number or a boolean", "put the value in quotes, as in '0644'")
+            return value
+        if not field.sensitive and isinstance(value, Mapping):
+            return {name: visit(attribute, item, field.field(name)) for name, item in value.items()}
+        if not field.sensitive and isinstance(value, list):
+            return [visit(attribute, item, field) for item in value]
+        hint = "write {file: PATH}, and store the secret in that file on each node with mode 0600"
+        raise error("has a sensitive value, and every local user can read the cluster's settings", hint)
+
+    values = parse_quantities(description, values)
+    current = {name: description.current_name(name) for name in values}
+    return {name: visit(current[name], value, description.attribute(current[name])) for name, value in values.items()}
+
+
+def _accept_paths(field: F) -> F:
+    """Return a field whose sensitive parts are plain strings."""
+    if field.sensitive:
+        return msgspec.structs.replace(
+            field, type="string", many=False, enum=(), min=None, max=None, fields=(), values=None
+        )
+    if not field.has_secrets:
+        return field
+    values = field.values and _accept_paths(field.values)
+    return msgspec.structs.replace(field, fields=tuple(map(_accept_paths, field.fields)), values=values)

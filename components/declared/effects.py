@@ -1,0 +1,41 @@
+"""The effects of declared changes on what runs: the actions of `on_change`, and units that stop. Pure: no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from ..interfaces.cluster_file import Effect, NodeChange
+from .declaration import Declaration
+
+INTERRUPTING_ACTIONS = {"Restart": "restart", "Stop": "stop"}
+
+
+def declared_effects(
+    before: Mapping[str, Declaration],
+    after: Mapping[str, Declaration],
+    rows: Sequence[NodeChange],
+    removals: Collection[tuple[str, str, str]] = (),
+) -> list[Effect]:
+    """Return the effects of the nodes' changes, each once. None is certain, since they depend on what runs."""
+    effects: list[Effect] = []
+    for row in rows:
+        for node in row.nodes:
+            if row.action in ("define", "set", "unknown") and row.name in after:
+                effects += _effects_on(node, row, before.get(row.name), after[row.name])
+            elif row.action == "release" and (row.cls, row.key, node) in removals:
+                effects += _effects_on(node, row, before[row.name], before[row.name])
+    return sorted(set(effects), key=lambda effect: (effect.service, effect.node, effect.action, effect.note))
+
+
+def _effects_on(node: str, row: NodeChange, before: Declaration | None, after: Declaration) -> Iterator[Effect]:
+    for trigger in after.on_change:
+        action = INTERRUPTING_ACTIONS.get(trigger.action, "run")
+        note = f"{trigger.action} by `on_change`, unless it is meant to be stopped there"
+        yield Effect(f"{trigger.cls} {trigger.key}".strip(), node, action, False, note)
+    if _keeps_stopped(after, node) and not (before and _keeps_stopped(before, node)):
+        unit = after.for_node(node).values.get("Name", row.key)
+        yield Effect(f"{after.cls} {unit}", node, "stop", False, "if it runs, since ShouldRun is false")
+
+
+def _keeps_stopped(declaration: Declaration, node: str) -> bool:
+    return declaration.cls == "Service" and declaration.for_node(node).values.get("ShouldRun") is False

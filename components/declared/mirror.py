@@ -1,0 +1,172 @@
+"""This node's copy of the registry keys on which corrections depend."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import msgspec
+
+from ...bus.rpc.client import Client
+from ..interfaces.hold import HOLD_KEY, REMOVALS_KEY
+from ..interfaces.registry import RegistryEntry, call_registry
+from ..registry.client import read_prefix
+from ..registry.watch import RegistryBatch, RegistryWatch
+from ..resources.messages import APPLIED_PREFIX
+from ..resources.rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
+from .assignment import Assignment, Outcome, Turn
+from .declaration import GUARD_KEY, PREFIX, Declaration
+from .rollout import Node, Progress, Report, Rollout
+from .rollout_store import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
+
+log = logging.getLogger(__name__)
+
+FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
+"""The keys whose revisions show whether the copy is current."""
+
+MAX_MESSAGE_LENGTH = 1000
+"""The characters of a failure that a rollout keeps."""
+
+MAX_EXPLAINED = 20
+"""The given-up declarations of a node whose reasons are stored."""
+
+POLL_SECONDS = 30.0
+"""Long poll duration in seconds."""
+
+
+class Applied(msgspec.Struct, frozen=True):
+    """What a node stores about its work: the digests for `drift: report`, and why it has given declarations up."""
+
+    digests: dict[str, str] = {}
+    given_up: dict[str, str] = {}
+
+
+class DeclarationMirror:
+    """The declarations, the failover services, and what this node has applied."""
+
+    def __init__(self, bus: Client, node: int, definition_id: str) -> None:
+        self.declarations: dict[str, Declaration] = {}
+        self.applied = Applied()
+        self.rollout = Rollout({}, {}, Progress())
+        self.rollout_changed = asyncio.Event()
+        """Wakes the `RolloutDriver`."""
+        self._report: Report | None = None
+        self._rollout_changes: str | None = None
+        self._definition_id = definition_id
+        self._assigned = Node(definition_id, "")  # This node, with the name that it had at the last assignment.
+        self._bus = bus
+        self._node = node
+        self._applied_key = f"{APPLIED_PREFIX}{node}/digests"
+        self._items: dict[str, RegistryEntry] = {}
+        self.settled = False
+        """Whether the copy is loaded, and its follower has handled the last change."""
+        self._updated = asyncio.Event()
+        self._save_lock = asyncio.Lock()
+
+    @property
+    def held(self) -> bool:
+        """Whether nothing may be changed until `covey cluster resume`. It is current after `catch_up`."""
+        return HOLD_KEY in self._items
+
+    @property
+    def removals(self) -> Any:
+        """The pending removals, as they are stored."""
+        return self._items[REMOVALS_KEY].value if REMOVALS_KEY in self._items else {}
+
+    @property
+    def failover_items(self) -> list[RegistryEntry]:
+        """The definitions and states of the failover services."""
+        return [item for key, item in self._items.items() if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]
+
+    @property
+    def current_report(self) -> Report | None:
+        """The last outcome of the turn that this node is taking."""
+        is_current = self._report and self._report.turn == self.rollout.progress.active_turn(self._definition_id)
+        return self._report if is_current else None
+
+    def assignment(self, node_name: str) -> Assignment:
+        """Return what this node must enforce now."""
+        self._assigned = Node(self._definition_id, node_name)
+        return self.rollout.assignment(self._assigned)
+
+    def withheld(self, node_name: str) -> list[str]:
+        """Return the declarations of which this node does not enforce the newest version now."""
+        return self.rollout.withheld(Node(self._definition_id, node_name))
+
+    def revision(self, key: str) -> int:
+        """Return the revision of a key in `FENCING_PREFIXES`, or 0."""
+        return self._items[key].mod_revision if key in self._items else 0
+
+    def report(self, turn: Turn, outcome: Outcome) -> None:
+        """Note how this node's turn went. It is stored as soon as the registry is available."""
+        progress = self.rollout.progress
+        if turn.id == progress.active_turn(self._definition_id):
+            absent = tuple(sorted(outcome.absent.intersection(progress.unproved)))
+            message = outcome.message[:MAX_MESSAGE_LENGTH]
+            self._report = Report(turn.id, outcome.failed, message, outcome.is_final, absent)
+            self.rollout_changed.set()
+
+    async def follow(self, on_change: Callable[[bool], Awaitable[None]]) -> None:
+        """Keep the copy current until cancelled. `on_change` learns whether this is the first listing."""
+        prefixes = (PREFIX, CHANGES_KEY, self._applied_key, *FENCING_PREFIXES)
+        is_first = True
+        async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
+            self.settled = False
+            if batch.is_listing:
+                self.declarations, self._items, self.applied = {}, {}, Applied()
+                self._rollout_changes = None
+            for change in batch.changes:
+                if change.key.startswith(PREFIX):
+                    self._update_declaration(change.key.removeprefix(PREFIX), change.value)
+                elif change.key == self._applied_key:
+                    self.applied = msgspec.convert(change.value or {}, Applied)
+                elif change.key == CHANGES_KEY:
+                    self._rollout_changes = change.value
+                elif change.type == "put":
+                    self._items[change.key] = RegistryEntry(change.key, change.value, change.revision)
+                else:
+                    self._items.pop(change.key, None)
+            if self._update_rollout(batch):
+                await on_change(is_first)
+            is_first, self.settled = False, True
+            self._updated.set()
+            self._updated = asyncio.Event()
+
+    async def catch_up(self) -> None:
+        """Wait until the copy is as new as a linearizable read. Raises CoveyError, such as NoQuorum."""
+        while True:
+            updated = self._updated
+            current = {item.key: item.mod_revision for item in await read_prefix(self._bus, FENCING_PREFIXES)}
+            if self.settled and current == {key: item.mod_revision for key, item in self._items.items()}:
+                return
+            await updated.wait()
+
+    async def save_applied(self, current: Callable[[], Applied]) -> None:
+        """Store what this node has applied, if that has changed. Raises CoveyError."""
+        async with self._save_lock:
+            if (applied := current()) != self.applied:
+                value = {"node": self._node, **msgspec.structs.asdict(applied)}
+                await call_registry(self._bus).put(key=self._applied_key, value=value)
+                self.applied = applied
+
+    def _update_rollout(self, batch: RegistryBatch) -> bool:
+        """Return whether the batch may concern this node. The turns of other nodes do not."""
+        self.rollout_changed.set()
+        entry = self._items.get(PROGRESS_KEY)
+        before, progress = self.rollout.progress_of(self._assigned), decode_progress(entry and entry.value)
+        keys = {change.key for change in batch.changes}
+        if batch.is_listing or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY)):
+            self.rollout = Rollout(self.declarations, decode_changes(self._rollout_changes), progress)
+            return True
+        self.rollout.set_progress(progress)
+        return keys != {PROGRESS_KEY} or self.rollout.progress_of(self._assigned) != before
+
+    def _update_declaration(self, name: str, value: Any) -> None:
+        self.declarations.pop(name, None)
+        try:
+            if value is not None:
+                self.declarations[name] = msgspec.convert(value, Declaration)
+        except msgspec.ValidationError as error:  # A newer version may have written it.
+            log.warning("cannot decode the declared resource %s: %s", name, error)

@@ -1,0 +1,206 @@
+"""Judges the entries of an apply by their classes: who may change them, what their numbers mean, and what stays."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...bus.messages import Role
+from ...bus.rpc.client import Client
+from ...controllers.schema.classes import ClassDescription, Field, from_wire
+from ...controllers.schema.key_notation import key_text
+from ...controllers.schema.values import format_value, octal_warnings
+from ...errors import Refused
+from ..client.features import require_feature
+from ..resources.change_roles import requires_admin
+from ..resources.rpc.class_variants import ClassVariants
+from ..sections.plan import ClusterFile, Plan, Stored
+from ..sections.service import read_stored
+from .declaration import FEATURE, SECTION, Declaration, declared_key
+from .units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
+
+if TYPE_CHECKING:
+    from ...config.loading.error_locator import Problem
+
+MAX_WARNINGS = 20
+"""The warnings of a review that an apply prints."""
+
+Entries = Mapping[str, Mapping[str, Any]]
+"""Declarations as plain data, by name."""
+
+
+def without_approval(entry: Any) -> Any:
+    """Return a stored entry as a file has it. None stays None."""
+    return entry and {key: value for key, value in entry.items() if key != "approval"}
+
+
+class Review:
+    """The review of one file. `classes` has every known version of each class, including a planned one."""
+
+    def __init__(self, file: ClusterFile, classes: dict[str, list[ClassDescription]], units: Stored) -> None:
+        self.classes = classes
+        self.problems: list[Problem] = []
+        self._warnings: list[str] = []
+        self._file = file
+        self._stored_units = units
+        self._units = dict(units.values)
+
+    @classmethod
+    async def load(cls, bus: Client, variants: ClassVariants, file: ClusterFile, *sections: Entries) -> Review:
+        """Fetch what is known about the classes of these entries."""
+        classes: dict[str, list[ClassDescription]] = {}
+        all_entries = [entry for entries in sections for entry in entries.values()]
+        for name in {each["class"] for entry in all_entries for each in (entry, *entry.get("on_change", ()))}:
+            classes[name] = [variant.description for variant in await variants.fetch_variants(name)]
+            classes[name] += [from_wire(file.classes[name].description)] if name in file.classes else []
+        review = cls(file, classes, await read_stored(bus, UNITS_PREFIX))
+        for name, descriptions in classes.items():
+            entries = [entry for entry in all_entries if entry["class"] == name]
+            used = units_in_use(descriptions, [values for entry in entries for values in _all_values(entry)])
+            review._units[name] = used | review._units.get(name, {})
+        return review
+
+    def spell_out_units(self, entry: Mapping[str, Any]) -> dict[str, Any]:
+        """Return an entry in which no plain number has another unit than its class, on any node."""
+        result = dict(entry)
+        for description in self.classes[entry["class"]]:
+            result = _map_values(result, partial(with_units, description, units=self._units[entry["class"]]))
+        return result
+
+    async def revise(self, bus: Client, wanted: Entries, stored: Entries) -> dict[str, Any]:
+        """Return the file's entries as they are to be stored. One that means the same as before stays as it is."""
+        revised: dict[str, Any] = {}
+        unapproved = []
+        for name, entry in wanted.items():
+            explicit = self.spell_out_units(entry)
+            before = self.spell_out_units(without_approval(stored[name])) if name in stored else None
+            self._check_numbers(name, entry, explicit, before)
+            revised[name] = stored[name] if explicit == before else explicit
+            if explicit != before or (self._requires_admin(entry) and "approval" not in stored[name]):
+                unapproved.append(name)
+        if unapproved and self._file.role >= Role.ADMIN:
+            await self._approve(bus, revised, unapproved, stored)
+        return revised
+
+    def complete(self, plan: Plan, nodes: Collection[str]) -> None:
+        """Add the role, the units to record and the warnings to the section's plan, and hide the approvals."""
+        entries = [entry for change in plan.changes for entry in (change.before, change.after) if entry]
+        if any(entry.get("approval") == "required" or self._requires_admin(entry) for entry in entries):
+            plan.role = Role.ADMIN
+        for cls in {entry["class"] for entry in entries}:
+            if self._units[cls] != self._stored_units.values.get(cls, {}):
+                plan.put[UNITS_PREFIX + cls] = self._units[cls]
+                plan.rely_on(self._stored_units, cls)
+        for change in (each for each in plan.changes if each.action == "update"):
+            self._warnings += self._staying(change.name, change.before, change.after, nodes)
+        plan.warnings += self._warnings[:MAX_WARNINGS]
+        if more := len(self._warnings[MAX_WARNINGS:]):
+            plan.warnings.append(f"there are {more} more warnings about declarations")
+        plan.changes = [
+            msgspec.structs.replace(each, before=without_approval(each.before), after=without_approval(each.after))
+            for each in plan.changes
+        ]
+
+    def _requires_admin(self, entry: Mapping[str, Any]) -> bool:
+        """The nodes run the actions of `on_change` without a caller, so their role is checked here."""
+        for trigger in entry.get("on_change", ()):
+            actions = [description.action(trigger["action"]) for description in self.classes[trigger["class"]]]
+            if any(action and action.role != "operator" for action in actions):
+                return True
+        return any(map(requires_admin, self.classes[entry["class"]]))
+
+    async def _approve(self, bus: Client, revised: dict[str, Any], names: list[str], stored: Entries) -> None:
+        """Mark entries as an admin's, so that nodes apply them even if their classes require that role later."""
+        try:
+            await require_feature(bus, FEATURE, "a class that requires the role admin")
+        except Refused as error:
+            for name in names:
+                if self._requires_admin(revised[name]) and revised[name] != stored.get(name):
+                    self._report((name, "class"), error.message, error.hint)
+            return
+        for name in names:
+            if revised[name] == stored.get(name):
+                self._warnings.append(f"this approves resources/{name}, which requires the role admin now")
+            revised[name] = revised[name] | {"approval": "required" if self._requires_admin(revised[name]) else "given"}
+
+    def _check_numbers(
+        self, name: str, entry: Mapping[str, Any], explicit: Mapping[str, Any], before: Mapping[str, Any] | None
+    ) -> None:
+        """Report plain numbers whose unit has changed. Only those that were declared before have a known meaning."""
+        for description in self.classes[entry["class"]][:1]:
+            for attribute, value in (item for values in _all_values(entry) for item in values.items()):
+                for warning in octal_warnings(value, description.attribute(description.current_name(attribute))):
+                    self._warnings.append(f"resources/{name}: {warning}")
+        if explicit == entry:
+            return
+        known = self._quantities(before) if before else {}
+        current = {path: field for (path, _), field in self._quantities(entry).items()}
+        for path, text in sorted(self._quantities(explicit).keys() - self._quantities(entry).keys()):
+            number, old_unit = text.split(" ", 1)
+            subject = f"the unit of {path} has changed from {old_unit} to {unit_of(current[path])}"
+            advice = f"write '{text}' or '{number} {unit_of(current[path])}'"
+            if (path, text) in known or self._file.is_rollback:
+                self._warnings.append(f"resources/{name}: {subject}, and {number} still means {text}; {advice}")
+            else:
+                self._report((name, "values"), f"{subject}, so {number} is ambiguous", advice)
+
+    def _quantities(self, entry: Mapping[str, Any]) -> dict[tuple[str, str], Field]:
+        """Return the newest field of each value with a unit, by its path and its text."""
+        found: dict[tuple[str, str], Field] = {}
+
+        def note(path: str, value: Any, field: Field) -> None:
+            found[path, str(value)] = field
+
+        for description in sorted(self.classes[entry["class"]], key=lambda each: each.version):
+            for values in _all_values(entry):
+                replace_quantities(description, values, note)
+        return found
+
+    def _staying(self, name: str, before: Any, after: Any, nodes: Collection[str]) -> Iterator[str]:
+        """Yield a warning for each attribute that a resource keeps although it is no longer declared."""
+        old, new = msgspec.convert([before, after], list[Declaration])
+        if old.cls != new.cls or not self.classes[old.cls]:
+            return
+        description = self.classes[old.cls][0]
+        dropped: dict[str, dict[str, str]] = {}
+        for node in (node for node in nodes if old.concerns(node) and new.concerns(node)):
+            earlier, later = old.for_node(node).values, new.for_node(node).values
+            declared = set(map(description.current_name, later))
+            replaced = {each.name for each in description.attributes if declared.intersection(each.replaced_by)}
+            gone = set(map(description.current_name, earlier)) - declared - replaced
+            if gone and (key := declared_key(description, later)) and key == declared_key(description, earlier):
+                for attribute in gone:
+                    dropped.setdefault(attribute, {})[node] = key_text(key)
+        for attribute, places in sorted(dropped.items()):
+            keys = set(places.values())
+            resource = keys.pop() if len(keys) == 1 else "KEY"
+            if (field := description.attribute(attribute)) is not None and field.writable:
+                default = f" (its default is {format_value(field.default)})" if _has_plain_default(field) else ""
+                yield (
+                    f"resources/{name} no longer declares {attribute}, so its present value stays on "
+                    f"{', '.join(places)}; to set it back{default}, declare the value, or run "
+                    f"`covey resource set {old.cls} {resource} {attribute}=VALUE --node NODE`"
+                )
+
+    def _report(self, path: tuple[str, ...], message: str, hint: str) -> None:
+        from ...config.loading.error_locator import Problem
+
+        self.problems.append(Problem((SECTION, *path), "refused", message, hint))
+
+
+def _has_plain_default(field: Field) -> bool:
+    return field.has_default and not (field.many or field.parts or field.sensitive)
+
+
+def _all_values(entry: Mapping[str, Any]) -> Iterable[Mapping[str, Any]]:
+    return [entry["values"], *entry.get("per_node", {}).values()]
+
+
+def _map_values(entry: dict[str, Any], convert: Callable[[Mapping[str, Any]], dict[str, Any]]) -> dict[str, Any]:
+    result = entry | {"values": convert(entry["values"])}
+    if "per_node" in entry:
+        result["per_node"] = {node: convert(values) for node, values in entry["per_node"].items()}
+    return result

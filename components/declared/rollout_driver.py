@@ -1,0 +1,262 @@
+"""Starts rollouts, stores this node's outcomes, and advances the cluster's rollout.
+
+There is no leader. The online node with the lowest number stores each step at once, and the others do if it has not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import secrets
+from collections.abc import Callable, Collection, Hashable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from ...bus.rpc.client import Client
+from ...bus.rpc.retry_delay import RetryDelay
+from ...errors import Busy, CoveyError, Timeout
+from ..interfaces.health import Finding
+from ..interfaces.hold import HELD
+from ..interfaces.registry import Comparison, Operation, call_registry
+from ..interfaces.resources import DeclaredDifference
+from ..interfaces.rollouts import FAILED_STATES, RolloutStatus
+from ..registry.client import read_prefix
+from ..registry.watch import RegistryWatch
+from ..resources.messages import SERVICE
+from ..resources.model.class_table import VersionTable
+from ..resources.rpc.change_router import audit
+from ..resources.timestamps import current_timestamp
+from .declaration import GUARD_KEY, Declaration
+from .mirror import DeclarationMirror
+from .rollout import Node, Progress, Report, Rollout, RolloutState
+from .rollout_store import (
+    CHANGES_KEY,
+    MEMBER_PREFIXES,
+    PROGRESS_KEY,
+    REPORTS_PREFIX,
+    Member,
+    describe_rollout,
+    encode_rollout,
+    read_members,
+)
+
+log = logging.getLogger(__name__)
+
+TICK_SECONDS = 0.5
+"""How often an open rollout is checked for nodes that have joined, left or stayed silent."""
+
+TAKEOVER_SECONDS = 1.0
+"""How long a node leaves a step to each online node with a lower number."""
+
+ABSENCE_SECONDS = 5.0
+"""How long a node may be missing during its turn. New polling intervals restart its Resource Manager, for example."""
+
+CATCH_UP_SECONDS = 3.0
+RETRY_SECONDS = (0.2, 2.0)
+MAX_RETRY_ATTEMPTS = 8
+"""How often `rollout retry` tries to store its rollout while nodes advance the present one."""
+
+
+class RolloutDriver:
+    """This node's part in the cluster's rollouts."""
+
+    def __init__(self, bus: Client, node: int, table: VersionTable, mirror: DeclarationMirror) -> None:
+        self._bus = bus
+        self._node = node
+        self._table = table
+        self._mirror = mirror
+        self._clock = asyncio.get_running_loop().time
+        self._entries: dict[str, Any] = {}
+        """The nodes, their features and their reports, which are followed while a rollout is open."""
+        self._first_seen: dict[str, float] = {}
+        self._missing_since: dict[str, float] = {}
+        self._progress_seen = (0, 0.0)
+        """The revision of the progress, and when this node first saw it."""
+        self._overdue: tuple[int, float] | None = None
+        """The revision of a progress that needs a step, and since when."""
+
+    async def run(self) -> None:
+        """Work on each rollout while it is open, until cancelled."""
+        while True:
+            await self._mirror.rollout_changed.wait()
+            self._mirror.rollout_changed.clear()
+            if self._mirror.rollout.progress.is_open:
+                async with asyncio.TaskGroup() as tasks:
+                    following = tasks.create_task(self._follow_entries())
+                    await self._drive()
+                    following.cancel()
+                self._entries = {}
+
+    async def status(self) -> RolloutStatus:
+        """Describe the last rollout. Raises CoveyError unless that is known to be current."""
+        members, _ = await asyncio.gather(fetch_members(self._bus, self._table), self._catch_up())
+        status = describe_rollout(self._mirror.rollout, members, self._mirror.revision(GUARD_KEY))
+        if not (self._mirror.held and status.is_open):
+            return status
+        nodes = [replace(row, state="waiting") if row.state == "applying" else row for row in status.nodes]
+        state = "waiting" if status.state == "running" else status.state
+        message = f"the rollout waits: {HELD}" if state == "waiting" else status.message
+        return replace(status, state=state, nodes=nodes, message=message, hint="see `covey cluster resume --plan`")
+
+    async def plan_after_hold(self, names: Collection[str], nodes: Collection[str]) -> dict[str, Any]:
+        """Return the registry values of a rollout of `names` and of all open changes. One of `nodes` goes first.
+
+        The previous versions are as outdated as the backup, so a node leaves these resources alone until its turn.
+        """
+        members, _ = await asyncio.gather(fetch_members(self._bus, self._table), self._catch_up())
+        present = self._mirror.rollout
+        changing = {*names, *present.changes}
+        if not changing:
+            return {}
+        settled = {name: declaration for name, declaration in present.wanted.items() if name not in changing}
+        members.sort(key=lambda member: member.node.name not in nodes)
+        return encode_rollout(next_rollout(Rollout(settled, {}, Progress()), present.wanted, members))
+
+    def withheld(self, node_name: str) -> list[DeclaredDifference]:
+        """Return the declarations of which this node does not enforce the newest version yet."""
+        message, hint = "has a change that is not rolled out to this node yet", "see `covey cluster rollout status`"
+        classes = {name: self._mirror.declarations[name].cls for name in self._mirror.withheld(node_name)}
+        return [
+            DeclaredDifference(name, cls, "", "pending", [], f"the declared {cls} {message}", hint)
+            for name, cls in classes.items()
+        ]
+
+    async def findings(self) -> list[Finding]:
+        """Report a rollout that cannot continue, and the nodes that would ignore one."""
+        status, findings = await self.status(), []
+        if status.state in FAILED_STATES:
+            findings.append(Finding("doctor.rollout", "error", None, status.message, status.hint))
+        elif status.state == "waiting":
+            findings.append(Finding("doctor.rollout", "warning", None, status.message, status.hint))
+        if status.is_open or any(each.needs_rollouts for each in self._mirror.declarations.values()):
+            for row in (row for row in status.nodes if row.state == "unsupported"):
+                message = (
+                    f"{row.name} runs an older release, which applies every change at once and ignores `rollout`, "
+                    "`per_node`, `after` and `on_change`"
+                )
+                findings.append(Finding("doctor.rollout", "warning", row.number, message, "upgrade it"))
+        return findings
+
+    async def retry(self, *states: RolloutState) -> bool:
+        """Give new turns to the nodes that need one. Return False unless the rollout was in one of `states`."""
+        for _ in range(MAX_RETRY_ATTEMPTS):
+            members, _ = await asyncio.gather(fetch_members(self._bus, self._table), self._catch_up())
+            present, revision = self._mirror.rollout, self._mirror.revision(PROGRESS_KEY)
+            if describe_rollout(present, members, 0).state not in states:
+                return False
+            values = encode_rollout(next_rollout(present, present.wanted, members))
+            if await self._store(revision, values, [] if CHANGES_KEY in values else [CHANGES_KEY]):
+                return True
+        raise Busy("the rollout keeps changing; nothing was retried", "try again")
+
+    async def _catch_up(self) -> None:
+        try:
+            async with asyncio.timeout(CATCH_UP_SECONDS):
+                await self._mirror.catch_up()
+        except TimeoutError:
+            raise Timeout("this node has not received the current state of the rollout yet") from None
+
+    async def _follow_entries(self) -> None:
+        async for batch in RegistryWatch(self._bus, (*MEMBER_PREFIXES, REPORTS_PREFIX)).batches():
+            if batch.is_listing:
+                self._entries = {}
+            for change in batch.changes:
+                if change.type == "put":
+                    self._entries[change.key] = change.value
+                else:
+                    self._entries.pop(change.key, None)
+            self._mirror.rollout_changed.set()
+
+    async def _drive(self) -> None:
+        retry = RetryDelay(*RETRY_SECONDS)
+        while self._mirror.rollout.progress.is_open:
+            self._mirror.rollout_changed.clear()
+            try:
+                await self._store_report()
+                await self._advance()
+            except CoveyError as error:
+                log.debug("cannot advance the rollout: %s", error)
+                await retry.wait()
+                continue
+            retry.reset()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(TICK_SECONDS):
+                    await self._mirror.rollout_changed.wait()
+
+    async def _store_report(self) -> None:
+        """Comparing with the stored report also repairs it after a late write of an earlier one.
+
+        The write is bound to the progress, or it could outlast the end of the rollout, which deletes the reports.
+        """
+        key, report = f"{REPORTS_PREFIX}{self._node}", self._mirror.current_report
+        if report and (key not in self._entries or msgspec.convert(self._entries[key], Report) != report):
+            value = msgspec.to_builtins(report)
+            if await self._store(self._mirror.revision(PROGRESS_KEY), {key: value}, []):
+                self._entries[key] = value
+
+    async def _advance(self) -> None:
+        rollout, revision, now = self._mirror.rollout, self._mirror.revision(PROGRESS_KEY), self._clock()
+        if self._mirror.held:
+            self._first_seen = {}  # No node changes anything until `covey cluster resume`, so no turn runs out.
+            return
+        self._first_seen = {each.id: self._first_seen.get(each.id, now) for each in rollout.progress.turns.values()}
+        members = read_members(self._entries, self._table.nodes)
+        online = [member.number for member in members if member.node.is_online]
+        if self._node not in online:
+            return  # This node does not know yet who is online.
+        reports = {key: value for key, value in self._entries.items() if key.startswith(REPORTS_PREFIX)}
+        ages = {turn: now - seen for turn, seen in self._first_seen.items()}
+        nodes = self._excuse_short_absences([member.node for member in members], rollout.progress, now)
+        delay = online.index(self._node) * TAKEOVER_SECONDS
+        if self._progress_seen[0] != revision:
+            self._progress_seen = revision, now
+        if now < self._progress_seen[1] + delay:
+            return  # Computing a step is costly, and another node is still making them.
+        progress = rollout.advance(nodes, msgspec.convert(list(reports.values()), list[Report]), ages)
+        if progress == rollout.progress:
+            self._overdue = None
+            return
+        if self._overdue is None or self._overdue[0] != revision:
+            self._overdue = revision, now
+        if now < self._overdue[1] + delay:
+            return
+        previous_state, obsolete = rollout.progress.state, [] if progress.is_open else [CHANGES_KEY, *reports]
+        is_stored = await self._store(revision, {PROGRESS_KEY: msgspec.to_builtins(progress)}, obsolete)
+        self._overdue = revision, math.inf  # Whoever has won, that revision is outdated.
+        if is_stored and progress.state not in (previous_state, "running"):
+            await self._record(rollout, progress, members)
+
+    def _excuse_short_absences(self, nodes: list[Node], progress: Progress, now: float) -> list[Node]:
+        missing = [turn for node in nodes if not node.is_online and (turn := progress.active_turn(node.id))]
+        self._missing_since = {turn: self._missing_since.get(turn, now) for turn in missing}
+        excused = {turn for turn, since in self._missing_since.items() if now < since + ABSENCE_SECONDS}
+        return [node._replace(is_online=True) if progress.active_turn(node.id) in excused else node for node in nodes]
+
+    async def _store(self, revision: int, values: Mapping[str, Any], obsolete: list[str]) -> bool:
+        then = (*(Operation("put", *item) for item in values.items()), *(Operation("delete", key) for key in obsolete))
+        return (await call_registry(self._bus).txn(compare=(Comparison(PROGRESS_KEY, revision),), then=then)).succeeded
+
+    async def _record(self, rollout: Rollout, progress: Progress, members: list[Member]) -> None:
+        message = describe_rollout(Rollout(rollout.wanted, rollout.changes, progress), members, 0).message
+        log.log(logging.WARNING if progress.is_open else logging.INFO, "%s", message)
+        await audit(self._bus, SERVICE, -1, "rollout", progress.state, {"rollout": progress.id, "message": message})
+
+
+async def fetch_members(bus: Client, table: VersionTable) -> list[Member]:
+    """Return the defined nodes."""
+    return read_members({entry.key: entry.value for entry in await read_prefix(bus, MEMBER_PREFIXES)}, table.nodes)
+
+
+def next_rollout(
+    present: Rollout,
+    wanted: Mapping[str, Declaration],
+    members: list[Member],
+    identify: Callable[[Declaration], Hashable] = lambda declaration: None,
+) -> Rollout:
+    """Return the successor of a rollout, with a new id."""
+    nodes = [member.node for member in members]
+    return present.successor(wanted, nodes, secrets.token_hex(6), current_timestamp(), identify)

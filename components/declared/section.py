@@ -1,0 +1,384 @@
+"""The section `resources` of a cluster file."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Protocol
+
+import msgspec
+
+from ...bus.messages import Role
+from ...bus.rpc.client import Client
+from ...bus.rpc.interface import Interface, OneWay
+from ...config.suggestions import closest_match
+from ...controllers.schema.classes import ClassDescription, from_wire, resource_id
+from ...controllers.schema.values import octal_warnings
+from ...errors import BadAttribute, CoveyError, Refused
+from ..client.features import require_feature
+from ..interfaces.cluster_file import Change, NodeChange
+from ..interfaces.resources import DeclaredChange
+from ..registry.client import NODES_PREFIX, read_prefix
+from ..resources.change_roles import requires_admin
+from ..resources.messages import SERVICE
+from ..resources.rpc.class_variants import ClassVariants
+from ..sections.plan import ClusterFile, Plan
+from ..sections.service import read_stored, revision_of
+from .content_store import ContentStore
+from .content_values import list_places, resolve_contents, warn_about_secrets
+from .controller_checks import find_rejections
+from .declaration import (
+    FEATURE,
+    GUARD_KEY,
+    MAX_DECLARATIONS,
+    MAX_SECTION_BYTES,
+    PREFIX,
+    SECTION,
+    Declaration,
+    interpret,
+)
+from .effects import declared_effects
+from .removals import plan_removals
+from .review import Review, without_approval
+from .rollout_driver import RolloutDriver
+from .rollout_plan import plan_rollout
+from .validation import classes_to_know, find_mistakes, needs_admin, split_by_node
+
+if TYPE_CHECKING:
+    from ...config.cluster_file import Sections
+    from ...config.loading.error_locator import Problem
+    from ...config.loading.findings import Finding
+
+PREVIEW_TIMEOUT_SECONDS = 10.0
+"""How long a node may take to tell what it would change."""
+
+CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`controllers.ocf.options.agents`"}
+"""Where these controllers list their resources. Only their classes that require an admin have `define` or `set`."""
+
+Variants = list[tuple[ClassDescription, set[str]]]
+"""The descriptions of a class, each with the names of the nodes that use it."""
+
+
+class _PeerMethods(Protocol):
+    async def declared_preview(
+        self, *, before: dict[str, Declaration], after: dict[str, Declaration]
+    ) -> list[DeclaredChange]: ...
+    async def declared_start_over(self) -> None: ...
+
+
+_call_peer = Interface(SERVICE, _PeerMethods)
+
+
+class DeclarationSection:
+    """The `Owner` of the declared resources."""
+
+    sections = (SECTION,)
+
+    def __init__(self, bus: Client, variants: ClassVariants, contents: ContentStore, rollouts: RolloutDriver) -> None:
+        self._contents = contents
+        self._bus = bus
+        self._rollouts = rollouts
+        self._variants = variants
+
+    async def plan(self, file: ClusterFile) -> Plan:
+        parsed, wanted = await asyncio.to_thread(_parse, file)
+        guard_revision, stored = await revision_of(self._bus, GUARD_KEY), await read_stored(self._bus, PREFIX)
+        resolved, content_plan = await self._contents.resolve(file, wanted, stored.values)
+        await self._variants.wait_for_reports()
+        review = await Review.load(self._bus, self._variants, file, stored.values, resolved.entries)
+        wanted = await review.revise(self._bus, resolved.entries, stored.values)
+        after = stored.updated(wanted, parsed.written.get(SECTION), file.prune)
+        plan = Plan(follow_up=[SECTION] if after else [])
+        changes = plan.describe(SECTION, stored.values, after, parsed.written.get(SECTION))
+        plan.write(stored, after)
+        plan.compare.clear()  # Only an apply writes declarations, so the guard covers them all.
+        plan.guard(GUARD_KEY, guard_revision)
+        plan.merge(content_plan)
+        if any(needs_admin(change.before, change.after) for change in changes):
+            plan.role = Role.ADMIN
+
+        # Unchanged entries are not checked again, so a dump still applies while a class is unavailable.
+        nodes = {entry.value["name"]: entry.value["number"] for entry in await read_prefix(self._bus, NODES_PREFIX)}
+        changed = [change.name for change in changes if change.after]
+        may_break_order = changes and any("after" in entry for entry in after.values())
+        problems = await self._check(file, changed, after, nodes) if changed or may_break_order else []
+        plan.findings = await asyncio.to_thread(parsed.findings, [*resolved.problems, *review.problems, *problems])
+        if any(finding.severity == "error" for finding in plan.findings):
+            return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
+        review.complete(plan, nodes)
+        old, new = _declarations(stored.values), _declarations(after)
+        await plan_removals(self._bus, file, plan, old, new, review.classes)
+        if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
+            rows = await self._preview(file, changes, after, nodes, plan.warnings)
+            plan.node_changes = [row for row in rows if row.action != "missing"]
+            for row in (row for row in rows if row.action == "missing"):
+                plan.warnings.append(f"`on_change` fails while there is no {row.key} on {', '.join(row.nodes)}")
+            plan.effects = declared_effects(old, new, rows, file.undefine)
+        if changes:
+            await plan_rollout(self._bus, self._variants, file, plan, old, new)
+        return plan
+
+    async def applied(self, changes: list[Change]) -> list[str]:
+        """Retry what has failed. An apply with changes has replaced the rollout in its own transaction."""
+        is_retried = not changes and await self._rollouts.retry("halted", "stuck")
+        await self.start_over()
+        return ["the rollout had failed, and is retried; see `covey cluster rollout status`"] if is_retried else []
+
+    async def start_over(self) -> None:
+        """Make the nodes check the unchanged declarations too. They learn of the changes by watching the registry."""
+        for node in self._variants.table.nodes:
+            with suppress(CoveyError):
+                await _call_peer(OneWay(self._bus), node=node).declared_start_over()
+
+    async def dump(self) -> dict[str, dict[str, Any]]:
+        """Leave an empty section out, so that a node of an older release can apply the dump."""
+        entries = (await read_stored(self._bus, PREFIX)).values
+        return {SECTION: {name: without_approval(entry) for name, entry in entries.items()}} if entries else {}
+
+    async def _check(
+        self, file: ClusterFile, changed: Sequence[str], after: Mapping[str, Any], nodes: Mapping[str, int]
+    ) -> list[Problem]:
+        if len(after) > MAX_DECLARATIONS:
+            return [_problem((), f"there would be {len(after)} declarations; the limit is {MAX_DECLARATIONS}")]
+        if (size := len(msgspec.json.encode(after))) > MAX_SECTION_BYTES:
+            return [_problem((), f"the declarations would take {size} bytes; the limit is {MAX_SECTION_BYTES}")]
+        try:
+            await require_feature(self._bus, SECTION, f"the section `{SECTION}`")
+        except Refused as error:
+            return [_problem((), error.message, error.hint)]
+        declarations = _declarations(after)
+        if needing := next((name for name in changed if declarations[name].needs_rollouts), None):
+            try:
+                await require_feature(self._bus, FEATURE, "using `rollout`, `per_node`, `after` or `on_change`")
+            except Refused as error:
+                return [_problem((needing,), error.message, error.hint)]
+        names = {number: name for name, number in nodes.items()}
+        classes: dict[str, Variants] = {}
+        for cls in classes_to_know(declarations, changed):
+            if planned := file.classes.get(cls):
+                classes[cls] = [(from_wire(planned.description), set(nodes))]
+            elif cls in self._variants.table.variants():
+                classes[cls] = [
+                    (description, {names[number] for number in numbers if number in names})
+                    for description, numbers in await self._variants.fetch_variants(cls)
+                ]
+        known = [*self._variants.table.variants(), *file.classes]
+        found = await asyncio.to_thread(list, _find_problems(declarations, changed, classes, known, list(nodes)))
+        for cls in classes.keys() - file.classes.keys():  # A running controller lacks the settings of this file.
+            # A validator runs as the daemon's user, so it gets only what the caller could also define.
+            may_define = file.role >= Role.ADMIN or not any(requires_admin(each) for each, _ in classes[cls])
+            if classes[cls] and may_define and not any(problem.severity == "error" for problem in found):
+                candidates = {name: declarations[name] for name in changed if declarations[name].cls == cls}
+                rejections = await find_rejections(self._bus, classes[cls][0][0], candidates)
+                found += [_problem((name, "values"), message) for name, message in rejections.items()]
+        return found
+
+    async def _preview(
+        self,
+        file: ClusterFile,
+        changes: Sequence[Change],
+        after: Mapping[str, Any],
+        nodes: Mapping[str, int],
+        warnings: list[str],
+    ) -> list[NodeChange]:
+        """Ask each node what it would do, merge the equal responses, and add to `warnings`."""
+        before = {change.name: change.before for change in changes if change.before}
+        changed = before | {change.name: change.after for change in changes if change.after}
+
+        async def ask(node: str, number: int) -> list[DeclaredChange]:
+            old, new = _concerning(node, before), _concerning(node, after)
+            if not old and not new:
+                return []
+            reason = "the node is not online, and applies the declarations when it joins"
+            try:
+                if number in self._variants.table.nodes:
+                    peer = _call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+                    rows = await peer.declared_preview(before=_declarations(old), after=_declarations(new))
+                    return _with_changed_controllers(file, node, new, rows)
+            except CoveyError as error:
+                reason = f"the node did not respond: {error.message}"
+            return [_unknown_row(name, entry, reason) for name, entry in (old | new).items() if name in changed]
+
+        grouped: dict[tuple[str, ...], NodeChange] = {}
+        for node, rows in zip(nodes, await asyncio.gather(*map(ask, nodes, nodes.values())), strict=True):
+            for row in rows:
+                identity = (row.name, row.action, row.cls, row.key, row.note, repr(row.diffs))
+                if identity not in grouped:
+                    grouped[identity] = NodeChange(
+                        SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs
+                    )
+                grouped[identity].nodes.append(node)
+                if row.is_failed and (row.cls, row.key, node) not in file.undefine:
+                    resource = f"{row.cls} {row.key}"
+                    warnings.append(
+                        f"the failed resources/{row.name} has defined {resource} on {node}, which stays in effect "
+                        f"unless you use --undefine, or run `covey resource undefine {resource} --node {node}`"
+                    )
+        return [grouped[identity] for identity in sorted(grouped)]
+
+
+def check_declarations(file: ClusterFile) -> list[Finding]:
+    """Validate the section without a cluster. The nodes that it names are taken to exist."""
+    from ..sections.section import unverified
+
+    parsed, wanted = _parse(file)
+    descriptions = {cls: from_wire(planned.description) for cls, planned in file.classes.items()}
+    resolved = resolve_contents(wanted, descriptions, file.sources, {})
+    secret_warnings = warn_about_secrets(resolved, file.sources)
+    declarations = _declarations(resolved.entries)
+    nodes = {node for each in declarations.values() for node in (*each.nodes, *each.per_node)} - {"all"}
+    classes = {cls: [(description, nodes)] for cls, description in descriptions.items()}
+    unknown = {(SECTION, name, "class"): each.cls for name, each in declarations.items() if each.cls not in classes}
+    problems = [
+        unverified(each.path, f"the class '{unknown[each.path]}'", each.hint) if each.path in unknown else each
+        for each in _find_problems(
+            declarations, list(declarations), classes, list(classes), sorted(nodes), is_local=True
+        )
+    ]
+    for place in (each for each in list_places(wanted) if each.cls in descriptions):
+        field = descriptions[place.cls].attribute(descriptions[place.cls].current_name(place.attribute))
+        problems += [place.problem(warning, severity="warning") for warning in octal_warnings(place.value, field)]
+    return parsed.findings([*resolved.problems, *secret_warnings, *problems])
+
+
+def _parse(file: ClusterFile) -> tuple[Sections, dict[str, Any]]:
+    """Return the parsed section, and its valid entries as plain data."""
+    from ...config.cluster_file import Sections
+    from ...config.declared_resources import DeclarationEntry
+
+    parsed = Sections(file.text, file.name, {SECTION: DeclarationEntry})
+    entries = parsed.entries[SECTION]
+    return parsed, {name: entry.model_dump(by_alias=True, exclude_defaults=True) for name, entry in entries.items()}
+
+
+def _declarations(entries: Mapping[str, Any]) -> dict[str, Declaration]:
+    return msgspec.convert(entries, dict[str, Declaration])
+
+
+def _concerning(node: str, entries: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: entry for name, entry in entries.items() if node in entry.get("nodes", [node])}
+
+
+def _unknown_row(name: str, entry: Mapping[str, Any], note: str) -> DeclaredChange:
+    return DeclaredChange(name, entry["class"], "", "unknown", note)
+
+
+def _with_changed_controllers(
+    file: ClusterFile, node: str, entries: Mapping[str, Any], rows: list[DeclaredChange]
+) -> list[DeclaredChange]:
+    """Correct a node's rows for the classes whose controllers this file changes. They describe the old settings."""
+    changed_classes = (*file.classes, *file.removed_classes)
+    # With the new settings, the same key may name another resource, such as one on another database server.
+    rows = [
+        msgspec.structs.replace(row, note="the settings of its controller change too")
+        if row.action == "release" and row.cls in changed_classes
+        else row
+        for row in rows
+    ]
+    introduced = {name: entry for name, entry in entries.items() if entry["class"] in file.classes}
+    note = "this file changes its controller, and the node applies it after the next discovery"
+    kept = [row for row in rows if row.name not in introduced or row.action == "release"]
+    return kept + [_unknown_row(name, entry, note) for name, entry in introduced.items()]
+
+
+def _find_problems(
+    declarations: Mapping[str, Declaration],
+    changed: Sequence[str],
+    classes: Mapping[str, Variants],
+    known_classes: Sequence[str],
+    nodes: Sequence[str],
+    is_local: bool = False,
+) -> Iterator[Problem]:
+    """Check the changed declarations against the nodes, their classes and the other declarations.
+
+    With `is_local` there is no cluster, which may have further classes and declarations.
+    """
+    from ..sections.section import unverified
+
+    descriptions = {cls: [description for description, _ in variants] for cls, variants in classes.items()}
+    for path, message, hint, unknown in find_mistakes(declarations, changed, descriptions, nodes):
+        yield unverified((SECTION, *path), unknown) if is_local and unknown else _problem(path, message, hint)
+    is_changed = set(changed)
+    owners: dict[tuple[str, str], list[tuple[str, Declaration]]] = {}
+    for name in [*(name for name in declarations if name not in is_changed), *changed]:
+        declaration = declarations[name]
+        problems = _check_resources(name, declaration, classes.get(declaration.cls, []), nodes, owners)
+        if name in is_changed:
+            if not classes.get(declaration.cls):
+                message = f"no online node has a class '{declaration.cls}'"
+                yield _problem((name, "class"), message, _suggest(declaration.cls, known_classes))
+            elif place := _configured_place(classes[declaration.cls][0][0]):
+                message = f"the class {declaration.cls} cannot create or change a resource; list it under {place}"
+                yield _problem((name, "class"), message)._replace(severity="warning")
+            yield from _check_nodes(name, declaration, nodes)
+            yield from problems
+
+
+def _check_resources(
+    name: str,
+    declaration: Declaration,
+    variants: Variants,
+    nodes: Sequence[str],
+    owners: dict[tuple[str, str], list[tuple[str, Declaration]]],
+) -> list[Problem]:
+    """Check a declaration's values on each node, and add its resources to `owners`. Equal errors are merged."""
+    problems: dict[str, Problem] = {}
+    for node, part in split_by_node(declaration, nodes).items():
+        own = declaration.per_node.get(node, {})
+        place = (name, "per_node", node) if node else (name, "values")
+        try:
+            identity = _check_values(part, variants)
+        except BadAttribute as error:
+            attribute = error.details.get("attribute")
+            culprit = attribute or next(iter(error.details.get("rejected", ())), None)
+            if culprit in part.values:
+                place = (*place, culprit) if culprit in own else (name, "values", culprit)
+            problem = _problem(place, error.message, error.hint if attribute else "")
+            problems[error.message] = problem._replace(at_key=attribute is None and culprit in part.values)
+            continue
+        others = owners.setdefault((declaration.cls, identity), []) if identity else []
+        if other := next((other for other, each in others if other != name and _overlap(part, each)), None):
+            hint = "declare it once, or for different nodes; --prune removes an entry that the file omits"
+            problems[other] = _problem(place, f"this resource is already declared as {other}", hint)
+        others.append((name, part))
+    return list(problems.values())
+
+
+def _check_values(declaration: Declaration, variants: Variants) -> str:
+    """Check the values against each version of the class on the declaration's nodes. Return what identifies the key."""
+    concerned = [description for description, nodes in variants if any(map(declaration.concerns, nodes))]
+    targets = [interpret(each, declaration.values) for each in concerned or [each for each, _ in variants]]
+    return resource_id(0, targets[0].key) if targets else ""
+
+
+def _configured_place(description: ClassDescription) -> str:
+    return "" if description.change_role == "admin" else CONFIGURED_RESOURCES.get(description.controller, "")
+
+
+def _check_nodes(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:
+    from ...config.declared_resources import ALL_NODES_HINT
+
+    for index, node in enumerate(declaration.nodes):
+        if node not in nodes:
+            hint = ALL_NODES_HINT if node == "all" else _suggest(node, nodes)
+            yield _problem((name, "nodes", index), f"there is no node named '{node}'", hint)
+        elif node in declaration.nodes[:index]:
+            yield _problem((name, "nodes", index), f"the node {node} is listed twice")
+
+
+def _overlap(first: Declaration, second: Declaration) -> bool:
+    return not first.nodes or any(map(second.concerns, first.nodes))
+
+
+def _suggest(word: str, known: Sequence[str]) -> str:
+    match = closest_match(word, known)
+    if match == word:
+        return "its controller does not respond; see `covey plugin ls`"
+    return f"did you mean {match}?" if match else f"available: {', '.join(sorted(set(known))[:20]) or 'none'}"
+
+
+def _problem(path: Sequence[Any], message: str, hint: str = "") -> Problem:
+    from ...config.loading.error_locator import Problem
+
+    return Problem((SECTION, *path), "refused", message, hint)

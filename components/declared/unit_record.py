@@ -1,0 +1,43 @@
+"""A node's access to the units that the cluster has recorded for declared numbers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ...bus.rpc.client import Client
+from ...controllers.schema.classes import ClassDescription
+from ..interfaces.registry import Comparison, Operation, call_registry
+from ..resources.rpc.class_variants import ClassVariants
+from ..sections.service import read_stored
+from .units import UNITS_PREFIX, Units, units_in_use
+
+
+class UnitRecord:
+    """Caches the record, whose entries never change."""
+
+    def __init__(self, bus: Client, variants: ClassVariants) -> None:
+        self._bus = bus
+        self._variants = variants
+        self._known: dict[str, Units] = {}
+
+    async def fetch(
+        self, description: ClassDescription, all_values: Sequence[Mapping[str, Any]], complete: bool
+    ) -> Units:
+        """Return the units of these values. Raises CoveyError.
+
+        An older release has recorded none. With `complete`, they are taken from the oldest version of the class.
+        """
+        cls, key = description.name, UNITS_PREFIX + description.name
+        needed = units_in_use([description], all_values).keys()
+        while not needed <= self._known.setdefault(cls, {}).keys():
+            stored = await read_stored(self._bus, UNITS_PREFIX)
+            self._known[cls] = stored.values.get(cls, {})
+            if needed <= self._known[cls].keys() or not complete:
+                break
+            await self._variants.wait_for_reports()
+            variants = [variant.description for variant in await self._variants.fetch_variants(cls)]
+            units = units_in_use([*variants, description], all_values) | self._known[cls]
+            compare = (Comparison(key, stored.revisions.get(cls, 0)),)
+            await call_registry(self._bus).txn(compare=compare, then=(Operation("put", key, units),))
+        return self._known[cls]

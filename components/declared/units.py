@@ -1,0 +1,101 @@
+"""Keeps the meaning of declared numbers when a plugin changes an attribute's unit. Pure: no I/O.
+
+The first time that a declaration has a plain number for an attribute, the cluster records the attribute's unit. The
+record never changes, so it also holds for the versions in the history and those that an older release has stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from ...config.loading.yaml_scalars import resolve
+from ...controllers.schema.classes import ClassDescription, Field
+from ...controllers.schema.values import from_text
+
+UNITS_PREFIX = "/declared-units/"
+"""The `Units` of each class."""
+
+Units = dict[str, str]
+"""Units by the path of a value, such as `Timeout`, `Target.Size` or `Quotas.*`, with the names as declared."""
+
+Visit = Callable[[str, Any, Field], Any]
+
+
+def replace_quantities(description: ClassDescription, values: Mapping[str, Any], visit: Visit) -> dict[str, Any]:
+    """Replace each value that has a unit by `visit(path, value, field)`."""
+
+    def replace(path: str, value: Any, field: Field | None) -> Any:
+        if field is None or field.sensitive:
+            return value
+        if field.many and unit_of(field) and isinstance(value, str) and value[:1].isdigit():
+            value = [item.strip() for item in value.split(",")]
+        if field.many and isinstance(value, list):
+            return [replace(path, item, msgspec.structs.replace(field, many=False)) for item in value]
+        if field.parts and isinstance(value, Mapping):
+            paths = {name: f"{path}.{name if field.fields else '*'}" for name in value}
+            return {name: replace(paths[name], item, field.field(name)) for name, item in value.items()}
+        return visit(path, value, field) if unit_of(field) and not field.many else value
+
+    return {
+        name: replace(name, value, description.attribute(description.current_name(name)))
+        for name, value in values.items()
+    }
+
+
+def unit_of(field: Field) -> str:
+    """Return the unit of a field's plain numbers, or ""."""
+    return "s" if field.type == "duration" else field.unit
+
+
+def _has_quantity(field: Field) -> bool:
+    return bool(unit_of(field)) or any(map(_has_quantity, field.parts))
+
+
+def is_plain_number(value: Any) -> bool:
+    """Return whether a value is a number without a unit, even a quoted one."""
+    return type(resolve(value) if isinstance(value, str) else value) in (int, float)
+
+
+def units_in_use(descriptions: Iterable[ClassDescription], all_values: Iterable[Mapping[str, Any]]) -> Units:
+    """Return the unit of each plain number, according to the oldest version of the class that has one."""
+    units: Units = {}
+
+    def note(path: str, value: Any, field: Field) -> None:
+        if is_plain_number(value):
+            units.setdefault(path, unit_of(field))
+
+    with_quantities = [each for each in descriptions if any(map(_has_quantity, each.attributes))]
+    oldest_first = sorted(with_quantities, key=lambda description: description.version)
+    for values in all_values:
+        for description in oldest_first:
+            replace_quantities(description, values, note)
+    return units
+
+
+def with_units(description: ClassDescription, values: Mapping[str, Any], units: Units) -> dict[str, Any]:
+    """Write out the recorded unit of each plain number that this version of the class would take for another."""
+
+    def spell_out(path: str, value: Any, field: Field) -> Any:
+        has_changed = units.get(path, unit_of(field)) != unit_of(field)
+        return f"{value} {units[path]}" if has_changed and is_plain_number(value) else value
+
+    return replace_quantities(description, values, spell_out) if units else dict(values)
+
+
+def parse_quantities(description: ClassDescription, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert the texts with units into numbers, at any depth. An invalid one is left for the validation."""
+
+    def parse(path: str, value: Any, field: Field) -> Any:
+        if not isinstance(value, str):
+            return value
+        number, _, unit = value.partition(" ")
+        try:
+            # The field's own unit may have characters that `from_text` does not accept.
+            return from_text(number if unit and unit == field.unit else value, field)
+        except ValueError:
+            return value
+
+    return replace_quantities(description, values, parse)

@@ -1,0 +1,119 @@
+"""Checks the keys `per_node`, `after`, `on_change` and `rollout` of the declarations in a file."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from ...config.suggestions import closest_match
+from ...controllers.schema.classes import ClassDescription
+from ...controllers.schema.conformance import checked_arguments, unknown_action_error
+from ...errors import BadAttribute, CoveyError
+from .controller_view import parse_key
+from .declaration import Declaration, Trigger, has_reference
+from .order import find_cycle
+
+
+class Mistake(NamedTuple):
+    """An error at a path within the section. If a cluster might have what it lacks, `unknown` describes that."""
+
+    path: tuple[str | int, ...]
+    message: str
+    hint: str = ""
+    unknown: str = ""
+
+
+def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> bool:
+    """Return whether a change makes the nodes read a secret file, or concerns a command that they run as a check."""
+    if any(entry and entry.get("rollout", {}).get("check") for entry in (before, after)):
+        return True
+    all_values = [after["values"], *after.get("per_node", {}).values()] if after else []
+    return any(has_reference(value) for values in all_values for value in values.values())
+
+
+def split_by_node(declaration: Declaration, nodes: Sequence[str]) -> dict[str, Declaration]:
+    """Return a declaration for each node in `per_node`, and one under "" for the other nodes, if there are any."""
+    if not declaration.per_node:
+        return {"": declaration}
+    parts = {node: replace(declaration.for_node(node), nodes=(node,)) for node in declaration.per_node}
+    if others := tuple(node for node in declaration.nodes or nodes if node not in parts):
+        parts[""] = replace(declaration, per_node={}, nodes=others)
+    return parts
+
+
+def classes_to_know(declarations: Mapping[str, Declaration], changed: Collection[str]) -> set[str]:
+    """Return the classes whose descriptions are needed to check the changed declarations."""
+    classes = {declarations[name].cls for name in changed}
+    classes |= {trigger.cls for name in changed for trigger in declarations[name].on_change}
+    if any(each.after for each in declarations.values()):  # A cycle may lead through any class.
+        classes |= {each.cls for each in declarations.values()}
+    return classes
+
+
+def find_mistakes(
+    declarations: Mapping[str, Declaration],
+    changed: Collection[str],
+    classes: Mapping[str, Sequence[ClassDescription]],
+    nodes: Sequence[str],
+) -> Iterator[Mistake]:
+    """Check the changed declarations, and the order of all."""
+    for name in changed:
+        declaration = declarations[name]
+        for node in declaration.per_node:
+            if node not in nodes:
+                yield Mistake((name, "per_node", node), f"there is no node named '{node}'", _suggest(node, nodes))
+            elif not declaration.concerns(node):
+                yield Mistake((name, "per_node", node), f"{node} is not among this entry's `nodes`", "add it there")
+        for index, trigger in enumerate(declaration.on_change):
+            path = (name, "on_change", index)
+            if not classes.get(trigger.cls):
+                message, hint = f"no online node has a class '{trigger.cls}'", "see `covey resource classes`"
+                yield Mistake((*path, "class"), message, hint, f"the class '{trigger.cls}'")
+            elif trigger in declaration.on_change[:index]:
+                yield Mistake(path, f"{trigger} is listed twice")
+            try:
+                for description in classes.get(trigger.cls, ()):
+                    _check_trigger(trigger, description)
+            except CoveyError as error:
+                yield Mistake(path, error.message, error.hint.removeprefix("nothing was run"))
+    yield from _check_order(declarations, classes)
+
+
+def _check_order(
+    declarations: Mapping[str, Declaration], classes: Mapping[str, Sequence[ClassDescription]]
+) -> Iterator[Mistake]:
+    for name, declaration in declarations.items():
+        for index, other in enumerate(declaration.after):
+            if other not in declarations:
+                message = f"{name} comes after '{other}', but there would be no declaration of that name"
+                hint = _suggest(other, list(declarations)) or "declare it, or remove it from `after`"
+                yield Mistake((name, "after", index), message, hint, f"the declaration '{other}'")
+    depends = {cls: {other for each in variants for other in each.depends} for cls, variants in classes.items()}
+    if cycle := find_cycle(declarations, depends):
+        name = next((name for name in cycle if set(declarations[name].after) & set(cycle)), cycle[0])
+        message = f"these declarations wait for each other: {' -> '.join([*cycle, cycle[0]])}"
+        yield Mistake((name, "after"), message, "a declaration also follows those of the classes in its `depends`")
+
+
+def _check_trigger(trigger: Trigger, description: ClassDescription) -> None:
+    """Raise CoveyError unless a node with this version of the class could run the action."""
+    if (action := description.action(trigger.action)) is None:
+        raise unknown_action_error(description, trigger.action)
+    for name in trigger.arguments:
+        if (argument := action.argument(name)) and argument.has_secrets:
+            message = f"the argument {name} is sensitive, and every local user can read the cluster's settings"
+            raise BadAttribute(message, "give the secret to the controller as an option")
+    checked_arguments(description, action, trigger.arguments, as_text=True)
+    try:
+        if trigger.key or description.key:
+            parse_key(description, trigger.key)
+    except ValueError:
+        hint = f"its key is {','.join(description.key)}" if description.key else "omit `key`"
+        raise BadAttribute(f"'{trigger.key}' is not a key of {trigger.cls}", hint) from None
+
+
+def _suggest(word: str, known: Sequence[str]) -> str:
+    match = closest_match(word, known)
+    return f"did you mean {match}?" if match else ""

@@ -1,0 +1,1 @@
+"""`covey doctor`, readiness, and the reports for a support bundle."""

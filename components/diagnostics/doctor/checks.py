@@ -1,0 +1,592 @@
+"""The checks of `covey doctor` and the preflight checks of a define. Pure: no I/O.
+
+A check is a function that yields findings. To add one, list it in `DOCTOR_CHECKS` or `PREFLIGHT_CHECKS` and register
+its `doctor.` code for `covey explain`.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Collection, Iterable, Iterator
+
+import msgspec
+
+from ....bus.server import open_files
+from ....bus.transport.traffic import host_of
+from ....errors import Preflight
+from ...dcm.identity.join_check import REMEDIES
+from ...interfaces.health import ClusterStatus, Finding, Health, NodeReport, ProbeResult, Severity
+from ...interfaces.networks import Distance
+from ...interfaces.registry import find_slow_disks
+
+CLOCK_SKEW_LIMITS_SECONDS = (2.0, 300.0)
+"""Clock skew in seconds that is a warning (logs are hard to correlate) and an error (token expiry is unreliable)."""
+
+FREE_SPACE_LIMITS_BYTES = (64 * 2**20, 512 * 2**20)
+"""Free bytes for the state directory below which to report an error and a warning."""
+
+DISK_USE_LIMITS = (0.9, 0.8)
+"""The used fractions that must also be exceeded, so that a small disk is not reported while it is nearly empty."""
+
+QUOTA_USE_LIMITS = (0.8, 0.99)
+"""The used fraction of the registry's quota from which to report a warning and an error."""
+
+CRASH_HINT = "see its log and the crash records in `core/` in the cluster's folder"
+
+NEW_ADDRESSES_HINT = (
+    "if they have new addresses too, list their names or new addresses in `cluster.servers` in the node file"
+)
+
+
+class Survey(msgspec.Struct, frozen=True):
+    """Facts about the whole cluster, collected by node `own_number`.
+
+    `silent` maps unresponsive nodes to the error; `elsewhere` holds nodes that are in another cluster. `networks` and
+    `subnets` are keyed by address. `status` and `hops` come from `cluster_status` and `network_measure`.
+    """
+
+    own_number: int
+    names: dict[int, str]
+    health: tuple[Health, ...]
+    silent: dict[int, str]
+    status: ClusterStatus
+    elsewhere: frozenset[int] = frozenset()
+    networks: dict[str, str] = {}
+    subnets: dict[str, str] = {}
+    hops: tuple[Distance, ...] = ()
+
+    def name_of(self, number: int) -> str:
+        """Return a node's name, or its number if this node does not know the definition."""
+        return self.names.get(number, f"node {number}")
+
+    def with_node_name(self, finding: Finding) -> Finding:
+        """Return a finding with the name of its node, if it has one."""
+        if finding.node is None or finding.node not in self.names:
+            return finding
+        return msgspec.structs.replace(finding, node_name=self.names[finding.node])
+
+
+class PreflightFacts(msgspec.Struct, frozen=True):
+    """Facts about a member and the node it is about to define. Addresses are ADDRESS/PREFIX."""
+
+    address: str
+    member: NodeReport
+    newcomer: NodeReport
+    skew: float
+    addresses: tuple[str, ...]
+    others: tuple[str, ...]
+
+
+# --- shared checks --------------------------------------------------------------------------------------------
+
+
+def _compare_versions(node: int | None, subject: str, report: NodeReport, own: NodeReport) -> Iterator[Finding]:
+    if report.protocol != own.protocol:
+        yield Finding(
+            "doctor.protocol",
+            "error",
+            node,
+            f"{subject} uses protocol version {report.protocol}, but this node uses {own.protocol}",
+            "install the same covey version on both",
+        )
+    elif report.version != own.version:
+        hint = "this is expected during a rolling upgrade; upgrade all nodes to the same version"
+        version = "0.1.0 or 0.2.0" if report.version == "0.1.0" else report.version  # Both report the former.
+        yield Finding("doctor.version", "warning", node, f"{subject} runs covey {version}, not {own.version}", hint)
+
+
+def _check_clock(node: int | None, subject: str, skew: float) -> Iterator[Finding]:
+    if abs(skew) >= CLOCK_SKEW_LIMITS_SECONDS[0]:
+        severity: Severity = "error" if abs(skew) >= CLOCK_SKEW_LIMITS_SECONDS[1] else "warning"
+        direction = "ahead of" if skew > 0 else "behind"
+        hint = "synchronize the clocks with NTP (chrony, systemd-timesyncd)"
+        yield Finding(
+            "doctor.clock", severity, node, f"the clock of {subject} is {abs(skew):.0f} s {direction} this node's", hint
+        )
+
+
+def _check_probes(
+    node: int | None,
+    subject: str,
+    probes: Iterable[ProbeResult],
+    name: Callable[[int], str],
+    linked: Collection[int] = (),
+) -> Iterator[Finding]:
+    """Yield an error for each probed node that was not reached at all, and a warning if only some attempts failed."""
+    by_node: dict[int, list[ProbeResult]] = {}
+    for probe in probes:
+        by_node.setdefault(probe.node, []).append(probe)
+    for other, results in sorted(by_node.items()):
+        failed = [probe for probe in results if probe.problem]
+        if not failed:
+            continue
+        endpoints = ", ".join(probe.endpoint for probe in failed)
+        severity: Severity = "warning"
+        if len(failed) < len(results):
+            problem = f"cannot reach {name(other)} at {len(failed)} of its {len(results)} addresses"
+        elif other in linked:
+            problem = f"has a working link to {name(other)}, but a new connection got no response"
+        else:
+            severity, problem = "error", f"cannot reach {name(other)} at any of its addresses"
+        yield Finding(
+            "doctor.unreachable",
+            severity,
+            node,
+            f"{subject} {problem}: {endpoints}: {failed[0].problem}",
+            "allow TCP and UDP to the node port and TCP to the join port (node port + 1) in the firewall, and check "
+            "the address and route",
+        )
+
+
+# --- preflight checks -----------------------------------------------------------------------------------------
+
+
+def _check_mutual_reachability(facts: PreflightFacts) -> Iterator[Finding]:
+    yield from _check_probes(None, "this node", facts.member.probes, lambda _: "the new node")
+    yield from _check_probes(None, "the new node", facts.newcomer.probes, lambda _: "the cluster")
+
+
+def _check_version_and_clock(facts: PreflightFacts) -> Iterator[Finding]:
+    # Releases without preflight checks send an empty report.
+    if facts.newcomer.protocol:
+        yield from _compare_versions(None, "the new node", facts.newcomer, facts.member)
+        yield from _check_clock(None, "the new node", facts.skew)
+
+
+def _check_subnets(facts: PreflightFacts) -> Iterator[Finding]:
+    """Compare the new node's addresses with the cluster's: loopback use, prefix lengths and shared subnets."""
+    new = [ipaddress.ip_interface(address) for address in facts.addresses]
+    old = [ipaddress.ip_interface(address) for address in facts.others]
+    loopback_mismatch = all(address.ip.is_loopback for address in new) != all(address.ip.is_loopback for address in old)
+    if new and old and loopback_mismatch:
+        yield Finding(
+            "doctor.loopback",
+            "error",
+            None,
+            f"one side has only loopback addresses: the new node {_format_addresses(new)}, "
+            f"the cluster {_format_addresses(old)}",
+            "give the node an address that the others can reach: `node: {adapters: …}` in its YAML",
+        )
+        return
+    for address in new:
+        for other in old:
+            if address.version != other.version or not address.network.overlaps(other.network):
+                continue
+            if address.network != other.network:
+                yield Finding(
+                    "doctor.prefix",
+                    "warning",
+                    None,
+                    f"{address} of the new node overlaps {other} of the cluster, but their prefix lengths differ",
+                    "correct the wrong prefix length in `node: {adapters: …}`",
+                )
+                break
+    if new and old and not any(_share_subnet(address, other) for address in new for other in old):
+        yield Finding(
+            "doctor.apart",
+            "warning",
+            None,
+            f"the new node ({_format_addresses(new)}) shares no subnetwork with any node of the cluster",
+            "this works if the subnetworks are routed, but each hop is a point of failure",
+        )
+
+
+_Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
+
+
+def _share_subnet(first: _Interface, second: _Interface) -> bool:
+    return first.version == second.version and first.network.overlaps(second.network)
+
+
+def _format_addresses(addresses: list[_Interface]) -> str:
+    return ", ".join(map(str, addresses[:4])) + (", …" if len(addresses) > 4 else "")
+
+
+PREFLIGHT_CHECKS: tuple[Callable[[PreflightFacts], Iterator[Finding]], ...] = (
+    _check_mutual_reachability,
+    _check_version_and_clock,
+    _check_subnets,
+)
+
+
+def run_preflight(facts: PreflightFacts) -> tuple[Finding, ...]:
+    """Run the preflight checks of a define."""
+    return tuple(finding for check in PREFLIGHT_CHECKS for finding in check(facts))
+
+
+def raise_on_errors(address: str, findings: Iterable[Finding]) -> None:
+    """Raise Preflight when one of the findings is an error."""
+    errors = [finding for finding in findings if finding.severity == "error"]
+    if errors:
+        summary = "; ".join(f"[{finding.code}] {finding.message}" for finding in errors)
+        raise Preflight(f"the node at {address} failed the preflight checks: {summary}", errors[0].hint)
+
+
+# --- doctor checks --------------------------------------------------------------------------------------------
+
+
+def _check_responses(survey: Survey) -> Iterator[Finding]:
+    for number, reason in sorted(survey.silent.items()):
+        name = survey.name_of(number)
+        hint = (
+            f"check its daemon, the network and `covey node show {name}`; after a reinstall or disk replacement, "
+            "run `covey node verdict` on that host"
+        )
+        message = f"{name} does not respond: {reason}"
+        yield Finding("doctor.silent", "error", number, message, hint)
+
+
+def _check_single_cluster(survey: Survey) -> Iterator[Finding]:
+    for health in survey.health:
+        if health.other_clusters:
+            message = f"{health.name} hears from a second cluster with this name: {', '.join(health.other_clusters)}"
+            hint = "keep one; on each node of the other, stop covey, move the state directory aside and start it again"
+            yield Finding("doctor.second_cluster", "error", health.number or None, message, hint)
+
+
+def _check_node_states(survey: Survey) -> Iterator[Finding]:
+    """Report each node that is not online, has a damaged file or is still enrolling."""
+    for health in survey.health:
+        if health.enrolment and not health.problem:
+            hint = "it retries by itself; `covey explain doctor.enrolment` lists the usual causes"
+            yield Finding(
+                "doctor.enrolment", "warning", health.number or None, f"{health.name} is {health.enrolment}", hint
+            )
+            if health.state == "undefined":
+                continue
+        if health.problem:
+            hint = (
+                "restore the file, then run `covey node online`; or define the node again after "
+                "`covey node forget CLUSTER` (if `covey cluster ls` shows none, start with an empty state folder)"
+            )
+            yield Finding("doctor.damaged_file", "error", health.number, health.problem, hint)
+        elif health.state == "failed":
+            hint = "see `covey node verdict` and `covey node boot-log` there"
+            code = "doctor.identity" if health.identity else "doctor.failed"
+            yield Finding(code, "error", health.number, f"{health.name} failed: {health.reason}", hint)
+        elif health.state == "checking" and health.identity in REMEDIES:
+            yield Finding(
+                "doctor.identity",
+                "error",
+                health.number,
+                f"{health.name} is waiting: {health.reason}",
+                REMEDIES[health.identity],
+            )
+        elif health.state == "undefined" and health.number == 0:
+            hint = "create one with `covey cluster define`, or run `covey node define` on a member"
+            yield Finding("doctor.no_cluster", "warning", None, f"{health.name} is in no cluster", hint)
+        elif health.state == "offline":
+            reason = "an operator took it offline" if health.operator else health.reason or "it left"
+            hint = f"`covey node online {health.name}`"
+            yield Finding("doctor.offline", "warning", health.number, f"{health.name} is offline: {reason}", hint)
+        elif health.state != "online":
+            reason = health.reason or "in progress"
+            hint = "run `covey node boot-log` on it to see what it is waiting for"
+            yield Finding(
+                "doctor.pending", "warning", health.number, f"{health.name} is {health.state}: {reason}", hint
+            )
+
+
+ETCD_CODES = {
+    "unreachable": "doctor.etcd_unreachable",
+    "credentials": "doctor.etcd_credentials",
+    "no_space": "doctor.etcd_no_space",
+    "rolled_back": "doctor.etcd_rolled_back",
+    "missing": "doctor.etcd_data",
+    "obsolete": "doctor.etcd_data",
+    "unconfigured": "doctor.etcd_data",
+}
+
+
+def _check_registry(survey: Survey) -> Iterator[Finding]:
+    """Report lost quorum, a read-only registry, damaged or offline servers, and a lack of fault tolerance."""
+    status = survey.status
+    if survey.own_number == 0 or status.node_state in ("offline", "failed", "undefined"):
+        # A node that is not in contact with the cluster knows nothing about it.
+        return
+    registry = status.registry
+    recovery = _recovery_hint(survey)
+    if registry.etcd and (problem := registry.etcd.problem):
+        yield Finding(ETCD_CODES[problem.kind], "error", None, problem.message, problem.hint)
+        # The lost quorum and the offline servers are only consequences.
+        return
+    # On etcd the servers do not vote, so a single one is enough to have a primary.
+    if not status.quorate and registry.etcd:
+        hint = "start any one registry server; see `covey registry status`"
+        yield Finding("doctor.no_quorum", "error", None, "this node is in contact with no primary", hint)
+    elif not status.quorate:
+        yield _describe_lost_quorum(survey, recovery)
+    elif not registry.writable:
+        reason = registry.closed_because or f"it is in phase {registry.phase}"
+        hint = recovery or "`covey registry status`"
+        yield Finding("doctor.read_only", "error", None, f"the registry is read-only: {reason}", hint)
+    running = {health.number for health in survey.health if health.state == "online"}
+    for server in registry.servers:
+        number, name, state = server.number, survey.name_of(server.number), server.state
+        message = f"the registry server of {name} is {state}"
+        if state == "damaged":
+            hint = recovery or "it is rebuilt automatically, given a majority of other servers and enough disk space"
+            yield Finding("doctor.server", "error", number, message, hint)
+        elif state == "offline" and status.quorate:
+            hint = f"`covey registry online {name}`" if number in running else "bring its node back"
+            if registry.etcd and number in running:
+                hint += ", or run `covey doctor` on that node: it may be unable to use etcd"
+            yield Finding("doctor.server", "warning", number, message, hint)
+    # Tolerating a failure takes three servers, so a smaller cluster could not follow the advice.
+    if registry.tolerates == 0 and registry.writable and len(survey.names) >= 3:
+        hint = (
+            "three servers tolerate one failure. Hosts in `cluster.servers` normally become servers by themselves once "
+            "they are online, so see `covey registry status` first; add others with `covey registry define-server`"
+        )
+        yield Finding("doctor.no_spare", "warning", None, "the loss of one registry server would stop all writes", hint)
+
+
+def _describe_lost_quorum(survey: Survey, recovery: str) -> Finding:
+    """Report that the embedded registry has no primary. `recovery` is the remedy for corrupt replicas, if any."""
+    message = "this side of the cluster has no quorum"
+    voters = {server.number: server for server in survey.status.registry.servers if server.voter}
+    if full := ", ".join(survey.name_of(number) for number in voters if voters[number].disk_full):
+        message += f": a registry server cannot vote while its disk is full, as on {full}"
+        recovery = recovery or f"free disk space on {full}, and start any registry server that is down"
+    running = [server for server in voters.values() if server.state in ("primary", "follower")]
+    slow = ", ".join(map(survey.name_of, find_slow_disks(running)))
+    if slow and 2 * len(running) > len(voters):
+        message += f": the election waits for the slow disk on {slow}"
+        recovery = recovery or "wait for the election, which takes several disk syncs; see `doctor.slow_disk`"
+    if any(health.moving for health in survey.health):
+        recovery = recovery or f"start the other registry servers; {NEW_ADDRESSES_HINT}"
+    if 2 * sum(health.number in voters and health.state == "online" for health in survey.health) > len(voters):
+        recovery = recovery or "most registry servers are online: wait for an election, and check the network paths"
+    hint = recovery or (
+        "first run `covey cluster status` on the other registry servers: if they have quorum, repair the network, and "
+        "if they are down, start them. Use `covey registry force` only if they are lost for good, because it splits a "
+        "cluster whose majority still runs"
+    )
+    return Finding("doctor.no_quorum", "error", None, message, hint)
+
+
+def _check_disk_latency(survey: Survey) -> Iterator[Finding]:
+    for number, seconds in find_slow_disks(survey.status.registry.servers).items():
+        message = f"the disk of {survey.name_of(number)} is slow: a registry write takes {seconds * 1000:,.0f} ms"
+        hint = "writes and elections wait for it: reduce the other load on that disk, or move the state directory"
+        yield Finding("doctor.slow_disk", "warning", number, message, hint)
+
+
+def _check_quota(survey: Survey) -> Iterator[Finding]:
+    registry = survey.status.registry
+    size, quota = registry.size_bytes, registry.quota_bytes
+    if size and quota and size >= quota * QUOTA_USE_LIMITS[0]:
+        severity: Severity = "error" if size >= quota * QUOTA_USE_LIMITS[1] else "warning"
+        message = f"the registry uses {size * 100 // quota}% of its quota of {quota / 2**20:,.0f} MiB"
+        hint = (
+            "writes that add data fail at the quota: free space with `covey registry delete --prefix PREFIX`, or raise "
+            "it with `covey registry quota SIZE`"
+        )
+        yield Finding("doctor.quota", severity, None, message, hint)
+
+
+def _recovery_hint(survey: Survey) -> str:
+    """Return the remedy if too many replicas are corrupt for a majority to rebuild them, or ""."""
+    registry = survey.status.registry
+    voters = [server for server in registry.servers if server.voter]
+    damaged = sum(server.state == "damaged" for server in voters)
+    if registry.tolerates is msgspec.UNSET or damaged <= registry.tolerates:
+        return ""
+    # `incarnation` is a replica's log position, so the highest one loses the fewest writes.
+    if positions := {server.number: server.incarnation for server in voters if server.incarnation}:
+        best = survey.name_of(max(positions, key=positions.__getitem__))
+        return (
+            "too few intact replicas remain for a majority: restore the corrupt files, or run `covey registry force` "
+            f"on {best} to recover from its replica"
+        )
+    if offline := [survey.name_of(server.number) for server in voters if server.state == "offline"]:
+        return f"no intact replica responds: bring back {' and '.join(offline)}, which may have one"
+    return "no replica is intact: recover from a backup with `covey registry restore`"
+
+
+def _check_reachability(survey: Survey) -> Iterator[Finding]:
+    """Report failed probes, except those of nodes that are silent or in another cluster, which explains them."""
+    for health in survey.health:
+        probes = [
+            probe
+            for probe in health.report.probes
+            if probe.node not in survey.silent and probe.node not in survey.elsewhere
+        ]
+        # Every report reached the surveying node over one of its own links.
+        linked = [each.number for each in survey.health] if health.number == survey.own_number else health.linked
+        yield from _check_probes(health.number, health.name, probes, survey.name_of, linked)
+
+
+def _check_networks(survey: Survey) -> Iterator[Finding]:
+    """Report a node that reaches no peer on one network, although it reaches peers on another."""
+    for health in survey.health:
+        results: dict[str, list[bool]] = {}
+        for probe in health.report.probes:
+            network = survey.networks.get(host_of(probe.endpoint))
+            if network is not None and probe.node not in survey.silent and probe.node not in survey.elsewhere:
+                results.setdefault(network, []).append(not probe.problem)
+        for network, reached in sorted(results.items()):
+            if not any(reached) and any(any(others) for others in results.values()):
+                yield Finding(
+                    "doctor.network",
+                    "error",
+                    health.number,
+                    f"{health.name} reaches no node on the network {network}, although other networks work",
+                    "check its interface, cable and switch; `covey network explain` shows the affected traffic",
+                )
+
+
+def _check_interface_mtus(survey: Survey) -> Iterator[Finding]:
+    """Report subnetworks whose interfaces have different MTUs, because large packets are lost there."""
+    sizes: dict[str, dict[int, list[str]]] = {}
+    for health in survey.health:
+        for host, mtu in sorted(health.mtus.items()):
+            if host in survey.subnets:
+                sizes.setdefault(survey.subnets[host], {}).setdefault(mtu, []).append(f"{health.name} ({host})")
+    for subnet, by_mtu in sorted(sizes.items()):
+        if len(by_mtu) > 1:
+            summary = "; ".join(f"{mtu} at {', '.join(interfaces)}" for mtu, interfaces in sorted(by_mtu.items()))
+            hint = "set the same MTU on all its interfaces and switches, or large messages may stall"
+            message = f"interfaces in the subnetwork {subnet} have different MTUs: {summary}"
+            yield Finding("doctor.mtu", "warning", None, message, hint)
+
+
+def _check_hops(survey: Survey) -> Iterator[Finding]:
+    """Report subnetworks that are more hops away than configured."""
+    for row in survey.hops:
+        if row.hops is not None and row.hops > row.known:
+            message = f"measured {row.hops} hops from {row.from_} to {row.to}, but {row.known} are configured"
+            hint = "store the measured values with `covey network measure --apply`"
+            yield Finding("doctor.hops", "warning", survey.own_number, message, hint)
+
+
+def _check_path_mtus(survey: Survey) -> Iterator[Finding]:
+    """Report paths whose MTU is below that of the interfaces at both ends."""
+    sizes = {host: mtu for health in survey.health for host, mtu in health.mtus.items()}
+    paths_by_mtu: dict[tuple[str, int, int], list[str]] = {}
+    for health in survey.health:
+        for path in health.mtu_mismatches:
+            # A smaller MTU at the target's interface is not the path's fault.
+            size = min(path.size, sizes.get(path.target, path.size))
+            if path.path_mtu < size:
+                subnet = survey.subnets.get(path.target, "")
+                paths_by_mtu.setdefault((subnet, size, path.path_mtu), []).append(f"{path.source} to {path.target}")
+    for (subnet, size, path_mtu), paths in sorted(paths_by_mtu.items()):
+        more = f" and {len(paths) - 4} more" if len(paths) > 4 else ""
+        yield Finding(
+            "doctor.path_mtu",
+            "warning",
+            None,
+            f"the interface MTU towards the subnetwork {subnet} is {size}, but the path MTU is {path_mtu}: "
+            f"{', '.join(sorted(paths)[:4])}{more}",
+            "raise the MTU of the switches, routers and tunnels on the path, or lower it on each node: "
+            f"`ip link set dev ADAPTER mtu {path_mtu}`",
+        )
+
+
+def _check_versions_and_clocks(survey: Survey) -> Iterator[Finding]:
+    own = next((health.report for health in survey.health if health.number == survey.own_number), None)
+    for health in survey.health:
+        if own is not None and health.number != survey.own_number:
+            yield from _compare_versions(health.number, health.name, health.report, own)
+            yield from _check_clock(health.number, health.name, health.skew)
+
+
+def _check_addresses(survey: Survey) -> Iterator[Finding]:
+    """Report nodes that do not listen at their defined addresses."""
+    for health in survey.health:
+        for problem in health.absent.values():
+            hint = "the node listens there as soon as the address appears; check the interface with `ip address`"
+            yield Finding("doctor.not_here", "warning", health.number or None, f"{health.name}: {problem}", hint)
+        absent = {address.partition("/")[0] for address in health.absent}
+        if missing := sorted(
+            address for address in set(health.defined) - set(health.listens) if host_of(address) not in absent
+        ):
+            message = f"{health.name} is defined at {', '.join(missing)} and does not listen there"
+            yield Finding("doctor.address", "error", health.number, message, _address_hint(health, survey))
+
+
+def _address_hint(node: Health, survey: Survey) -> str:
+    """Return the remedy for a wrong definition. `node modify` needs an online node and a writable registry."""
+    if node.state == "failed":
+        return "resolve its failure first; it records its addresses when it joins"
+    if node.moving and node.state == "online":
+        return "it records its new addresses by itself, unless another online node has one of them; see its log"
+    if node.moving and node.state == "offline":
+        return "it records its new addresses when it goes online"
+    if node.moving:
+        return (
+            "it records its new addresses by itself once it reaches a majority of the registry servers; "
+            f"{NEW_ADDRESSES_HINT}"
+        )
+    if survey.status.node_state != "online" or not survey.status.registry.writable:
+        return "correct `node.adapters` in its YAML, and restart it"
+    options = " ".join(f"--address {address}" for address in node.addresses)
+    return f"correct its YAML, or: covey node modify {node.name} {options} --port {node.port}"
+
+
+def _check_crash_loops(survey: Survey) -> Iterator[Finding]:
+    for health in survey.health:
+        for loop in health.crash_loops:
+            yield Finding("doctor.crash_loop", "warning", health.number, f"on {health.name}, {loop}", CRASH_HINT)
+
+
+def _check_hosts(survey: Survey) -> Iterator[Finding]:
+    for health in survey.health:
+        yield from check_disk_space(health.number or None, health.name, health.free, health.used)
+        yield from check_file_limit(health.number or None, health.name, health.open_files)
+        yield from health.unit_findings
+        for name, reason in sorted(health.crashed.items()):
+            message = f"{name} on {health.name} crashed: {reason}"
+            yield Finding("doctor.crash", "warning", health.number, message, CRASH_HINT)
+        for name, reason in health.plugins if health.state == "online" else ():
+            hint = f"`covey plugin why {name}` there"
+            yield Finding(
+                "doctor.plugin", "warning", health.number, f"the plugin {name} on {health.name}: {reason}", hint
+            )
+
+
+def check_disk_space(node: int | None, subject: str, free: int, used: int | None) -> Iterator[Finding]:
+    """Yield a finding if a state directory is short of space. Older releases do not report the `used` bytes."""
+    fraction = used / (used + free) if used else 1.0 if used is None or not free else 0.0
+    is_error, is_low = (
+        free < size and fraction > limit for size, limit in zip(FREE_SPACE_LIMITS_BYTES, DISK_USE_LIMITS, strict=True)
+    )
+    if is_low:
+        message = f"{subject} has {free // 2**20} MiB free for its state folder"
+        hint = "free disk space: the registry stops writing when the disk is full"
+        yield Finding("doctor.disk", "error" if is_error else "warning", node, message, hint)
+
+
+def check_file_limit(node: int | None, subject: str, limit: int) -> Iterator[Finding]:
+    """Yield a finding if a daemon's limit on open files (0: unknown) is low."""
+    if 0 < limit < open_files.LOW_LIMIT:
+        message = f"{subject} has a limit of {limit} open files, which allows only few clients"
+        yield Finding("doctor.open_files", "warning", node, message, open_files.HINT)
+
+
+BRIEF_CHECKS = (_check_responses, _check_registry, _check_quota, _check_crash_loops)
+"""The checks whose findings raise a built-in alert, or show that its state is unknown. They need only brief reports."""
+
+DOCTOR_CHECKS = (
+    *BRIEF_CHECKS,
+    _check_single_cluster,
+    _check_node_states,
+    _check_disk_latency,
+    _check_reachability,
+    _check_networks,
+    _check_interface_mtus,
+    _check_path_mtus,
+    _check_hops,
+    _check_versions_and_clocks,
+    _check_addresses,
+    _check_hosts,
+)
+
+
+def run_doctor(survey: Survey, brief: bool = False) -> list[Finding]:
+    """Run the checks and return the findings, errors first."""
+    checks = BRIEF_CHECKS if brief else DOCTOR_CHECKS
+    findings = [finding for check in checks for finding in check(survey)]
+    # The severities sort as text, which puts "error" before "warning".
+    return sorted(findings, key=lambda finding: (finding.severity, finding.node or 0, finding.code, finding.message))

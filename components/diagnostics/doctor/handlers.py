@@ -1,0 +1,283 @@
+"""Read-only RPC methods for `covey doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+
+import msgspec
+
+from ....bus.messages import Role
+from ....bus.rpc.service import verb
+from ....bus.transport.prefix_table import Prefixes
+from ....bus.transport.traffic import host_of
+from ....config.host.adapter_selection import is_fixed
+from ....errors import CoveyError, NoVerb, Timeout
+from ...daemon.hosting.host import ComponentHost
+from ...dcm.endpoints import peer_endpoints
+from ...dcm.lifecycle.crash_records import find_crash_loops
+from ...dcm.lifecycle.rpc_context import RpcContext
+from ...dcm.network.routes import compute_paths
+from ...dcm.plugins.declaration import YIELDING_SECTIONS
+from ...dcm.plugins.status import PluginList
+from ...dcm.settings import HEALTH_TIMEOUT_SECONDS, PROBED_NEIGHBOURS
+from ...interfaces.dcm import call_dcm
+from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, NodeReport, call_finding_source
+from ...interfaces.networks import Distance
+from ...interfaces.resources import call_resources
+from ...sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
+from . import checks, probes, systemd_unit, udp_paths
+from .confirmation import confirm_failures
+
+FUNCTION_PREFIX = "doctor."
+"""Prefix of the functions by which plugin components contribute findings."""
+
+RESOURCES_TIMEOUT_SECONDS = 10.0
+"""Seconds for the Resource Manager's checks, which wait for unreachable nodes."""
+
+
+class DoctorHandlers:
+    """Runs health checks. `status` returns the cluster status, `measure` the hop counts, and `drift` more findings."""
+
+    def __init__(
+        self,
+        rpc: RpcContext,
+        plugins: PluginList,
+        status: Callable[[], Awaitable[ClusterStatus]],
+        measure: Callable[[], Awaitable[list[Distance]]],
+        host: ComponentHost,
+        drift: Callable[[Collection[int], Collection[int], bool], Awaitable[tuple[list[Finding], list[str]]]],
+    ) -> None:
+        self._rpc = rpc
+        self._local_node = rpc.local_node
+        self._daemon = rpc.daemon
+        self._plugins = plugins
+        self._status = status
+        self._measure = measure
+        self._host = host
+        self._drift = drift
+
+    @verb(Role.COMPONENT)
+    async def health(self) -> Health:
+        """Return this node's health, including its connectivity to the next nodes by number."""
+        return await self._local_health()
+
+    @verb(Role.COMPONENT)
+    async def health_brief(self) -> Health:
+        """Return only this node's state and crash loops, for a brief `doctor_report`."""
+        local_node, replica = self._local_node, self._local_node.replica
+        number, name = (replica.node.number, replica.node.name) if replica else (0, local_node.name)
+        crash_loops = await asyncio.to_thread(find_crash_loops, local_node.cluster_layout.core) if replica else ()
+        return Health(number, name, NodeReport(), self._daemon.machine.state, crash_loops=crash_loops)
+
+    @verb()
+    async def doctor(self) -> list[Finding]:
+        """Check the whole cluster. Errors come first."""
+        return (await self.doctor_report()).findings
+
+    @verb(Role.COMPONENT)
+    async def doctor_report(self, *, brief: bool = False) -> DoctorReport:
+        """Return the `findings` of `doctor`, and in `checked` whether each component that was asked gave its own.
+
+        With `brief`, only the checks that the built-in conditions need are certain to run. None probes the network.
+        """
+        checked: dict[str, bool] = {}
+        survey, blocked, resource_findings, plugin_findings = await asyncio.gather(
+            self._survey(brief),
+            self._blocked_paths(brief),
+            self._resource_findings(checked, brief),
+            self._plugin_findings(checked),
+        )
+        findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey, brief), *resource_findings]
+        # Without a quorum, a node's own claim to be online may be out of date.
+        online = [each.number for each in survey.health if each.state == "online" and survey.status.quorate]
+        drift, unchecked_declarations = await self._drift([each.number for each in survey.health], online, brief)
+        findings += drift
+        findings += [
+            Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
+            for message in hidden_sections(self._host.graphs().offered_by).values()
+        ]
+        for function in (FUNCTION + APPLICATIONS_SECTION, *YIELDING_SECTIONS):
+            owner = self._host.graphs().offered_by.get(function)
+            if owner and owner != YIELDING_SECTIONS.get(function):
+                section = function.removeprefix(FUNCTION)
+                message = f"the plugin {owner} has the section '{section}', so covey's own is unavailable"
+                findings.append(
+                    Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
+                )
+        errors = [finding for finding in plugin_findings if finding.severity == "error"]
+        findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
+        findings.sort(key=lambda finding: finding.severity != "error")
+        return DoctorReport([survey.with_node_name(finding) for finding in findings], checked, unchecked_declarations)
+
+    async def _plugin_findings(self, checked: dict[str, bool]) -> list[Finding]:
+        """Call `findings` on the service NAME of each plugin component that has the function `doctor.NAME` ready."""
+
+        async def query(service: str) -> list[Finding]:
+            try:
+                source = call_finding_source(self._local_node.bus, service=service, timeout=HEALTH_TIMEOUT_SECONDS)
+                findings = await source.findings()
+                checked[service] = True
+                return findings
+            except CoveyError as error:
+                message = f"{service} could not be checked: {error}"
+                return [Finding("doctor.plugin", "warning", None, message, "see `covey plugin ls`")]
+
+        services = sorted(
+            name.removeprefix(FUNCTION_PREFIX)
+            for name in self._host.machine.functions
+            if name.startswith(FUNCTION_PREFIX)
+        )
+        checked |= dict.fromkeys(services, False)
+        if not services or not (await self._status()).quorate:
+            return []
+        return [finding for findings in await asyncio.gather(*map(query, services)) for finding in findings]
+
+    async def _resource_findings(self, checked: dict[str, bool], brief: bool) -> list[Finding]:
+        """Return the Resource Manager's warnings. The other checks report why it is not running."""
+        if self._daemon.machine.state != "online" or not (await self._status()).quorate:
+            return []
+        try:
+            resources = call_resources(self._local_node.bus, timeout=RESOURCES_TIMEOUT_SECONDS)
+            findings = await (resources.rollout_findings() if brief else resources.findings())
+        except Timeout as error:
+            message = f"conditions and resources could not be checked: {error.message}"
+            return [Finding("doctor.condition", "warning", None, message, "run `covey condition ls`")]
+        except CoveyError:
+            return []
+        checked["resources"] = True
+        return findings
+
+    async def _survey(self, brief: bool) -> checks.Survey:
+        """Collect the facts that the checks evaluate, from all nodes at once."""
+        replica = self._local_node.replica
+        names = {number: node.name for number, node in sorted(replica.nodes.nodes.items())} if replica else {}
+        own_number = replica.node.number if replica else 0
+        own_health, status, hops, results = await asyncio.gather(
+            self.health_brief() if brief else self._local_health(),
+            self._status(),
+            self._measure_hops(brief),
+            asyncio.gather(*(self._query_health(number, brief) for number in names if number != own_number)),
+        )
+        # The type of each result tells its outcome; see `_query_health`.
+        health = (own_health, *(result for result in results if isinstance(result, Health)))
+        silent = {number: reason for result in results if isinstance(result, tuple) for number, reason in [result]}
+        elsewhere = frozenset(result for result in results if isinstance(result, int))
+        networks, subnets = self._address_topology()
+        return await confirm_failures(
+            checks.Survey(own_number, names, health, silent, status, elsewhere, networks, subnets, hops),
+            lambda number: self._local_health() if number == own_number else self._query_health(number, brief),
+        )
+
+    async def _blocked_paths(self, brief: bool) -> set[udp_paths.Path]:
+        return set() if brief else await udp_paths.blocked_paths(self._local_node.bus)
+
+    async def _measure_hops(self, brief: bool) -> tuple[Distance, ...]:
+        """Return the hop counts to the other subnetworks, or nothing if measuring takes too long."""
+        if self._local_node.replica is not None and not brief:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(HEALTH_TIMEOUT_SECONDS):
+                    return tuple(await self._measure())
+        return ()
+
+    def _address_topology(self) -> tuple[dict[str, str], dict[str, str]]:
+        """Return the network and the subnetwork of each address."""
+        if self._local_node.replica is None:
+            return {}, {}
+        topology = self._local_node.networks
+        subnets = {address.partition("/")[0]: topology.subnet_of(address) for _, address in topology.all_addresses()}
+        network_names = {host: subnet.network for host, subnet in subnets.items()}
+        subnet_names = {host: subnet.name for host, subnet in subnets.items()}
+        return network_names, subnet_names
+
+    async def _query_health(self, number: int, brief: bool) -> Health | tuple[int, str] | int:
+        """Return another node's health.
+
+        If it does not respond, return its number and the error, or only its number if it is in another cluster.
+        """
+        sent_at = time.time()
+        dcm = call_dcm(self._local_node.bus, node=number, timeout=HEALTH_TIMEOUT_SECONDS)
+        try:
+            if brief:
+                with suppress(NoVerb):  # Releases before 0.5.0 have only the full report.
+                    return await dcm.health_brief()
+            health = await dcm.health()
+        except CoveyError as error:
+            return number if await self._rpc.other_cluster(number) else (number, error.message)
+        return msgspec.structs.replace(health, skew=probes.clock_skew(health.report.clock, sent_at, time.time()))
+
+    def _reached_paths(self, report: NodeReport) -> list[tuple[str, str]]:
+        """Return (source, target) for each address that was reached, except where the kernel chooses the source."""
+        if self._local_node.replica is None:
+            return []
+        sources = Prefixes(compute_paths(self._local_node.networks, self._local_node.replica.node.number))
+        targets = [host_of(probe.endpoint) for probe in report.probes if not probe.problem]
+        return [(path.source, target) for target in targets if (path := sources.find(target)) and path.source]
+
+    def _absent_addresses(self) -> dict[str, str]:
+        """Explain each entry of `node.adapters` that matches nothing, and each detected address that has gone."""
+        local_node = self._local_node
+        absent = dict(local_node.selection.missing)
+        if (
+            local_node.replica is not None
+            and not local_node.relocating
+            and not is_fixed(local_node.config.node.adapters)
+        ):
+            hosts = {address.partition("/")[0] for address in local_node.selection.declared}
+            gone = [address for address in local_node.replica.node.addresses if address.partition("/")[0] not in hosts]
+            absent |= {address: f"its defined address {address} is not available on this host" for address in gone}
+        return absent
+
+    async def _local_health(self) -> Health:
+        """Collect this node's facts for `covey doctor`, and probe the paths to the next nodes by number."""
+        local_node, machine = self._local_node, self._daemon.machine
+        replica = local_node.replica
+        path_probes = []
+        if replica is not None:
+            others = [node for number, node in sorted(local_node.nodes.items()) if number != replica.node.number]
+            # Each node probes its successors in a ring, so every node is probed at a bounded cost.
+            higher = [node for node in others if node.number > replica.node.number]
+            neighbours = [*higher, *(node for node in others if node not in higher)][:PROBED_NEIGHBOURS]
+            path_probes = [
+                probes.probe_endpoint(local_node.bus, node.number, target, lambda dcm: dcm.local())
+                for node in neighbours
+                for target in peer_endpoints(node)
+            ]
+        report = await probes.node_report(path_probes)
+        mtus = await asyncio.to_thread(probes.interface_mtus, local_node.addresses())
+        linked, mtu_mismatches = await asyncio.gather(
+            probes.find_linked_nodes(local_node.bus, report),
+            asyncio.to_thread(probes.find_mtu_mismatches, self._reached_paths(report), mtus),
+        )
+        free, used = await asyncio.to_thread(probes.disk_space, local_node.layout.state_dir)
+        verdict = machine.verdict
+        plugins = self._plugins.list_rows(self._daemon.crashed, machine.running)
+        health = await self.health_brief()
+        return msgspec.structs.replace(
+            health,
+            report=report,
+            state=machine.state,
+            reason=machine.reason,
+            operator=local_node.clusters.offline,
+            problem=local_node.problem,
+            enrolment=self._rpc.waiting_for,
+            other_clusters=tuple(self._rpc.other_clusters()),
+            identity=verdict.code if verdict is not None else "",
+            addresses=local_node.addresses(),
+            port=local_node.port,
+            defined=tuple(replica.node.endpoints()) if replica else (),
+            listens=tuple(local_node.endpoints()),
+            absent=self._absent_addresses(),
+            moving=local_node.relocating,
+            mtus=mtus,
+            mtu_mismatches=mtu_mismatches,
+            linked=linked,
+            free=free,
+            used=used,
+            open_files=probes.open_files_limit(),
+            unit_findings=await asyncio.to_thread(systemd_unit.check_own_unit, health.number or None, health.name),
+            crashed=dict(self._daemon.crashed),
+            plugins=tuple((row.name, row.reason) for row in plugins if row.state == "failed"),
+        )

@@ -1,0 +1,71 @@
+"""Reports which of this node's controllers and plugin components are not ready, for `covey cluster wait-for ready`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+
+from ...bus.rpc.service import verb
+from ..daemon.hosting.host import ComponentHost
+from ..dcm.lifecycle.rpc_context import RpcContext
+from ..dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
+from ..interfaces.plugins import PluginObstacle, PluginRow
+from ..interfaces.resources import call_resources
+
+FAILED_STATES = ("failed", "incompatible")
+
+
+class ReadinessHandlers:
+    """Combines what the DCM and the Resource Manager know about this node's plugins."""
+
+    def __init__(
+        self,
+        rpc: RpcContext,
+        plugins: PluginList,
+        host: ComponentHost,
+        is_forming: Callable[[], Awaitable[bool]],
+        pending_settings: Callable[[], Awaitable[str]],
+    ) -> None:
+        self._rpc = rpc
+        self._is_forming = is_forming
+        self._plugins = plugins
+        self._host = host
+        self._pending_settings = pending_settings
+
+    @verb()
+    async def readiness(self) -> list[PluginObstacle]:
+        """Return an obstacle for each controller or plugin component that should run here and is not ready."""
+        self._rpc.require_online("check its readiness")
+        if await self._is_forming():
+            return [PluginObstacle("not all hosts of its `cluster.servers` have joined")]
+        if reason := await self._pending_settings():
+            return [PluginObstacle(f"the cluster's controller settings are not applied yet: {reason}")]
+        await self._host.wake_needed()
+        discoveries = await call_resources(self._rpc.local_node.bus).discover(wait=0)
+        outcomes = {discovery.name: discovery.state for discovery in discoveries}
+        rows = self._plugins.list_rows(self._rpc.daemon.crashed, self._rpc.daemon.machine.running)
+        rows = [row for row in rows if row.state not in ("blocked", "shadowed") and not row.idle]
+        return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows)]
+
+    def _component_obstacles(self, rows: list[PluginRow]) -> Iterator[PluginObstacle]:
+        machine = self._host.machine
+        for row in rows:
+            if row.group != COMPONENTS:
+                continue
+            name, hosted = row.name, machine.plugins.get(row.name)
+            is_due = hosted is not None and hosted.enabled and row.state != "running"
+            if row.state in FAILED_STATES:
+                yield PluginObstacle(f"component {name} failed: {row.reason}", failed=True)
+            elif is_due or machine.is_busy(name):
+                yield PluginObstacle(f"component {name} has not started ({row.reason or 'restarting'})")
+
+
+def _controller_obstacles(rows: list[PluginRow], outcomes: dict[str, str]) -> Iterator[PluginObstacle]:
+    """`outcomes` has the state of each first discovery. It is "late" again once a failed controller has restarted."""
+    for row in rows:
+        if row.group != CONTROLLERS:
+            continue
+        name, outcome = row.name, outcomes.get(row.name)
+        if row.state in FAILED_STATES and outcome != "late":
+            yield PluginObstacle(f"controller {name} failed: {row.reason}", failed=True)
+        elif outcome != "done":
+            yield PluginObstacle(f"controller {name} has not stored its first discovery")

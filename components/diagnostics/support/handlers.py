@@ -1,0 +1,117 @@
+"""RPC methods for `covey log` and `covey support-bundle`. Files are streamed and responses are bounded."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ....bus.messages import Role
+from ....bus.rpc.service import verb
+from ....config.expressions.predicate import FieldType, compile_predicate
+from ....errors import BadArguments, CoveyError
+from ...dcm.node.state import LocalNode
+from ...dcm.storage.audit_log import AuditLog
+from ...dcm.storage.node_log import LEVELS, read_log
+from ...interfaces.plugins import AuditEntries, AuditEntry, BrokenLink, LogLines, SupportReport
+
+AUDIT_FIELDS: Mapping[str, FieldType] = {
+    "at": FieldType("time"),
+    "who": FieldType("text"),
+    "uid": FieldType("number"),
+    "what": FieldType("text"),
+    "outcome": FieldType("text"),
+}
+"""Fields available to audit log filters."""
+
+LINE_FIELDS: Mapping[str, FieldType] = {
+    "at": FieldType("time"),
+    "level": FieldType("text", choices=LEVELS),
+    **{name: FieldType("text") for name in ("component", "message", "logger", "cause")},
+}
+"""Fields available to node log filters."""
+
+MAX_LINES = 1000
+"""Maximum lines per response, which keeps it well below the message size limit."""
+
+
+class LogHandlers:
+    """Serves a node's logs. Requires the operator role, because they show every user's actions."""
+
+    def __init__(self, local_node: LocalNode) -> None:
+        self._local_node = local_node
+
+    @verb(Role.OPERATOR)
+    async def log_audit(self, *, select: str = "", last: int = 100) -> AuditEntries:
+        """Return the `last` (1 to 1,000) audit `entries` that match `select`, oldest first, and hash chain `breaks`."""
+        _check_last(last)
+        return await asyncio.to_thread(_read_audit_log, self._local_node.audit_log, select, last)
+
+    @verb(Role.OPERATOR)
+    async def log_show(self, *, select: str = "", level: str = "debug", last: int = 100, after: str = "") -> LogLines:
+        """Return the `last` log `lines` at `level` or above that match `select`.
+
+        Pass the cursor `next` as `after` to get the lines that follow.
+        """
+        return await asyncio.to_thread(read_log_lines, self._local_node.layout.node_log, select, level, last, after)
+
+    @verb(Role.ADMIN)
+    async def support_report(self, *, output: bool = False) -> SupportReport:
+        """Return this node's `files` for `covey support-bundle` without secrets, and why others are `missing`.
+
+        With `output`, exception messages and the text of plugins and programs are kept.
+        """
+        from .node_report import read_node
+        from .redactor import Redactor
+
+        local_node, redactor = self._local_node, Redactor(output)
+        redactor.allow(node.name for node in local_node.nodes.values())
+        config = local_node.config
+        report = await asyncio.to_thread(read_node, local_node.layout.state_dir, config.file, config, redactor)
+        return SupportReport(report.files, report.missing)
+
+
+def read_log_lines(path: Path, select: str = "", level: str = "debug", last: int = 100, after: str = "") -> LogLines:
+    """Like `log_show`, but read the file directly, so no daemon is needed."""
+    _check_last(last)
+    if level not in LEVELS:
+        raise BadArguments(f"unknown level {level!r}", f"levels: {', '.join(LEVELS)}")
+    levels = LEVELS[LEVELS.index(level) :]
+    matches = compile_predicate(select, LINE_FIELDS) if select else None
+    try:
+        lines = read_log(path, lambda line: line["level"] in levels and (matches is None or matches(line)), last, after)
+    except OSError as error:
+        raise CoveyError(f"{path} cannot be read: {error.strerror}", "check the node's disk") from None
+    return msgspec.convert(lines, LogLines)
+
+
+def _check_last(last: int) -> None:
+    if not 1 <= last <= MAX_LINES:
+        raise BadArguments(f"last={last} is out of range (1 to {MAX_LINES})", "narrow the result with a filter")
+
+
+def _read_audit_log(log: AuditLog, select: str, last: int) -> AuditEntries:
+    matches = compile_predicate(select, AUDIT_FIELDS) if select else None
+    try:
+        entries = deque((entry for entry in log.entries() if matches is None or matches(entry)), maxlen=last)
+        breaks = [BrokenLink(each.path.name, each.line, each.reason) for each in log.verify()]
+    except OSError as error:
+        raise CoveyError(f"the audit log cannot be read: {error.strerror}", "check the node's disk") from None
+    return AuditEntries([_to_audit_entry(entry) for entry in entries], breaks)
+
+
+def _to_audit_entry(entry: dict[str, Any]) -> AuditEntry:
+    """Convert a line of the file. Its field `previous` only links the hash chain, which `breaks` reports on."""
+    uid = entry.get("uid")
+    return AuditEntry(
+        at=entry["at"],
+        who=entry["who"],
+        uid=None if uid is None else int(uid),  # An edited line may have a boolean, which no caller could decode.
+        what=entry["what"],
+        outcome=entry["outcome"],
+        details=entry.get("with", msgspec.UNSET),
+    )

@@ -1,1 +1,0 @@
-"""`bus.resources`: the client side of the Resource Manager."""

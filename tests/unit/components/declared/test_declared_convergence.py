@@ -1,0 +1,378 @@
+"""One node's order, actions, checks and returns on a simulated host, with crashes before and after every effect."""
+
+from __future__ import annotations
+
+import copy
+import math
+import random
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+import pytest
+from covey.components.declared.assignment import Assignment, Outcome, Turn
+from covey.components.declared.convergence import Convergence, Job
+from covey.components.declared.declaration import Declaration, RolloutPolicy, Trigger
+from covey.components.declared.planner import ClassPlanner, Observation
+from covey.components.declared.record import Records
+from covey.components.declared.reports import differences
+from covey.components.resources.rpc.failover_rules import ManagedResource
+from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
+from covey.errors import Failed
+
+TICK_SECONDS = 0.5
+RELOAD = Trigger(cls="Unit", key="web", action="Reload")
+POLICY = RolloutPolicy(check=("probe",), timeout="20s")
+
+ATTRIBUTES = (
+    Attribute(name="Name", type="string", kind="persistent"),
+    *(Attribute(name=name, type="string", kind="persistent", writable=True) for name in ("Text", "Mode")),
+)
+CLASSES = {
+    name: ClassDescription(name=name, version=1, controller=name, key=("Name",), attributes=ATTRIBUTES, depends=depends)
+    for name, depends in {"File": (), "Unit": (), "Grant": ("File",)}.items()
+}
+
+
+class Crash(Exception):
+    pass
+
+
+@dataclass
+class Host:
+    """A web server that serves `live`, which is the text of its site at the last reload, and the node on it."""
+
+    resources: dict[str, dict[str, Any]]
+    crashes: set[int] = field(default_factory=set)
+    faults: set[str] = field(default_factory=set)
+    managed: list[ManagedResource] = field(default_factory=list)
+    log: list[str] = field(default_factory=list)
+    outcomes: list[Outcome] = field(default_factory=list)
+    assignment: Assignment = field(default_factory=lambda: Assignment({}))
+    live: str = "old"
+    disk: bytes = msgspec.msgpack.encode({})
+    writes: int = 0
+    points: int = 0
+    now: float = 0.0
+
+    def __post_init__(self) -> None:
+        self.boot()
+
+    def boot(self) -> None:
+        self.records = msgspec.msgpack.decode(self.disk, type=Records)
+        self.listed_at = dict.fromkeys(CLASSES, self.now)
+        self.seen = copy.deepcopy(self.resources)
+        self.node = Convergence(self.records, lambda: ClassPlanner(1, "n1", lambda count: 2.0**count / 2), self.observe)
+        self.node.assign(self.now, "n1", self.assignment, -math.inf, {})
+
+    def assign(self, declarations: dict[str, Declaration], turn: str = "") -> None:
+        self.assignment = Assignment(declarations, Turn(turn, frozenset(declarations)) if turn else None)
+        self.node.assign(self.now, "n1", self.assignment, self.now, {})
+
+    def observe(self, cls: str) -> Observation:
+        by_id = {resource_id(1, {"Name": name}): values for name, values in self.seen.items()}
+        problem = "it is down" if f"discover {cls}" in self.faults else ""
+        managed = self.managed if cls == "Unit" else []
+        return Observation(CLASSES[cls], problem, self.listed_at[cls], by_id.get, {}, managed)
+
+    def items(self) -> dict[str, str]:
+        planners = self.node.planners.items()
+        found = [item for cls, planner in planners for item in differences(planner, self.observe(cls))]
+        return {item.name: f"{item.state}: {item.message}; {item.hint}" for item in found}
+
+    def run(self, seconds: float, *, until_crash: bool = False) -> None:
+        for _ in range(int(seconds / TICK_SECONDS)):
+            self.now += TICK_SECONDS
+            try:
+                for cls, planner in self.node.planners.items():
+                    self.reconcile(cls, planner)
+                self.follow_up()
+            except Crash:
+                self.boot()
+                if until_crash:
+                    return
+
+    def may_crash(self) -> None:
+        self.points += 1
+        if self.points in self.crashes:
+            raise Crash
+
+    def save(self) -> None:
+        if (data := msgspec.msgpack.encode(self.records)) != self.disk:
+            self.may_crash()
+            self.disk, self.writes = data, self.writes + 1
+
+    def discover(self, cls: str) -> None:
+        self.listed_at[cls], self.seen = self.now, copy.deepcopy(self.resources)
+
+    def write(self, verb: str, name: str, values: dict[str, Any]) -> Failed | None:
+        self.may_crash()
+        self.log.append(f"{verb} {name}")
+        if f"refuse {name}" not in self.faults:
+            self.resources.setdefault(name, {}).update({key: values[key] for key in values.keys() - {"Name"}})
+        self.may_crash()
+        if {f"refuse {name}", f"write {values.get('Text')}"} & self.faults:
+            return Failed("the disk is full")
+        self.seen[name] = dict(self.resources[name])
+        return None
+
+    def reconcile(self, cls: str, planner: ClassPlanner) -> None:
+        planner.describe(CLASSES[cls])
+        work = self.node.plan(self.now, cls, observation := self.observe(cls))
+        due = [(entry, planner.assess(entry, observation)) for entry in map(planner.entries.get, work.due)]
+        for entry, assessment in due:
+            planner.begin(self.now, entry, assessment, observation)
+        if due or work.returns:
+            self.save()
+        for record in map(planner.records.get, work.returns):
+            error = self.write("return", record.name, {name: record.found[name] for name in record.unconfirmed})
+            planner.record_return(self.now, record, error)
+        for entry, assessment in due:
+            error = self.write(assessment.action, entry.key, planner.change(entry, assessment, {}).values)
+            planner.record_attempt(self.now, entry, observation, error, assessment.action)
+        if work.discover_since is not None and f"slow {cls}" not in self.faults:
+            self.discover(cls)
+
+    def follow_up(self) -> None:
+        step = self.node.step(self.now)
+        self.save()
+        if step.report:
+            self.may_crash()
+            self.outcomes.append(step.report[1])
+        for job in step.jobs:
+            self.may_crash()
+            with suppress(TimeoutError):
+                self.node.finish(self.now, job, self.perform(job))
+            self.may_crash()
+
+    def perform(self, job: Job) -> str:
+        self.log.append(word := job.trigger.action if job.trigger else "check")
+        if f"hang {word}" in self.faults:
+            raise TimeoutError
+        if word in self.faults:
+            return "it is down"
+        if job.trigger:
+            self.live = self.resources["site"]["Text"]
+        return "500" if self.live == "broken" and not job.trigger else ""
+
+
+def declare(cls: str, name: str, text: str = "old", mode: str = "", **keys: Any) -> dict[str, Declaration]:
+    return {name: Declaration(cls=cls, values={"Name": name, "Text": text} | ({"Mode": mode} if mode else {}), **keys)}
+
+
+def site(text: str, mode: str = "", rollout: RolloutPolicy | None = POLICY) -> dict[str, Declaration]:
+    entries = declare("File", "site", text, mode, on_change=(RELOAD,), rollout=rollout)
+    return entries | declare("Unit", "web", after=("site",))
+
+
+def serving(**options: Any) -> Host:
+    return Host({"site": {"Text": "old", "Mode": "644"}, "web": {"Text": "old"}}, **options)
+
+
+def crash_plans(points: int) -> list[set[int]]:
+    """One crash at each point, and seeded series of several."""
+    series = [set(random.Random(seed).sample(range(points), 4)) for seed in range(6)]
+    return [*({point} for point in range(points)), *series]
+
+
+def test_a_fresh_host_gets_the_file_then_the_unit_then_the_action_and_two_checks() -> None:
+    host = Host({})
+    host.assign(site("new"), "t1")
+    host.run(5)
+    assert host.log == ["define site", "define web", "Reload", "check", "check"]
+    host.assign(site("new"))
+    host.run(1)
+    assert (host.outcomes, host.items(), host.records) == ([Outcome()], {}, {"File": {}, "Unit": {}})
+
+
+@pytest.mark.parametrize("rollout", [POLICY, None])
+def test_no_crash_loses_the_action(rollout: RolloutPolicy | None) -> None:
+    for crashes in crash_plans(16):
+        host = serving(crashes=crashes)
+        host.assign(site("new", rollout=rollout), "t1")
+        host.run(8)
+        assert (host.live, host.outcomes[-1], host.items()) == ("new", Outcome(), {}), crashes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("turn", "text"), [("t1", "broken"), ("", "broken"), ("t1", "unwritable")])
+def test_no_crash_loses_the_return(turn: str, text: str) -> None:
+    for crashes in crash_plans(28):
+        host = serving(crashes=crashes, faults={"write unwritable"})
+        host.assign(site(text, "600"), turn)
+        host.run(16)
+        assert (host.live, host.resources["site"]) == ("old", {"Text": "old", "Mode": "644"}), crashes
+        assert "the previous values are back" in host.items()["site"], crashes
+        assert {(each.failed, each.is_final) for each in host.outcomes} == ({("site", True)} if turn else set())
+
+
+@pytest.mark.parametrize("text", ["broken", "new"])
+def test_going_back_after_a_crash_restores_what_only_the_newer_version_had(text: str) -> None:
+    for point in range(1, 16):
+        host = serving(crashes={point})
+        host.assign(site(text, "600"), "t1")
+        host.run(6, until_crash=True)
+        host.assign(site("old", rollout=None))
+        host.run(5)
+        assert (host.live, host.resources["site"], host.items()) == ("old", {"Text": "old", "Mode": "644"}, {}), point
+
+
+def test_a_failure_is_held_until_the_found_values_change_or_a_turn_comes() -> None:
+    host = serving()
+    host.assign(site("broken"))
+    host.run(60)
+    assert host.log == ["set site", "Reload", *["check"] * 4, "return site", "Reload"]
+    host.resources["site"]["Text"] = "edited"
+    host.discover("File")
+    host.run(10)
+    assert (host.log.count("set site"), host.live) == (2, "edited")
+    host.node.start_over(host.now)
+    host.run(10)
+    assert (host.log.count("set site"), list(host.node.given_up())) == (2, ["site"])
+    host.assign(site("broken"), "t1")
+    host.run(10)
+    assert (host.log.count("set site"), host.node.given_up()) == (3, {})
+
+
+def test_a_turn_without_a_policy_fails_only_when_it_stops_making_progress() -> None:
+    host = serving(faults={"slow Unit"})
+    host.run(1)
+    host.assign(site("new", rollout=None), "t1")
+    host.run(50)
+    host.node.entries["site"].changed_at = host.now - 1
+    host.run(50)
+    assert not host.outcomes
+    host.run(15)
+    assert host.outcomes == [Outcome("web", "the change did not finish within 60 s")]
+
+
+def test_an_action_that_fails_again_during_the_return_is_quoted_once() -> None:
+    host = serving(faults={"Reload"})
+    host.assign(site("new"), "t1")
+    host.run(5)
+    assert host.outcomes[0].message.count("it is down") == 1
+
+
+def test_a_refused_change_is_neither_set_back_nor_followed_by_the_action() -> None:
+    host = serving(faults={"refuse site"})
+    host.assign(site("new"), "t1")
+    host.run(10)
+    assert (host.log, host.outcomes[0].is_final) == (["set site"], True)
+
+
+def test_a_failed_turn_sets_all_its_changes_back() -> None:
+    host = serving()
+    host.resources["other"] = {"Text": "old"}
+    host.discover("File")
+    host.assign(site("broken") | declare("File", "other", "new", on_change=(RELOAD,)), "t1")
+    host.run(10)
+    assert (host.resources["other"]["Text"], host.log.count("Reload"), host.outcomes[0].failed) == ("old", 2, "site")
+
+
+def test_a_resource_that_could_not_be_defined_is_not_said_to_stay() -> None:
+    host = Host({}, faults={"refuse site"})
+    host.assign(site("new"), "t1")
+    host.run(5)
+    assert (host.log, host.outcomes) == (["define site"], [Outcome("site", "define failed: the disk is full", True)])
+
+
+def test_a_new_resource_stays_and_its_retry_runs_the_action_again() -> None:
+    host = Host({"web": {"Text": "old"}}, faults={"Reload"})
+    host.assign(site("broken"), "t1")
+    host.run(5)
+    assert "was newly defined, and stays" in host.outcomes[0].message
+    host.assign({})
+    host.run(5)
+    host.faults.clear()
+    host.assign(site("broken"), "t2")
+    host.run(10)
+    assert host.outcomes[1].message.startswith("the check failed: 500")
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("", ""),
+        ("check", "the check failed: it is down"),
+        ("hang check", "the check did not finish within 20 s"),
+        ("discover File", "it cannot be checked: it is down"),
+        ("slow File", "the change did not finish within 20 s"),
+    ],
+)
+def test_a_turn_without_differences_is_checked_and_always_has_an_outcome(fault: str, message: str) -> None:
+    host = serving(faults={fault})
+    host.run(1)
+    host.assign(site("old"), "t1")
+    host.run(25)
+    assert (host.outcomes[-1].message, host.outcomes[-1].is_final) == (message, bool(fault))
+    assert set(host.log) <= {"check"}
+
+
+def test_a_standby_gets_the_values_and_proves_nothing() -> None:
+    host = serving(managed=[ManagedResource("shop", "web", "Start", "Stop", {"active": True, "owner": "n2"})])
+    host.assign(site("broken"), "t1")
+    host.run(5)
+    assert (host.log, host.outcomes) == (["set site"], [Outcome(absent=frozenset({"site"}))])
+
+
+def test_a_failure_holds_its_dependants_and_nothing_else() -> None:
+    host = serving(faults={"refuse bad", "slow Unit"})
+    host.run(1)
+    held = declare("File", "next", after=("bad", "elsewhere")) | declare("Grant", "grant")
+    host.assign(site("new", rollout=None) | declare("File", "bad") | held | declare("Unit", "web", after=("bad",)))
+    host.run(10)
+    assert (host.live, set(host.log)) == ("new", {"define bad", "set site", "Reload"})
+    assert all(host.items()[name].endswith("it waits for bad, which has failed") for name in held)
+    host.faults.clear()
+    host.run(30)
+    assert (host.log[-2:], host.items()) == (["define next", "define grant"], {})
+    assert host.listed_at["Grant"] >= host.node.entries["next"].changed_at
+
+
+def test_a_failed_action_is_reported_and_retried_until_the_declaration_drops_it() -> None:
+    host = serving(faults={"Reload"})
+    host.assign(site("new", rollout=None), "t1")
+    host.run(10)
+    assert host.items()["site"].startswith("failed: File 'site' was changed, but on_change failed: Reload of Unit web")
+    assert host.log.count("Reload") > 2
+    assert [(each.failed, each.is_final) for each in host.outcomes] == [("site", False)]
+    host.assign(declare("File", "site", "new"), "t2")
+    host.run(2)
+    assert (host.outcomes[-1], host.items()) == (Outcome(), {})
+
+
+def test_many_changes_share_one_action_and_a_few_writes() -> None:
+    host = serving()
+    files = [declare("File", f"f{index}", on_change=(RELOAD,), rollout=POLICY) for index in range(100)]
+    host.assign({name: each for file in files for name, each in file.items()}, "t1")
+    host.run(4)
+    assert (host.log[100:], host.outcomes) == (["Reload", "check", "check"], [Outcome()])
+    assert host.writes <= 5
+
+
+@pytest.mark.parametrize(("discoveries", "failed"), [(4, ""), (2, "c")])
+def test_a_turn_without_a_policy_is_overdue_only_after_a_minute_without_a_change(discoveries: int, failed: str) -> None:
+    host = Host({}, faults={"slow File", "slow Unit"})
+    host.run(1)
+    host.assign(declare("File", "a") | declare("Unit", "b", after=("a",)) | declare("File", "c", after=("b",)), "t1")
+    for _ in range(discoveries):
+        host.run(4)
+        host.now += 40
+        host.discover("File")
+        host.discover("Unit")
+    host.run(4)
+    assert not any(outcome.failed for outcome in host.outcomes)
+    host.now += 60
+    host.run(1)
+    assert [outcome.failed for outcome in host.outcomes] == [failed]
+
+
+@pytest.mark.parametrize(("seconds", "failures"), [(5, [""]), (9, ["site", ""])])
+def test_a_controller_that_restarts_briefly_does_not_make_a_turn_fail(seconds: int, failures: list[str]) -> None:
+    host = serving(faults={"discover File"})
+    host.assign(site("new", rollout=None), "t1")
+    host.run(seconds)
+    host.faults.clear()
+    host.run(10)
+    assert [outcome.failed for outcome in host.outcomes] == failures

@@ -1,0 +1,41 @@
+"""What a node does with its numbers when a plugin upgrade changes their unit."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock, Mock
+
+from covey.components.declared.controller_view import ControllerView
+from covey.components.declared.declaration import Declaration, RolloutPolicy
+from covey.components.declared.planner import ClassPlanner, Observation
+from covey.controllers.schema.classes import Attribute, ClassDescription
+
+DECLARATIONS = {"ann": Declaration(cls="Role", values={"Name": "ann", "Timeout": 40}, rollout=RolloutPolicy())}
+
+
+def with_unit(unit: str) -> ClassDescription:
+    attributes = (
+        Attribute(name="Name", type="string", kind="persistent"),
+        Attribute(name="Timeout", type="uint32", kind="persistent", writable=True, unit=unit),
+    )
+    return ClassDescription(name="Role", version=1, controller="roles", key=("Name",), attributes=attributes)
+
+
+async def test_a_controller_reads_its_declarations_in_the_new_unit() -> None:
+    view = ControllerView(Mock(), Mock(fetch=AsyncMock(return_value={"Timeout": "s"})))
+    view.update(DECLARATIONS)
+    assert [item.values["Timeout"] for item in (await view.listing(with_unit("ms"), "")).items] == [40_000]
+
+
+def test_found_values_are_set_back_in_the_new_unit() -> None:
+    planner = ClassPlanner(1, "n1", lambda _: 1.0)
+    planner.declare(0.0, DECLARATIONS, {})
+    planner.describe(with_unit("s"), {"Timeout": "s"})
+    entry, before = planner.entries["ann"], Observation(with_unit("s"), "", 1.0, lambda _: {"Timeout": 30})
+    planner.begin(1.0, entry, planner.assess(entry, before), before)
+    record = planner.record_of(entry)
+    planner.record_error(2.0, record, "set failed")
+
+    planner.describe(with_unit("ms"))
+    after = Observation(with_unit("ms"), "", 3.0, lambda _: {"Timeout": 40_000})
+    for now in (3.0, 4.0):
+        assert (planner.plan(now, after).returns, record.found) == ([entry.id], {"Timeout": 30_000})
