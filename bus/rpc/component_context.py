@@ -69,7 +69,7 @@ class FunctionState(Result, frozen=True):
 
 
 class ComponentMethods(Protocol):
-    """The methods of `dcm` that every component calls. The handlers are in `components/daemon/hosting/component_handlers.py`."""
+    """The methods of `dcm` that every component calls. The handlers are in `components/daemon/hosting/`."""
 
     async def local(self, *, since: str = ...) -> Local: ...
     async def step(self, *, number: int, component: str, event: str, how: str = ...) -> None: ...

@@ -20,7 +20,7 @@ from ...bus.threads import thread_policy
 from ...config.atomic_files import sync_directory
 from ...errors import BackupDamaged, CoveyError, Refused
 from ..dcm.plugins.inspector import run_on_daemon_thread
-from ..diagnostics.doctor.checks import FREE_SPACE_LIMITS_BYTES
+from ..dcm.settings import FREE_SPACE_LIMITS_BYTES
 from ..registry import administration
 from .interface import BackupFile
 

@@ -29,10 +29,11 @@ from .lifecycle.watcher import Watcher
 from .membership.define_driver import DefineDriver
 from .membership.define_validation import DefineRequest as Wanted
 from .membership.define_validation import find_existing_definition
-from .membership.undefine import IDLE_STATES, Undefiner
+from .membership.undefine import Undefiner
 from .move.driver import Mover
 from .node import lifecycle_events
 from .node.cluster_queries import read_global
+from .node.lifecycle_events import IDLE_STATES
 from .node.state import new_id
 from .settings import CONTROL_TIMEOUT_SECONDS
 from .status.handlers import StatusHandlers

@@ -256,3 +256,6 @@ RESPONSE_GRACE_SECONDS = 0.05
 
 UNDEFINE_LEAVE_TIMEOUT_SECONDS = 10.0
 """Timeout for a node that is being undefined to leave the view."""
+
+FREE_SPACE_LIMITS_BYTES = (64 * 2**20, 512 * 2**20)
+"""Free bytes for the state directory below which to report an error and a warning."""

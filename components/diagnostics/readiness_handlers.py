@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 
 from ...bus.rpc.service import verb
-from ..daemon.hosting.host import ComponentHost
 from ..dcm.lifecycle.rpc_context import RpcContext
+from ..dcm.plugins.hosted import HostedComponents
 from ..dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
 from ..interfaces.plugins import PluginObstacle, PluginRow
 from ..interfaces.resources import call_resources
@@ -21,7 +21,7 @@ class ReadinessHandlers:
         self,
         rpc: RpcContext,
         plugins: PluginList,
-        host: ComponentHost,
+        host: HostedComponents,
         is_forming: Callable[[], Awaitable[bool]],
         pending_settings: Callable[[], Awaitable[str]],
     ) -> None:
@@ -47,15 +47,13 @@ class ReadinessHandlers:
         return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows)]
 
     def _component_obstacles(self, rows: list[PluginRow]) -> Iterator[PluginObstacle]:
-        machine = self._host.machine
         for row in rows:
             if row.group != COMPONENTS:
                 continue
-            name, hosted = row.name, machine.plugins.get(row.name)
-            is_due = hosted is not None and hosted.enabled and row.state != "running"
+            name = row.name
             if row.state in FAILED_STATES:
                 yield PluginObstacle(f"component {name} failed: {row.reason}", failed=True)
-            elif is_due or machine.is_busy(name):
+            elif self._host.is_starting(name, row.state == "running"):
                 yield PluginObstacle(f"component {name} has not started ({row.reason or 'restarting'})")
 
 

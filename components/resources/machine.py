@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -19,7 +19,6 @@ from ...bus.machine import Abandoned, Address, Asked, Effect, Notify, Received, 
 from ...controllers.schema.catalog import FILE_CLASS, Catalog, Versions
 from ...controllers.schema.selection import compile_selection
 from ...errors import CoveyError
-from ..alerts.conditions.transitions import AlertTracker
 from ..interfaces.resources import ClassListing
 from .local.changes import ChangeQueue
 from .local.pending_requests import PendingRequests, build_response
@@ -35,7 +34,6 @@ from .messages import (
     ChangeRequest,
     ClassesDeclared,
     ClassVersions,
-    ConditionsChanged,
     ControllerAppeared,
     ControllerEntry,
     ControllerGone,
@@ -50,14 +48,12 @@ from .messages import (
     ListClasses,
     ListControllers,
     LocalDeadline,
-    LocalEvent,
     MembersChanged,
     ReadLocal,
     ReadResult,
     RegistryOpened,
     Reported,
     RequestVersions,
-    ResponsesFinished,
     SelectLocal,
     StoredItems,
     VersionsBroadcast,
@@ -74,6 +70,29 @@ STEP_CLASSES_REPORTED, STEP_RESOURCES_STORED, STEP_ALL_READY = 22, 23, 24
 """Steps of the boot log."""
 
 
+class Follower(Protocol):
+    """A state machine that follows this node's resources, and is stepped together with them. Alerts are one."""
+
+    @property
+    def deadline(self) -> float | None:
+        """When `tick` must run next."""
+
+    def handle(self, now: float, input: object) -> None:
+        """Process a response of the registry or a local event, if it is the follower's own."""
+
+    def queue_sample(self, kind: str, polled: PolledResource) -> None:
+        """Note that a resource has appeared, was read or is gone."""
+
+    def reload(self, now: float) -> None:
+        """Read the follower's own registry keys again."""
+
+    def tick(self, now: float) -> list[Effect]:
+        """Act on the samples and on expired timers."""
+
+    def check_invariants(self) -> None:
+        """Raise AssertionError if an invariant is violated."""
+
+
 class ResourcesMachine:
     """Decides which controller calls and registry writes to make."""
 
@@ -84,25 +103,18 @@ class ResourcesMachine:
         self.node = node
         self.settings = settings or Settings()
         self.controllers: dict[str, ControllerSupervisor] = {}
-        self._unstarted: dict[
-            str, ControllerSupervisor
-        ] = {}  # These matter only to the alerts of their stored resources.
+        self._unstarted: dict[str, ControllerSupervisor] = {}
+        self.installed_controllers = ChainMap(self.controllers, self._unstarted)
+        """Includes those that were never started, whose stored resources can still have alerts."""
         self.versions = VersionTable()
         self.catalog = Catalog()
         self.pending_requests = PendingRequests(node, self.controllers, self.catalog)
-        self.writer = RegistryWriter(node, self.settings, self._next_id)
-        self.changes = ChangeQueue(node, self.settings, self._next_id)
+        self.writer = RegistryWriter(node, self.settings, self.next_id)
+        self.changes = ChangeQueue(node, self.settings, self.next_id)
         self.watch_buffer = WatchBuffer(node, token, self.settings)
-        self.alerts = AlertTracker(
-            node,
-            self.settings,
-            self._next_id,
-            ChainMap(self.controllers, self._unstarted),
-            self.writer.resources,
-            format_time,
-        )
+        self.followers: list[Follower] = []
         self._token = token
-        self._format_time = format_time
+        self.format_time = format_time
         self._last_id = 0
         self._is_tick_due = False
         self._controllers_listed = False
@@ -126,7 +138,7 @@ class ResourcesMachine:
             self.pending_requests.deadline,
             self.changes.deadline,
             self.watch_buffer.deadline,
-            self.alerts.deadline,
+            *(follower.deadline for follower in self.followers),
             self._request_versions_at,
         ]
         return min((time for time in times if time is not None), default=None)
@@ -165,7 +177,8 @@ class ResourcesMachine:
         self._is_tick_due = False
         self._release_file_controller(now)
         effects = self.writer.tick(now)
-        effects += self.alerts.tick(now)  # This comes first, because it may request a read.
+        for follower in self.followers:  # They come before the controllers, because they may request a read.
+            effects += follower.tick(now)
         for _, supervisor in sorted(self.controllers.items()):
             effects += supervisor.tick(now)
             effects += self.writer.write_backlog(now, supervisor)
@@ -202,14 +215,15 @@ class ResourcesMachine:
         for write in self.writer.writes.values():
             for path, value in write.transaction.puts:
                 assert value["node"] == self.node, f"4: {path} is written for node {value['node']}"
-        self.alerts.check_invariants()
+        for follower in self.followers:
+            follower.check_invariants()
         requests = [waiter.request for waiter in self.pending_requests.discovery_waiters]
         requests += [waiter.request for waiter in self.pending_requests.read_waiters]
         requests += [change.request for change in self.changes.pending]
         requests += [watcher.request for watcher in self.watch_buffer.waiting]
         assert len(requests) == len(set(requests)), "5: a request is pending twice"
 
-    def _handle_event(self, now: float, event: LocalEvent) -> list[Effect]:
+    def _handle_event(self, now: float, event: object) -> list[Effect]:
         match event:
             case RegistryOpened():
                 self.writer.reload(now)
@@ -230,16 +244,13 @@ class ResourcesMachine:
             case VersionsBroadcast(node, classes):
                 self.versions.set_versions(node, classes)
                 return [Notify("publish_classes")]
-            case ConditionsChanged():
-                self.alerts.set_conditions(now, event)
-            case ResponsesFinished():
-                self.alerts.handle_response_outcomes(now, event)
             case ClassesDeclared(names):
                 self._declared_classes = dict.fromkeys(sorted(names))
             case DiscoverClass(cls, since):
                 self._discover_class(now, cls, since)
             case _:
-                raise TypeError(f"unexpected Resource Manager input {type(event).__name__}")
+                for follower in self.followers:
+                    follower.handle(now, event)
         return []
 
     def _discover_class(self, now: float, cls: str, since: float) -> None:
@@ -326,15 +337,14 @@ class ResourcesMachine:
         return []
 
     def _handle_message(self, now: float, source: Address, message: Any) -> list[Effect]:
+        for follower in self.followers:
+            follower.handle(now, message)
         match message:
             case StoredItems():
-                self.alerts.handle_stored_items(message)
                 return self.writer.handle_stored_items(message)
             case Written():
-                self.alerts.handle_write_result(now, message)
                 self.writer.handle_write_result(now, message)
             case CallFailed():
-                self.alerts.handle_call_failure(now, message)
                 self.writer.handle_call_failure(now, message)
             case RequestVersions(everyone) if self._broadcast_versions is not None:
                 # Group events are ordered: after the requester's join, this node has every broadcast that it missed.
@@ -351,8 +361,7 @@ class ResourcesMachine:
         match query:
             case DiscoverAll(_, rediscover):
                 if rediscover:
-                    self.writer.reload(now)
-                    self.alerts.reload(now)
+                    self._reload_stored(now)
                 self.pending_requests.add_discovery_request(now, request.request, query, request.cause)
                 return []
             case LocalDeadline():
@@ -382,6 +391,11 @@ class ResourcesMachine:
                 raise TypeError(f"unexpected Resource Manager request {type(query).__name__}")
         return [Reply(request.request, result, request.cause)]
 
+    def _reload_stored(self, now: float) -> None:
+        self.writer.reload(now)
+        for follower in self.followers:
+            follower.reload(now)
+
     def _ensure_supervisor(self, name: str) -> ControllerSupervisor:
         if name not in self.controllers:
             self._unstarted.pop(name, None)
@@ -389,11 +403,12 @@ class ResourcesMachine:
         return self.controllers[name]
 
     def _new_supervisor(self, name: str) -> ControllerSupervisor:
-        poller = Poller(name, self.settings, self._next_id, self._on_resource_event, self._format_time)
-        return ControllerSupervisor(name, self.node, self.settings, self._next_id, poller, self.writer.value)
+        poller = Poller(name, self.settings, self.next_id, self._on_resource_event, self.format_time)
+        return ControllerSupervisor(name, self.node, self.settings, self.next_id, poller, self.writer.value)
 
     def _on_resource_event(self, now: float, kind: str, polled: PolledResource, names: Collection[str]) -> None:
-        self.alerts.queue_sample(kind, polled)
+        for follower in self.followers:
+            follower.queue_sample(kind, polled)
         if kind != "same":
             self.watch_buffer.record_change(now, kind, polled, names)
         cls = polled.resource.cls
@@ -498,6 +513,7 @@ class ResourcesMachine:
             effects += self._announce_versions()
         return effects
 
-    def _next_id(self) -> str:
+    def next_id(self) -> str:
+        """Return a new id for a call to a controller or to the registry."""
         self._last_id += 1
         return f"{self._token}-{self._last_id}"

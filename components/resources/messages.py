@@ -15,8 +15,6 @@ from ...bus.machine import Message
 from ...bus.messages import Role
 from ...controllers.schema.catalog import Versions
 from ...controllers.schema.classes import Field
-from ..alerts.definitions import Condition, Response
-from ..interfaces.conditions import Silence
 
 SERVICE = "resources"
 GROUP = "sys.resources"
@@ -275,39 +273,6 @@ class VersionsBroadcast(msgspec.Struct, frozen=True):
     classes: Versions
 
 
-class ConditionsChanged(msgspec.Struct, frozen=True):
-    """The conditions with their revisions and the responses, by name, and the revision of the last clearing.
-
-    `other_revisions` has the conditions that are evaluated elsewhere, and `undecodable` those of a newer release.
-    `recovered_at` is the Unix time of a recent restore or forced recovery of the registry, or 0.
-    """
-
-    conditions: dict[str, tuple[Condition, int]]
-    responses: dict[str, Response] = {}
-    cleared_revision: int = 0
-    silences: tuple[Silence, ...] = ()
-    other_revisions: dict[str, int] = {}
-    undecodable: frozenset[str] = frozenset()
-    recovered_at: int = 0
-
-
-class ResponsesFinished(msgspec.Struct, frozen=True):
-    """The attempt `id` to run a response has ended on `node`. Its receiver asks for a pause of `retry_after` s.
-
-    `skipped` means that the response did not apply, and `node_name` is the name that it gave the alert's node.
-    `is_permanent` means that the failure must not be retried.
-    """
-
-    id: str
-    node: int
-    outcome: str
-    failed: bool = False
-    retry_after: float = 0.0
-    skipped: bool = False
-    node_name: str = ""
-    is_permanent: bool = False
-
-
 class ClassesDeclared(msgspec.Struct, frozen=True):
     """The classes of this node's declared resources. News about them is announced as `class_observed`."""
 
@@ -326,23 +291,6 @@ class Withdrawn(msgspec.Struct, frozen=True):
 
     run: str
     reason: str
-
-
-LocalEvent = (
-    RegistryOpened
-    | IntervalsConfigured
-    | BuiltinClassesLoaded
-    | ControllersListed
-    | ControllerAppeared
-    | ControllerGone
-    | ControllerRemoved
-    | MembersChanged
-    | VersionsBroadcast
-    | ConditionsChanged
-    | ResponsesFinished
-    | ClassesDeclared
-    | DiscoverClass
-)
 
 
 # --- client requests, which arrive in `Asked` --------------------------------------------------------------------
@@ -450,16 +398,3 @@ class ListClasses(msgspec.Struct, frozen=True):
 
 class ListControllers(msgspec.Struct, frozen=True):
     """Request a `ControllerSummary` for each local controller."""
-
-
-LocalRequest = (
-    DiscoverAll
-    | LocalDeadline
-    | ReadLocal
-    | SelectLocal
-    | WatchLocal
-    | ChangeRequest
-    | DescribeClass
-    | ListClasses
-    | ListControllers
-)

@@ -15,6 +15,7 @@ import covey
 import covey.testing
 from covey.bus.messages import Role
 from covey.bus.rpc.service import Verb
+from covey.components import SERVICE_PACKAGES
 from covey.plugins import hookspecs
 from covey.plugins.manager import PluginManager
 from markup import code, prose, table
@@ -134,10 +135,10 @@ def hooks() -> Iterator[str]:
 def services() -> Iterator[str]:
     """Yield the RPC methods of the bus and the components, except those reserved for components."""
     yield from ("# Services", "", "Call these RPC methods with `bus.call(SERVICE, METHOD, ...)`.", "")
-    packages = {component.name: package_of(component) for component in installed_components()}
-    for service, package in (packages | {"bus": "covey.bus"}).items():
+    by_service = {component.name: packages_of(component) for component in installed_components()}
+    for service, packages in (by_service | {"bus": ["covey.bus"]}).items():
         yield from (f"## {service}", "")
-        verbs = [verb for verb in _verbs(package) if verb.role < Role.COMPONENT]
+        verbs = [verb for verb in _verbs(packages) if verb.role < Role.COMPONENT]
         rows = ((f"`{verb.usage()}`", verb.role.name.lower(), prose(verb.summary)) for verb in verbs)
         yield from table(("Method", "Required role", "Description"), rows)
 
@@ -149,23 +150,28 @@ def installed_components() -> list[covey.Component]:
     return [component for _, component in plugins.call("covey_component")]
 
 
-def package_of(component: covey.Component) -> str:
-    """Return the package that has a component's `main`, or its module if that is in no package."""
+def packages_of(component: covey.Component) -> list[str]:
+    """Return the packages that have a component's code, and its `main` module if that is in the wiring."""
     module = import_module(component.main.partition(":")[0])
-    return module.__package__ or module.__name__
+    if component.name not in SERVICE_PACKAGES:
+        return [module.__package__ or module.__name__]
+    return [*(f"covey.components.{name}" for name in SERVICE_PACKAGES[component.name]), module.__name__]
 
 
-def classes_in(package: str) -> Iterator[type]:
-    """Yield the classes that a package and its modules define."""
-    modules = pkgutil.walk_packages(getattr(import_module(package), "__path__", ()), f"{package}.")
-    for name in (package, *(module.name for module in modules if not module.name.endswith("__main__"))):
+def classes_in(packages: list[str]) -> Iterator[type]:
+    """Yield the classes that some packages and their modules define. The wiring belongs to no single component."""
+    names = list(packages)
+    for package in packages:
+        modules = pkgutil.walk_packages(getattr(import_module(package), "__path__", ()), f"{package}.")
+        names += [name for _, name, _ in modules if not name.endswith("__main__") and ".wiring" not in name]
+    for name in names:
         yield from (
             cls for cls in vars(import_module(name)).values() if inspect.isclass(cls) and cls.__module__ == name
         )
 
 
-def _verbs(package: str) -> Iterator[Verb]:
-    for cls in classes_in(package):
+def _verbs(packages: list[str]) -> Iterator[Verb]:
+    for cls in classes_in(packages):
         for name, function in list(vars(cls).items()):
             if hasattr(function, "__covey_role__"):
                 yield Verb(name, getattr(object.__new__(cls), name), function.__covey_role__)

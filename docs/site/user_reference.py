@@ -9,7 +9,7 @@ from typing import Any
 import click
 import covey
 import yaml
-from code_reference import classes_in, installed_components, package_of
+from code_reference import classes_in, installed_components, packages_of
 from covey.cli.core.command_types import Command, CommandGroup
 from covey.cli.core.options import GlobalOption
 from covey.cli.diagnostics import explain
@@ -162,7 +162,7 @@ def _component_sections() -> Iterator[tuple[str, str, Iterator[tuple[str, str]]]
     """Yield the title, introduction and keys of each section that a component adds to the cluster file."""
     for component in installed_components():
         link = f" See [{component.name}]({component.manual})." if component.manual else ""
-        for cls in classes_in(package_of(component)):
+        for cls in classes_in(packages_of(component)):
             if issubclass(cls, covey.Section) and hasattr(cls, "entry"):
                 introduction = f"An entry of `{cls.name}` in the cluster file.{link}"
                 yield f"Section `{cls.name}`", introduction, _fields(cls.entry.model_json_schema())

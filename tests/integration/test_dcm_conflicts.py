@@ -10,10 +10,10 @@ import pytest
 from covey import errors
 from covey.bus.rpc.client import Client
 from covey.components.dcm.definitions import PendingDefine
+from covey.components.dcm.membership import preflight_probes as probes
 from covey.components.dcm.membership.define_coordinator import DefineCoordinator
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
-from covey.components.diagnostics.doctor import probes
 from covey.components.interfaces.health import ProbeResult
 from support.nodes.in_process import define_cluster, retry_until, running, until_phase, until_state
 from support.nodes.with_fake_dcm import free_port
@@ -22,7 +22,7 @@ from support.nodes.with_fake_dcm import free_port
 @pytest.fixture(autouse=True)
 def _slow_preflight(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give the nodes time to answer each other's probes, since they share one event loop on a busy host."""
-    monkeypatch.setattr("covey.components.diagnostics.doctor.probes.PROBE_TIMEOUT_SECONDS", 8.0)
+    monkeypatch.setattr("covey.components.dcm.membership.preflight_probes.PROBE_TIMEOUT_SECONDS", 8.0)
     monkeypatch.setattr("covey.components.dcm.node.cluster_queries.PEER_TIMEOUT_SECONDS", 12.0)
 
 

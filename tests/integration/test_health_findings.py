@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from covey.components.alerts.definitions import BUILT_IN_CONDITIONS
+from covey.components.dcm.membership import preflight_probes
 from covey.components.diagnostics.doctor import checks, probes
 from covey.components.diagnostics.doctor import handlers as doctor
 from covey.testing import Clock, HostedCluster, HostedNode, clock, cluster
@@ -27,13 +28,13 @@ def firing(node: HostedNode) -> set[str]:
 @pytest.fixture
 def probed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The endpoints that any node has probed."""
-    targets, probe = [], probes.probe_endpoint
+    targets, probe = [], preflight_probes.probe_endpoint
 
     def record(bus: Any, node: int, target: str, request: Any) -> Any:
         targets.append(target)
         return probe(bus, node, target, request)
 
-    monkeypatch.setattr(probes, "probe_endpoint", record)
+    monkeypatch.setattr(preflight_probes, "probe_endpoint", record)
     return targets
 
 

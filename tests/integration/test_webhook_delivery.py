@@ -21,11 +21,11 @@ from covey.components.alerts.conditions.local_alerts import LocalAlerts
 from covey.components.alerts.conditions.payloads import build_payload, webhook_body
 from covey.components.alerts.conditions.webhook import post
 from covey.components.alerts.definitions import Condition, Record, Response, Transition, Webhook
+from covey.components.alerts.messages import ConditionsChanged
 from covey.components.alerts.rpc import condition_rpc
 from covey.components.client import features
 from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
-from covey.components.resources.messages import ConditionsChanged
 from covey.components.resources.timestamps import current_timestamp
 from covey.controllers.api.base import Node
 from covey.errors import Denied, InvalidFile, Refused

@@ -15,15 +15,7 @@ import msgspec
 from ....bus.machine import Effect, Notify, Send
 from ...resources.local.registry_cache import Transaction
 from ...resources.local.registry_writer import REGISTRY, PendingRead, PendingWrite
-from ...resources.messages import (
-    CallFailed,
-    ConditionsChanged,
-    ReadStored,
-    ResponsesFinished,
-    StoredItems,
-    Write,
-    Written,
-)
+from ...resources.messages import CallFailed, ReadStored, StoredItems, Write, Written
 from ...resources.settings import Settings
 from ..definitions import (
     BUILT_IN_CONDITIONS,
@@ -36,6 +28,7 @@ from ..definitions import (
     Status,
     Transition,
 )
+from ..messages import ConditionsChanged, ResponsesFinished
 from .delivery import DeliveryQueue
 from .evaluation import Evaluator
 from .recipients import Recipients

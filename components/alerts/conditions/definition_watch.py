@@ -16,7 +16,6 @@ from ....bus.rpc.retry_delay import RetryDelay
 from ....errors import CoveyError
 from ...interfaces.registry import call_registry, last_recovery_time
 from ...registry.watch import RegistryChange, RegistryWatch
-from ...resources.messages import ConditionsChanged
 from ..definitions import (
     CLEARED_KEY,
     CONDITIONS_PREFIX,
@@ -27,6 +26,7 @@ from ..definitions import (
     built_in_conditions,
     with_built_in_responses,
 )
+from ..messages import ConditionsChanged
 from ..silences import SILENCES_PREFIX, decode_silences
 
 log = logging.getLogger(__name__)

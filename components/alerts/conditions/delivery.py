@@ -19,8 +19,8 @@ import msgspec
 
 from ....bus.backoff import backoff
 from ....config.expressions.evaluators import parse_timestamp
-from ...resources.messages import ResponsesFinished
 from ..definitions import UNRESOLVED, Condition, Record, Response, Result, Transition
+from ..messages import ResponsesFinished
 
 MAX_CONCURRENT_ATTEMPTS = 4
 """Attempts in flight for each response. Responses share no limit, so a slow one delays only itself."""

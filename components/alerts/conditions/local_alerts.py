@@ -26,9 +26,10 @@ from ....config.atomic_files import write_atomic
 from ....controllers.api.base import Node
 from ....controllers.schema.classes import ClassDescription
 from ...interfaces.conditions import Silence
-from ...resources.messages import ConditionsChanged, ReadStored, ResponsesFinished, StoredItems, Write, Written
+from ...resources.messages import ReadStored, StoredItems, Write, Written
 from ...resources.settings import Settings
 from ..definitions import BUILT_IN_CONDITIONS, Condition, Record, Response, StoredStatus, Transition, record_path
+from ..messages import ConditionsChanged, ResponsesFinished
 from .alert_store import Alert, AlertStore
 from .delivery import Attempt
 from .recipients import DOUBT_SECONDS, RECOVERED_REASON

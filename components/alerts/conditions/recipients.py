@@ -16,8 +16,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from ...interfaces.conditions import Silence
-from ...resources.messages import ConditionsChanged
 from ..definitions import COMMAND_RETRY_SECONDS, UNRESOLVED, Condition, Record, Response, Transition
+from ..messages import ConditionsChanged
 from ..silences import is_silenced, seconds_left
 
 DOUBT_SECONDS = 600.0

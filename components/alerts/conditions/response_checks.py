@@ -12,8 +12,8 @@ from ....config.node_labels import NodeNames
 from ....errors import CoveyError, Failed
 from ...client.features import require_feature
 from ...interfaces.dcm import call_dcm
-from ...resources.peers import call_peer
 from ..definitions import Webhook
+from ..messages import call_alert_peer
 
 FEATURE_FIELDS = {"responses.2": ("built_in_conditions", "routing_key"), "webhooks": ("webhook", "repeat", "retry_for")}
 """The fields of a response or its webhook that a node without a feature would ignore, newest feature first."""
@@ -71,7 +71,9 @@ async def find_unusable_files(bus: Client, responses: Definitions) -> list[tuple
 
     async def check(node: int) -> dict[str, str]:
         try:
-            return await call_peer(bus, node=node, timeout=CHECK_TIMEOUT_SECONDS).check_webhooks(webhooks=webhooks)
+            return await call_alert_peer(bus, node=node, timeout=CHECK_TIMEOUT_SECONDS).check_webhooks(
+                webhooks=webhooks
+            )
         except CoveyError:
             return {}
 

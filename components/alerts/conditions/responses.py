@@ -24,8 +24,8 @@ from ....errors import CoveyError, Failed, Timeout
 from ....plugins.tracebacks import PluginRoot
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import call_resources
-from ...resources.messages import ResponsesFinished
 from ..definitions import UNRESOLVED, Response, Webhook
+from ..messages import ResponsesFinished
 from .alert_store import RecordedTransition
 from .delivery import Attempt
 from .payloads import build_payload, dedup_key, format_transition, readable_values, webhook_body

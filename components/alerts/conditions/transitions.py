@@ -23,10 +23,11 @@ from ...resources.local.polling import PolledResource, Poller
 from ...resources.local.registry_cache import Resource
 from ...resources.local.supervision import ControllerSupervisor
 from ...resources.local.validation import LocalClass
-from ...resources.messages import CallFailed, ConditionsChanged, ResponsesFinished, StoredItems, Written
-from ...resources.peers import Undecided
+from ...resources.machine import ResourcesMachine
+from ...resources.messages import CallFailed, StoredItems, Written
 from ...resources.settings import Settings
 from ..definitions import EVERY_CLASS, UNRESOLVED, Record, Status, Transition, record_path
+from ..messages import ConditionsChanged, ResponsesFinished, Undecided
 from .alert_store import Alert, AlertStore
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
 from .recipients import RECOVERED_REASON
@@ -160,24 +161,23 @@ class AlertTracker:
         if self._store.conditions:
             self._store.reload(now)
 
-    def handle_stored_items(self, message: StoredItems) -> None:
-        """Load this node's records from the registry."""
-        for path in self._store.handle_stored_items(message):
+    def handle(self, now: float, input: object) -> None:
+        """Process new definitions, the outcome of a response, or a response of the registry. Ignore other input."""
+        changed_paths: list[str] = []
+        match input:
+            case ConditionsChanged():
+                self.set_conditions(now, input)
+            case ResponsesFinished():
+                self._store.handle_response_outcomes(now, input)
+            case StoredItems():
+                changed_paths = self._store.handle_stored_items(input)
+            case Written():
+                if (path := self._store.handle_write_result(now, input)) is not None:
+                    changed_paths = [path]
+            case CallFailed():
+                self._store.handle_call_failure(now, input)
+        for path in changed_paths:
             self._to_reevaluate.setdefault(self._store.alerts_by_path[path].record.cls, set()).add(path)
-
-    def handle_write_result(self, now: float, message: Written) -> None:
-        """Handle a transaction result."""
-        path = self._store.handle_write_result(now, message)
-        if path is not None:
-            self._to_reevaluate.setdefault(self._store.alerts_by_path[path].record.cls, set()).add(path)
-
-    def handle_call_failure(self, now: float, message: CallFailed) -> None:
-        """Schedule a retry of a failed registry request."""
-        self._store.handle_call_failure(now, message)
-
-    def handle_response_outcomes(self, now: float, message: ResponsesFinished) -> None:
-        """Record response outcomes."""
-        self._store.handle_response_outcomes(now, message)
 
     def tick(self, now: float) -> list[Effect]:
         """Evaluate queued samples, write transitions and start pending responses."""
@@ -446,6 +446,14 @@ class AlertTracker:
                     )
                 count += len(clock_rules)
         self._next_clock_tick_at = now + max(CLOCK_INTERVAL_SECONDS, count / MAX_CLOCK_EVALUATIONS_PER_SECOND)
+
+
+def track_alerts(machine: ResourcesMachine) -> AlertTracker:
+    """Return a tracker that follows the resources of a state machine."""
+    controllers, stored = machine.installed_controllers, machine.writer.resources
+    tracker = AlertTracker(machine.node, machine.settings, machine.next_id, controllers, stored, machine.format_time)
+    machine.followers.append(tracker)
+    return tracker
 
 
 def _current_reading(polled: PolledResource) -> Reading:

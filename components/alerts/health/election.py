@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from ....bus.rpc.client import Client
 from ....errors import NoVerb
 from ...resources.classes.version_exchange import Member
-from ...resources.peers import call_peer
+from ..messages import call_alert_peer
 
 QUERY_TIMEOUT_SECONDS = 2.0
 
@@ -41,7 +41,7 @@ class Election:
 
     async def _has_health_classes(self, node: int) -> bool:
         try:
-            await call_peer(self._bus, node=node, timeout=QUERY_TIMEOUT_SECONDS).health_alerts_local()
+            await call_alert_peer(self._bus, node=node, timeout=QUERY_TIMEOUT_SECONDS).health_alerts_local()
         except NoVerb:
             return False
         return True

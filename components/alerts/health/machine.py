@@ -18,9 +18,10 @@ from ....controllers.schema.selection import compile_selection
 from ....errors import BadExpression
 from ...resources.local.polling import PolledResource
 from ...resources.local.watch_buffer import WatchBuffer
-from ...resources.messages import CallFailed, ConditionsChanged, ResponsesFinished, StoredItems, WatchLocal, Written
+from ...resources.messages import WatchLocal
 from ...resources.model.health_classes import CLUSTER_CLASSES
 from ...resources.settings import Settings
+from ..messages import ConditionsChanged, ResponsesFinished
 from .cluster_alerts import ClusterAlertTracker
 from .listings import Listing
 from .table import HealthTable
@@ -86,14 +87,8 @@ class HealthMachine:
                     effects.append(Reply(request, error, cause))
             case Abandoned(request):
                 self._watch_buffer.remove_watcher(request)
-            case Received(_, StoredItems() as message) if self.alerts:
-                self.alerts.handle_stored_items(message)
-            case Received(_, Written() as message) if self.alerts:
-                self.alerts.handle_write_result(now, message)
-            case Received(_, CallFailed() as message) if self.alerts:
-                self.alerts.handle_call_failure(now, message)
-            case ResponsesFinished() if self.alerts:
-                self.alerts.handle_response_outcomes(now, input)
+            case Received(_, message) | (ResponsesFinished() as message) if self.alerts:
+                self.alerts.handle(now, message)
         if self.alerts:
             self.alerts.set_tables(self._current)
             effects += self.alerts.tick(now)

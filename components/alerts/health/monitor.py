@@ -21,7 +21,7 @@ from ...registry.client import NODES_PREFIX, read_prefix
 from ...registry.watch import RegistryWatch
 from ...resources.classes.version_exchange import Member
 from ...resources.effects import EffectRunner
-from ...resources.messages import ROLLOUT_KEY, ConditionsChanged, WatchLocal
+from ...resources.messages import ROLLOUT_KEY, WatchLocal
 from ...resources.model.health_classes import (
     CLUSTER_CLASSES,
     CLUSTER_NODE,
@@ -31,12 +31,12 @@ from ...resources.model.health_classes import (
     HEALTH_CLASSES,
     NODE_HEALTH,
 )
-from ...resources.peers import Undecided
 from ...resources.settings import Settings
 from ..conditions.abandoned_alerts import end_alerts_of_undefined_nodes, end_own_alerts
 from ..conditions.local_alerts import LocalAlerts
 from ..conditions.responses import Responder, log_transition
 from ..conditions.sent_alerts import SentAlerts
+from ..messages import ConditionsChanged, Undecided
 from .classes import HealthClasses
 from .cluster_alerts import needs_all_findings
 from .election import Election

@@ -20,6 +20,7 @@ from ....config.expressions.predicate import FieldType
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.key_notation import Key, names_resource, to_key_text
+from ....controllers.schema.queries import RowListing
 from ....controllers.schema.selection import field_types
 from ....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
 from ...interfaces.cluster_file import Origin
@@ -40,14 +41,14 @@ from ...interfaces.health import Finding
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ...interfaces.resources import Purged
 from ...registry.client import read_prefix
-from ...resources.model.health_classes import HEALTH_CLASSES
-from ...resources.peers import Undecided
+from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ...resources.rpc.change_router import audit
 from ...resources.rpc.cluster_queries import ClusterQueries
 from ...resources.rpc.orphans import defined_nodes, delete_all
 from ...resources.timestamps import current_timestamp
 from ...sections.plan import Stored
 from ...sections.service import commit_settings, read_stored, revision_of
+from ..conditions.abandoned_alerts import end_alerts
 from ..conditions.condition_sections import ConditionSections, definition_changes
 from ..conditions.definition_watch import decode_response
 from ..conditions.delivery import Attempt
@@ -76,6 +77,7 @@ from ..definitions import (
     Transition,
     Webhook,
 )
+from ..messages import Undecided
 from .condition_status import ConditionStatus, find_incompatibilities, read_definition
 from .findings import (
     class_findings,
@@ -230,6 +232,11 @@ class ConditionHandlers(SilenceHandlers):
         return [*self._alerts.undecided(), *self._health.monitor.undecided()]
 
     @verb()
+    async def health_local(self) -> RowListing:
+        """Return this node's `NodeHealth` as `{items, warnings}`. Called by other nodes."""
+        return await self._health.list_here(NODE_HEALTH, fresh=True)
+
+    @verb()
     async def health_alerts_local(self) -> list[Record]:
         """Return the records of the alerts that this node keeps about itself. Called by other nodes."""
         return list(self._health.monitor.local_alerts.records())
@@ -260,8 +267,19 @@ class ConditionHandlers(SilenceHandlers):
         Returns `{name, classes, resources, alerts, skipped: nodes, conditions}`; those conditions stay defined. Raises
         Refused if a node still has the plugin or, without `skip_offline`, does not respond.
         """
-        result = await self._cluster.orphans.purge(name, skip_offline, plan)
+        left = await self._cluster.orphans.find_purgeable(name, skip_offline)
+        classes = sorted({cls for cls, _ in left.locations})
+        records = await read_prefix(self._bus, RECORDS_PREFIX)
+        alerts = [item for item in records if (item.value["class"], item.value["node"]) in left.locations]
+        conditions = (await read_stored(self._bus, CONDITIONS_PREFIX)).values
+        affected = [condition for condition, value in conditions.items() if value["class"] in classes]
+        result = Purged(
+            name, classes, len(left.resources), len(alerts), skipped=left.skipped_nodes, conditions=affected
+        )
         if not plan:
+            # Alerts go first: after an interruption, the remaining resources still identify the plugin.
+            await end_alerts(self._bus, alerts, "the plugin was purged")
+            await self._cluster.orphans.purge(left)
             await audit(self._bus, request.source, request.uid, "plugin_purge", "done", msgspec.structs.asdict(result))
         return result
 

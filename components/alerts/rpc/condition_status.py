@@ -31,7 +31,6 @@ from ...interfaces.conditions import (
     Silence,
 )
 from ...registry.client import read_prefix
-from ...resources.peers import Undecided, call_peer
 from ...resources.rpc.class_variants import ClassVariants, Variant
 from ...resources.rpc.orphans import Orphan, Orphans, defined_nodes
 from ...resources.settings import Settings
@@ -53,6 +52,7 @@ from ..definitions import (
     built_in_conditions,
     built_in_responses,
 )
+from ..messages import Undecided, call_alert_peer
 from ..silences import is_silenced
 from .health_queries import HealthQueries
 from .silence_rpc import read_silences
@@ -248,7 +248,7 @@ class ConditionStatus:
 
     async def _fetch_undecided(self, node: int, cluster: _NodeReports) -> None:
         try:
-            peer = call_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
+            peer = call_alert_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
             cluster.undecided[node] = await peer.undecided_local()
         except NoVerb:
             cluster.undecided[node] = []
@@ -258,7 +258,7 @@ class ConditionStatus:
 
     async def _fetch_local_records(self, node: int, cluster: _NodeReports) -> None:
         with suppress(CoveyError):  # `node-down` reports a node that does not respond.
-            peer = call_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
+            peer = call_alert_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
             cluster.local_records.extend(await peer.health_alerts_local())
 
     async def _find_absences(self, cls: str, cluster: _NodeReports) -> list[Problem]:

@@ -10,13 +10,15 @@ from ....bus.rpc.client import Client
 from ....controllers.schema.queries import ClassDetails, Row, RowListing
 from ....controllers.schema.selection import compile_selection
 from ....errors import CoveyError, NoVerb, Refused, ResourceNotFound, Unreachable
-from ...interfaces.resources import ClassSummary
+from ...interfaces.resources import ClassSummary, LocalChanges
+from ...resources.messages import WatchLocal
 from ...resources.model.class_table import VersionTable
 from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ...resources.model.rows import find_row, sort_rows
-from ...resources.peers import call_peer
 from ...resources.settings import Settings
 from ..health.monitor import HealthMonitor
+from ..health.sources import DOCTOR_TIMEOUT_SECONDS
+from ..messages import call_alert_peer
 
 
 class HealthQueries:
@@ -28,10 +30,18 @@ class HealthQueries:
         self._bus = bus
         self._node = node
         self.monitor = monitor
-        self.includes = monitor.classes.includes
+        self.read_timeout = DOCTOR_TIMEOUT_SECONDS
         self.descriptions = monitor.classes.descriptions
         self._versions = versions
         self._settings = settings
+
+    async def includes(self, cls: str) -> bool:
+        """Return whether a name is that of a health class, and no plugin's class hides it."""
+        return await self.monitor.classes.includes(cls)
+
+    async def watch(self, query: WatchLocal) -> LocalChanges:
+        """Wait for changes of the rows that this node computes."""
+        return await self.monitor.watch(query)
 
     async def classes(self) -> list[ClassSummary]:
         """Return the items of `resource classes`."""
@@ -89,7 +99,7 @@ class HealthQueries:
         if node == self._node:
             return await self.list_here(cls, fresh)
         try:
-            return await call_peer(self._bus, node=node, timeout=self._settings.peer_deadline).health_local()
+            return await call_alert_peer(self._bus, node=node, timeout=self._settings.peer_deadline).health_local()
         except CoveyError as error:
             reason = f"its release has no {cls}" if isinstance(error, NoVerb) else error.message
             return RowListing([], [f"node {self._versions.names[node]}: {reason}"])

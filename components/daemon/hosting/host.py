@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
@@ -152,6 +152,16 @@ class ComponentHost:
             if declaration and function in declaration.offers:
                 return plugin
         return ""
+
+    def ready_functions(self) -> Collection[str]:
+        """Return the functions that the running components have reported as ready."""
+        return self.machine.functions
+
+    def is_starting(self, plugin: str, is_running: bool) -> bool:
+        """Return whether a component is loading, starting or stopping, or is enabled although it does not run."""
+        hosted = self.machine.plugins.get(plugin)
+        is_due = hosted is not None and hosted.enabled and not is_running
+        return is_due or self.machine.is_busy(plugin)
 
     def running(self) -> list[str]:
         """Return the components that have a process, in start order."""

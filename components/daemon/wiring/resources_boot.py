@@ -22,6 +22,7 @@ from ....errors import CoveyError
 from ....plugins import debugger
 from ...alerts.conditions.definition_watch import watch_conditions
 from ...alerts.health.monitor import HealthMonitor
+from ...alerts.messages import ConditionsChanged
 from ...interfaces.dcm import call_dcm
 from ...resources.classes.builtin import builtin_class_versions, builtin_controller_names
 from ...resources.classes.class_publisher import ClassPublisher
@@ -30,7 +31,6 @@ from ...resources.effects import EffectRunner
 from ...resources.machine import ResourcesMachine
 from ...resources.messages import (
     BuiltinClassesLoaded,
-    ConditionsChanged,
     ControllerAppeared,
     ControllerEntry,
     ControllerGone,
@@ -43,7 +43,7 @@ from ...resources.model.health_classes import HEALTH_CLASSES
 from ...resources.rpc.cluster_queries import ClusterQueries
 from ...resources.settings import settings_from_node_config
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("covey.components.resources")  # The node log derives the component from this name.
 
 CONTROLLERS_START_TIMEOUT_SECONDS = 60.0
 """Timeout in seconds for the DCM to start the controllers, allowing for a hung import."""

@@ -14,7 +14,7 @@ import logging
 import signal
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -49,6 +49,7 @@ from ..node.defined_name import ignored_name_warning
 from ..node.spawner import Spawner
 from ..node.state import LocalNode, new_id
 from ..node_transactions import decision_key, definition_state, modify
+from ..plugins.hosted import HostedComponents
 from ..settings import (
     ANNOUNCE_TIMEOUT_SECONDS,
     DISCOVERY_TIMEOUT_SECONDS,
@@ -78,25 +79,6 @@ NO_TOMBSTONE = (
     "check whether the registry was restored from an older copy; if not, run `covey node forget` and redefine the node",
 )
 """Message and hint for a node that has neither a registry entry nor a tombstone."""
-
-
-class HostedComponents(Protocol):
-    """The plugin components, as far as the node's lifecycle is concerned with them."""
-
-    def runs(self, name: str) -> bool:
-        """Return whether a process belongs to a plugin component."""
-
-    def offers(self, function: str) -> bool:
-        """Return whether a plugin component has this function ready."""
-
-    def exited(self, name: str, status: int, reason: str) -> bool:
-        """Handle the unexpected exit of a process. Return False if it is not a plugin component's."""
-
-    async def settled(self, seconds: float) -> None:
-        """Wait up to `seconds` until none is starting."""
-
-    async def stopped(self) -> None:
-        """Wait until all have stopped."""
 
 
 class Daemon:

@@ -14,7 +14,7 @@ from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import NodeMethods, NodeState
 from ..definitions import NodeDefinition
 from ..endpoints import join_endpoints
-from ..membership.undefine import IDLE_STATES
+from ..node.lifecycle_events import IDLE_STATES
 from ..node.state import LocalNode
 from ..settings import CONTROL_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
 from .driver import Daemon

@@ -9,10 +9,10 @@ from ...registry.administration import create, stored_clusters
 from ..definitions import ClusterDefinition, Clusters, NodeDefinition, NodeTable, Replica, ServerList, to_builtins
 from ..lifecycle.driver import Daemon
 from ..node import lifecycle_events
+from ..node.lifecycle_events import IDLE_STATES
 from ..node.state import LocalNode, new_id
 from ..node_transactions import first_node_items
 from .stored_clusters import advice, describe, was_served_by
-from .undefine import IDLE_STATES
 
 
 async def bootstrap(local_node: LocalNode, daemon: Daemon, name: str) -> Replica:

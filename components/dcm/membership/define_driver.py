@@ -37,7 +37,6 @@ from ....errors import (
     UsageError,
     from_wire,
 )
-from ...diagnostics.doctor import checks, probes
 from ...interfaces.health import Finding
 from ...registry.keys import SERVERS_KEY
 from .. import node_transactions
@@ -59,7 +58,7 @@ from ..node.crash_points import reach_step
 from ..node.state import LocalNode, new_id
 from ..settings import MAX_RESOLVERS
 from . import define_coordinator as coordinator
-from . import define_participant, exclusions
+from . import define_participant, exclusions, preflight, preflight_probes
 from .admission import AdmissionContext
 from .define_validation import DefineRequest, RegistryState
 from .definition_resolver import DefinitionResolver
@@ -171,7 +170,7 @@ class DefineDriver:
                 sent_at = time.time()
                 response = await send_define_message(self._local_node.bus, target, effect.message)
                 skew = (
-                    probes.clock_skew(response.report.clock, sent_at, time.time())
+                    preflight_probes.clock_skew(response.report.clock, sent_at, time.time())
                     if isinstance(response, Prepared)
                     else 0.0
                 )
@@ -202,9 +201,9 @@ class DefineDriver:
     async def _read_registry(self, address: str, effect: coordinator.ReadRegistry) -> RegistryState:
         """Read the registry state that decides a define, and run the preflight checks on the new node."""
         bus, prepared = self._local_node.bus, effect.prepared
-        path_probes = probes.probe_new_node(bus, address, prepared)
+        path_probes = preflight_probes.probe_new_node(bus, address, prepared)
         config, report = await asyncio.gather(
-            read_global(bus, self._local_node.require_replica().cluster.id), probes.node_report(path_probes)
+            read_global(bus, self._local_node.require_replica().cluster.id), preflight_probes.node_report(path_probes)
         )
         decision, _ = await read_value(bus, node_transactions.decision_key(effect.definition_id))
         online = frozenset(await online_members(bus))
@@ -218,12 +217,12 @@ class DefineDriver:
             config.servers,
             token_used=token_use is not None and not used_by_this_define,
             begun=node_transactions.definition_state(decision) in ("begun", "defined"),
-            findings=checks.run_preflight(
-                checks.PreflightFacts(
+            findings=preflight.run_preflight(
+                preflight.PreflightFacts(
                     address,
                     report,
                     # It is not the new node's fault if it cannot reach a member that is offline.
-                    probes.without_offline_nodes(prepared.report, offline),
+                    preflight_probes.without_offline_nodes(prepared.report, offline),
                     effect.skew,
                     prepared.addresses,
                     tuple(node_address for entry in config.entries for node_address in entry.definition.addresses),
@@ -393,8 +392,8 @@ class DefineDriver:
         message = effect.message
         pending = self._local_node.clusters.pending.get(getattr(message, "transaction", ""))
         if isinstance(message, Prepared) and pending is not None:
-            path_probes = probes.probe_members(self._local_node.bus, pending)
-            message = msgspec.structs.replace(message, report=await probes.node_report(path_probes))
+            path_probes = preflight_probes.probe_members(self._local_node.bus, pending)
+            message = msgspec.structs.replace(message, report=await preflight_probes.node_report(path_probes))
         future = self._responses.get(effect.request_id)
         if future is not None and not future.done():
             future.set_result(msgspec.msgpack.encode(message))

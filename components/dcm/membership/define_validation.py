@@ -10,12 +10,12 @@ from collections.abc import Iterable
 import msgspec
 
 from ....errors import AlreadyDefined, IdentityClone, IdentityConflict, Refused, TokenRefused
-from ...diagnostics.doctor.checks import raise_on_errors
 from ...interfaces.health import Finding
 from ..definitions import NodeDefinition, ServerList, check_name
 from ..join_token import Token
 from ..messages import Prepared
 from ..node_transactions import NodeEntry
+from .preflight import raise_on_errors
 
 
 class DefineRequest(msgspec.Struct, frozen=True):

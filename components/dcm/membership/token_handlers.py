@@ -19,10 +19,11 @@ from ..definitions import NodeDefinition
 from ..endpoints import other_join_endpoints
 from ..lifecycle.rpc_context import RpcContext, resolve_cluster
 from ..node.cluster_queries import query_definition_status
+from ..node.lifecycle_events import IDLE_STATES
 from ..settings import PEER_TIMEOUT_SECONDS, TOKEN_LIFETIME_SECONDS
 from .define_driver import DefineDriver
 from .token_issuer import TokenIssuer, format_time
-from .undefine import IDLE_STATES, Undefiner
+from .undefine import Undefiner
 
 log = logging.getLogger(__name__)
 

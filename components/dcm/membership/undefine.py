@@ -24,6 +24,7 @@ from ..lifecycle.stop_extensions import call_through_stop
 from ..node import lifecycle_events
 from ..node.cluster_queries import is_reachable, online_members, query_definition_status, read_global
 from ..node.crash_points import reach_step
+from ..node.lifecycle_events import IDLE_STATES
 from ..node.state import LocalNode
 from ..node_transactions import Transaction, undefine
 from ..settings import (
@@ -36,8 +37,6 @@ from . import update_machine
 from .update_driver import compare_and_swap, run_machine, submit_transaction
 
 log = logging.getLogger(__name__)
-
-IDLE_STATES: tuple[lifecycle_events.State, ...] = ("undefined", "offline", "failed")
 
 
 class Undefiner:

@@ -22,6 +22,7 @@ from ..lifecycle.driver import JOINED_STATES, Daemon
 from ..node import lifecycle_events
 from ..node.cluster_queries import query_definition_status
 from ..node.crash_points import reach_step
+from ..node.lifecycle_events import IDLE_STATES
 from ..node.state import LocalNode, new_id
 from ..settings import STATUS_TIMEOUT_SECONDS
 from . import machine
@@ -159,9 +160,9 @@ class Mover:
 
     async def _go_offline(self, effect: machine.GoOffline) -> None:
         self._daemon.feed(lifecycle_events.OfflineRequested(effect.reason, operator=False))
-        await self._daemon.wait_for_state(machine.IDLE_STATES)
+        await self._daemon.wait_for_state(IDLE_STATES)
         await self._local_node.reload()
-        if self._local_node.replica is None and self._daemon.machine.state in machine.IDLE_STATES:
+        if self._local_node.replica is None and self._daemon.machine.state in IDLE_STATES:
             self._daemon.feed(lifecycle_events.Undefined())
         # A node that was idle already reports no change of state, but the machine waits for one.
         self._on_node_state(self._daemon.machine.state, self._local_node.clusters.target or "")

@@ -19,14 +19,11 @@ import msgspec
 
 from ....bus.machine import ImpossibleTransition
 from ....errors import CoveyError, MoveFailed
-from ..node.lifecycle_events import MOVE_STEPS, StopExtended
+from ..node.lifecycle_events import IDLE_STATES, MOVE_STEPS, StopExtended
 from ..node.lifecycle_events import State as NodeState
 from ..settings import MOVE_TIMEOUT_SECONDS, POINTER_RETRY_SECONDS
 
 State = Literal["idle", "checking", "pointing", "moving", "following", "reverting", "returning"]
-
-
-IDLE_STATES: tuple[NodeState, ...] = ("undefined", "offline", "failed")
 
 
 # --- inputs ---------------------------------------------------------------------------------------------------

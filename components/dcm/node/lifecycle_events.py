@@ -13,7 +13,9 @@ import msgspec
 from ...interfaces.nodes import Verdict
 from ..definitions import Replacement
 from ..identity.join_check import NO_CLONE_EVIDENCE, CloneEvidence, StoredIdentity
-from ..settings import DISCOVERY_WAIT_SECONDS
+from ..settings import (
+    DISCOVERY_WAIT_SECONDS,
+)
 
 State = Literal["new", "undefined", "offline", "checking", "starting", "configuring", "online", "leaving", "failed"]
 
@@ -335,3 +337,5 @@ Effect = (
     | RecordStep
     | RecordCrash
 )
+
+IDLE_STATES: tuple[State, ...] = ("undefined", "offline", "failed")

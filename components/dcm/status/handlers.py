@@ -13,7 +13,7 @@ from ...interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
 from ...interfaces.liveness import call_liveness
 from ...interfaces.registry import call_registry
 from ..lifecycle.rpc_context import RpcContext
-from ..membership.undefine import IDLE_STATES
+from ..node.lifecycle_events import IDLE_STATES
 from ..settings import STATUS_TIMEOUT_SECONDS
 from .absences import AbsenceMonitor
 from .rows import cluster_status

@@ -24,6 +24,7 @@ from ....bus.rpc.service import current_cause
 from ....config.known_secrets import scrub
 from ....plugins import journal
 from ....plugins.log_handlers import TRACEBACK
+from ... import SERVICE_PACKAGES
 from .store import make_directory
 
 MAX_FILE_BYTES = 2 * 1024 * 1024
@@ -213,5 +214,5 @@ def _component_name(logger: str) -> str:
     if first != "covey":
         return "node"
     if second == "components":
-        return third or "node"
+        return next((name for name, packages in SERVICE_PACKAGES.items() if third in packages), third or "node")
     return {"bus": "broker", "controllers": "controllers"}.get(second, "node")

@@ -1,1 +1,1 @@
-"""Health and preflight checks."""
+"""`covey doctor`: collecting facts from all nodes, and checking them."""

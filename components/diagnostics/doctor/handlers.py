@@ -15,12 +15,13 @@ from ....bus.transport.prefix_table import Prefixes
 from ....bus.transport.traffic import host_of
 from ....config.host.adapter_selection import is_fixed
 from ....errors import CoveyError, NoVerb, Timeout
-from ...daemon.hosting.host import ComponentHost
 from ...dcm.endpoints import peer_endpoints
 from ...dcm.lifecycle.crash_records import find_crash_loops
 from ...dcm.lifecycle.rpc_context import RpcContext
+from ...dcm.membership import preflight_probes
 from ...dcm.network.routes import compute_paths
 from ...dcm.plugins.declaration import YIELDING_SECTIONS
+from ...dcm.plugins.hosted import HostedComponents
 from ...dcm.plugins.status import PluginList
 from ...dcm.settings import HEALTH_TIMEOUT_SECONDS, PROBED_NEIGHBOURS
 from ...interfaces.dcm import call_dcm
@@ -47,7 +48,7 @@ class DoctorHandlers:
         plugins: PluginList,
         status: Callable[[], Awaitable[ClusterStatus]],
         measure: Callable[[], Awaitable[list[Distance]]],
-        host: ComponentHost,
+        host: HostedComponents,
         drift: Callable[[Collection[int], Collection[int], bool], Awaitable[tuple[list[Finding], list[str]]]],
     ) -> None:
         self._rpc = rpc
@@ -127,7 +128,7 @@ class DoctorHandlers:
 
         services = sorted(
             name.removeprefix(FUNCTION_PREFIX)
-            for name in self._host.machine.functions
+            for name in self._host.ready_functions()
             if name.startswith(FUNCTION_PREFIX)
         )
         checked |= dict.fromkeys(services, False)
@@ -206,7 +207,9 @@ class DoctorHandlers:
             health = await dcm.health()
         except CoveyError as error:
             return number if await self._rpc.other_cluster(number) else (number, error.message)
-        return msgspec.structs.replace(health, skew=probes.clock_skew(health.report.clock, sent_at, time.time()))
+        return msgspec.structs.replace(
+            health, skew=preflight_probes.clock_skew(health.report.clock, sent_at, time.time())
+        )
 
     def _reached_paths(self, report: NodeReport) -> list[tuple[str, str]]:
         """Return (source, target) for each address that was reached, except where the kernel chooses the source."""
@@ -241,11 +244,11 @@ class DoctorHandlers:
             higher = [node for node in others if node.number > replica.node.number]
             neighbours = [*higher, *(node for node in others if node not in higher)][:PROBED_NEIGHBOURS]
             path_probes = [
-                probes.probe_endpoint(local_node.bus, node.number, target, lambda dcm: dcm.local())
+                preflight_probes.probe_endpoint(local_node.bus, node.number, target, lambda dcm: dcm.local())
                 for node in neighbours
                 for target in peer_endpoints(node)
             ]
-        report = await probes.node_report(path_probes)
+        report = await preflight_probes.node_report(path_probes)
         mtus = await asyncio.to_thread(probes.interface_mtus, local_node.addresses())
         linked, mtu_mismatches = await asyncio.gather(
             probes.find_linked_nodes(local_node.bus, report),

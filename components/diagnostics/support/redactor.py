@@ -35,8 +35,8 @@ _LOCATIONS = re.compile(
 )
 """What is kept of text that is left out: where and how something failed."""
 
-_PLUGIN_HOSTS = ("covey.controllers.", "covey.components.daemon.hosting.")
-"""Loggers whose messages end with an error of a plugin."""
+_PLUGIN_HOSTS = ("covey.controllers.", "covey.components.daemon.hosting.", "covey.components.dcm.hosting.")
+"""Loggers whose messages end with an error of a plugin. The last one occurs in logs written before 0.5.0."""
 
 _WORD = re.compile(r"""[^\s"'=/?&:@,;{}\[\]]{8,}""")
 _TOKEN = re.compile(TOKEN_PATTERN, re.IGNORECASE)

@@ -18,12 +18,10 @@ from ....config.node_labels import NodeNames
 from ....controllers.api.base import GROUP
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, NotFound, Refused
-from ...alerts.conditions.abandoned_alerts import end_alerts
-from ...alerts.definitions import CONDITIONS_PREFIX, RECORDS_PREFIX
 from ...interfaces.dcm import call_dcm
 from ...interfaces.plugins import PluginRow
 from ...interfaces.registry import Operation, RegistryEntry, call_registry
-from ...interfaces.resources import Purged, call_resources
+from ...interfaces.resources import call_resources
 from ...registry.client import NODES_PREFIX, read_prefix
 from ..messages import PREFIX
 from ..settings import Settings
@@ -55,6 +53,15 @@ class Orphan(NamedTuple):
         if self.plugin and not self.installed:
             return f"the plugin {self.plugin} is not installed"
         return f"no installed plugin provides {self.cls}"
+
+
+class Purgeable(NamedTuple):
+    """The stored resources of a plugin or a class that no node has any more."""
+
+    locations: set[tuple[str, int]]
+    """Each is a class and a node."""
+    resources: list[RegistryEntry]
+    skipped_nodes: list[int]
 
 
 class Orphans:
@@ -112,8 +119,8 @@ class Orphans:
             for node, orphan in orphans.items()
         ]
 
-    async def purge(self, name: str, skip_offline: bool, plan: bool) -> Purged:
-        """Delete the resources and alerts of a plugin, or of a class, that no node has any more."""
+    async def find_purgeable(self, name: str, skip_offline: bool) -> Purgeable:
+        """Return what is left of a plugin or a class. Raises Refused if a node may still have it, and NotFound."""
         nodes = await defined_nodes(self._bus, self._names)
         plugins = await self.plugins(nodes)
         installed_on = [node for node, rows in plugins.items() if any(name in (row.name, *row.classes) for row in rows)]
@@ -136,19 +143,15 @@ class Orphans:
             hint = f"orphaned classes, which can be purged by name: {others}" if others else "nothing is orphaned"
             raise NotFound(f"'{name}' has no orphaned resources", hint)
         locations = {(orphan.cls, orphan.node) for orphan in selected}
-        records = await read_prefix(self._bus, RECORDS_PREFIX)
-        alerts = [item for item in records if (item.value["class"], item.value["node"]) in locations]
         resources = [
             item for cls, node in sorted(locations) for item in await read_prefix(self._bus, node_prefix(cls, node))
         ]
-        if not plan:
-            # Alerts go first: after an interruption, the remaining resources still identify the plugin.
-            await end_alerts(self._bus, alerts, "the plugin was purged")
-            await delete_all(self._bus, resources)
-            await asyncio.gather(*(self._refresh(node) for node in {orphan.node for orphan in selected}))
-        conditions = await read_prefix(self._bus, CONDITIONS_PREFIX)
-        affected = [item.key.removeprefix(CONDITIONS_PREFIX) for item in conditions if item.value["class"] in classes]
-        return Purged(name, sorted(classes), len(resources), len(alerts), skipped=offline, conditions=affected)
+        return Purgeable(locations, resources, offline)
+
+    async def purge(self, purgeable: Purgeable) -> None:
+        """Delete the resources from the registry and from their nodes' copies."""
+        await delete_all(self._bus, purgeable.resources)
+        await asyncio.gather(*map(self._refresh, {node for _, node in purgeable.locations}))
 
     async def _refresh(self, node: int) -> None:
         """Make a node drop its copy of the deleted keys. One that is offline reads them again when it joins."""

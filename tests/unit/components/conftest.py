@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import Address, Asked, Effect, Notify, Received, Reply, Send
+from covey.components.alerts.conditions.transitions import track_alerts
 from covey.components.resources import messages
 from covey.components.resources.machine import ResourcesMachine
 from covey.components.resources.settings import Settings
@@ -81,6 +82,7 @@ class Rig:
 
     def __init__(self, settings: Settings | None = None, node: int = 1, token: str = "run") -> None:
         self.machine = ResourcesMachine(node, token, settings, format_time)
+        track_alerts(self.machine)
         self.registry = Registry()
         self.registry_responds = True
         self.now = 100.0
@@ -124,7 +126,7 @@ class Rig:
             raise AssertionError("the machine's deadline does not advance")
         self.now = until
 
-    def request(self, number: int, query: messages.LocalRequest) -> Any:
+    def request(self, number: int, query: object) -> Any:
         self.feed(Asked(number, query))
         return self.replies.get(number)
 

@@ -11,6 +11,7 @@ from covey.components.alerts.conditions.alert_store import MAX_WRITES_IN_FLIGHT
 from covey.components.alerts.conditions.dry_run import Sample, evaluate_rows, replay_recording
 from covey.components.alerts.conditions.evaluation import Rule
 from covey.components.alerts.definitions import CONDITIONS_PREFIX, RECORDS_PREFIX, Condition, Record, Response
+from covey.components.alerts.messages import ConditionsChanged, ResponsesFinished
 from covey.components.alerts.rpc.condition_status import read_definition
 from covey.components.interfaces.conditions import ConditionDefinition
 from covey.components.resources import messages
@@ -29,7 +30,7 @@ def define(rig: Any, **conditions: Condition) -> None:
         name: (condition, rig.registry.values[f"{CONDITIONS_PREFIX}{name}"][1])
         for name, condition in conditions.items()
     }
-    rig.feed(messages.ConditionsChanged(definitions, RESPONSES))
+    rig.feed(ConditionsChanged(definitions, RESPONSES))
 
 
 def start(rig: Any, slots: tuple[int, ...] = (0,), **conditions: Condition) -> None:
@@ -54,7 +55,7 @@ def finish_responses(rig: Any, name: str = "mail") -> None:
     """Let the attempts of a response succeed, including those that start as a result."""
     for what, attempt in rig.notifications:
         if what == "respond" and attempt.name == name:
-            rig.feed(messages.ResponsesFinished(attempt.id, 1, "exit code 0"))
+            rig.feed(ResponsesFinished(attempt.id, 1, "exit code 0"))
 
 
 def records(rig: Any) -> list[Record]:

@@ -26,6 +26,7 @@ from covey.components.alerts.definitions import (
     Response,
     Transition,
 )
+from covey.components.alerts.messages import ConditionsChanged, ResponsesFinished
 from covey.components.resources import messages
 
 HOOK = Response(event="app.alarm", on="both")
@@ -54,7 +55,7 @@ class Node:
         self._finish_discovery()
 
     def define(self, cleared_revision: int = 0) -> None:
-        self.rig.feed(messages.ConditionsChanged({"bad": (self.condition, 1)}, dict(self.responses), cleared_revision))
+        self.rig.feed(ConditionsChanged({"bad": (self.condition, 1)}, dict(self.responses), cleared_revision))
 
     def set_disks(self, *models: str) -> None:
         self.set_slots(dict(enumerate(models)))
@@ -78,7 +79,7 @@ class Node:
         return [body for what, body in notifications if what == "respond"]
 
     def finish(self, attempt: Attempt, failed: bool = False) -> None:
-        self.rig.feed(messages.ResponsesFinished(attempt.id, 1, "503" if failed else "200", failed))
+        self.rig.feed(ResponsesFinished(attempt.id, 1, "503" if failed else "200", failed))
 
     def run(self, seconds: int, failed: bool = False) -> list[tuple[int, str, int]]:
         """End each attempt at once, and return the second, state and reminder number of each."""
@@ -96,7 +97,7 @@ class Node:
         return [msgspec.convert(value, Record) for key, (value, _) in values.items() if key.startswith(RECORDS_PREFIX)]
 
     def failing(self) -> list[str]:
-        now = datetime.fromisoformat(self.rig.machine.alerts._format_time(self.rig.now))
+        now = datetime.fromisoformat(self.rig.machine.format_time(self.rig.now))
         return [name for record in self.records() for name in record.current_failures(self.condition, now)]
 
     def _finish_discovery(self) -> None:
@@ -204,7 +205,7 @@ def test_a_corrected_response_is_tried_at_once(new_rig: Any) -> None:
 def test_all_alerts_wait_for_a_receiver_that_asks_for_it(new_rig: Any, retry_after: float, expected: int) -> None:
     node = Node(new_rig, hook=HOOK)
     node.set_disks("bad")
-    node.rig.feed(messages.ResponsesFinished(node.attempts()[0].id, 1, "429", True, retry_after))
+    node.rig.feed(ResponsesFinished(node.attempts()[0].id, 1, "429", True, retry_after))
     node.set_disks("bad", "bad")
     assert [second for second, _, _ in node.run(310)] == [expected, expected]
 
@@ -212,7 +213,7 @@ def test_all_alerts_wait_for_a_receiver_that_asks_for_it(new_rig: Any, retry_aft
 def test_a_pause_concerns_neither_another_response_nor_a_new_definition(new_rig: Any) -> None:
     node = Node(new_rig, hook=HOOK, other=HOOK)
     node.set_disks("bad")
-    node.rig.feed(messages.ResponsesFinished(node.attempts()[0].id, 1, "429", True, 60.0))
+    node.rig.feed(ResponsesFinished(node.attempts()[0].id, 1, "429", True, 60.0))
     node.set_disks("bad", "bad")
     assert [attempt.name for attempt in node.attempts()] == ["other"]
     node.responses["hook"] = COMMAND
@@ -373,9 +374,9 @@ class Chat:
             for attempt in attempts:
                 if (capacity := capacity - 1) >= 0:
                     self.accepted.append(attempt.record.id)
-                    outcome = messages.ResponsesFinished(attempt.id, 1, "200")
+                    outcome = ResponsesFinished(attempt.id, 1, "200")
                 else:
-                    outcome = messages.ResponsesFinished(attempt.id, 1, "429", True, retry_after)
+                    outcome = ResponsesFinished(attempt.id, 1, "429", True, retry_after)
                 self.queue.handle_outcome(now, outcome)
         self.queue.check_invariants()
 

@@ -19,11 +19,12 @@ from covey.components.alerts.health.listings import (
     service_listing,
 )
 from covey.components.alerts.health.machine import Assigned, HealthMachine, Listed
+from covey.components.alerts.messages import ConditionsChanged
 from covey.components.failover import FINDINGS
 from covey.components.failover.interface import Service
 from covey.components.interfaces.health import Finding, NodeAssessment
 from covey.components.interfaces.registry import RegistrySummary
-from covey.components.resources.messages import ConditionsChanged, ReadStored, StoredItems, Write, Written
+from covey.components.resources.messages import ReadStored, StoredItems, Write, Written
 from covey.components.resources.model.health_classes import CLUSTER_CLASSES
 from covey.components.resources.settings import Settings
 from covey.config.conditions import load_conditions

@@ -18,6 +18,7 @@ from covey.components.alerts.definitions import (
     Response,
     Webhook,
 )
+from covey.components.alerts.messages import ConditionsChanged, ResponsesFinished
 from covey.components.alerts.silences import is_silenced
 from covey.components.interfaces.conditions import Silence
 from covey.components.resources import messages
@@ -39,7 +40,7 @@ class Node:
     def __init__(self, new_rig: Any, *models: str, responses: tuple[str, ...] = ("pager",)) -> None:
         self._new_rig = new_rig
         self.rig, self.models = new_rig(), list(models)
-        self.definitions = messages.ConditionsChanged({}, RESPONSES)
+        self.definitions = ConditionsChanged({}, RESPONSES)
         self.is_receiver_up = True
         self.sent: list[Attempt] = []
         self._store(replace(BAD, responses=responses))
@@ -70,7 +71,7 @@ class Node:
         self.rig.feed(self.definitions)
 
     def silence(self, seconds: float) -> None:
-        since = self.rig.machine.alerts._format_time(self.rig.now)
+        since = self.rig.machine.format_time(self.rig.now)
         until = (datetime.fromisoformat(since) + timedelta(seconds=seconds)).isoformat()
         self.change(silences=(Silence("bad", None, None, "maintenance", since, until),))
 
@@ -90,7 +91,7 @@ class Node:
                 what, attempt = self.rig.notifications.pop(0)
                 if what == "respond":
                     self.sent += [attempt] if self.is_receiver_up else []
-                    self.rig.feed(messages.ResponsesFinished(attempt.id, 1, "", not self.is_receiver_up))
+                    self.rig.feed(ResponsesFinished(attempt.id, 1, "", not self.is_receiver_up))
 
     def news(self, seconds: int = 2) -> list[tuple[str, int, str, str]]:
         """Return the response, slot, state and reason of what has been sent since the last call."""

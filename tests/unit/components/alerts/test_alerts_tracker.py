@@ -10,6 +10,7 @@ import pytest
 from covey.components.alerts.conditions.dry_run import Sample, replay_recording
 from covey.components.alerts.conditions.evaluation import Rule
 from covey.components.alerts.conditions.payloads import build_payload, format_transition
+from covey.components.alerts.conditions.transitions import track_alerts
 from covey.components.alerts.definitions import (
     BUILT_IN_CONDITIONS,
     CONDITIONS_PREFIX,
@@ -18,6 +19,7 @@ from covey.components.alerts.definitions import (
     Record,
     Transition,
 )
+from covey.components.alerts.messages import ConditionsChanged
 from covey.components.resources import messages
 from covey.components.resources.machine import ResourcesMachine
 from covey.controllers.schema.classes import Attribute
@@ -32,7 +34,7 @@ def define(rig: Any, **conditions: Condition) -> None:
     for name, condition in conditions.items():
         rig.registry.put(f"{CONDITIONS_PREFIX}{name}", msgspec.to_builtins(condition))
         known[name] = (condition, rig.registry.revision)
-    rig.feed(messages.ConditionsChanged(known))
+    rig.feed(ConditionsChanged(known))
 
 
 def start(rig: Any, **conditions: Condition) -> None:
@@ -337,6 +339,7 @@ def expiring_class(rig: Any) -> Any:
 @pytest.mark.parametrize(("settings", "delay"), [({}, 0), ({"duration": 10.0}, 10), ({"samples": (3, 3)}, 2)])
 def test_a_condition_with_now_fires_as_time_passes(rig: Any, settings: dict[str, Any], delay: int) -> None:
     rig.machine = ResourcesMachine(1, "run", format_time=lambda now: (START + timedelta(seconds=now - 100)).isoformat())
+    track_alerts(rig.machine)
     rig.boot("disks")
     rig.describe("disks", expiring_class(rig))
     define(rig, full=Condition(cls="Disk", event="NotAfter < now() + 14d", **settings))

@@ -9,20 +9,14 @@ from typing import Any
 import msgspec
 import pytest
 from covey.components.dcm.definitions import ClusterDefinition, NodeTable, Replica, ServerList
+from covey.components.dcm.membership.preflight import PreflightFacts, raise_on_errors, run_preflight
+from covey.components.dcm.membership.preflight_probes import clock_skew, without_offline_nodes
 from covey.components.dcm.messages import Prepared
-from covey.components.dcm.settings import MAX_COMMIT_BYTES, MAX_RESOLVERS
+from covey.components.dcm.settings import FREE_SPACE_LIMITS_BYTES, MAX_COMMIT_BYTES, MAX_RESOLVERS
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
-from covey.components.diagnostics.doctor.checks import (
-    FREE_SPACE_LIMITS_BYTES,
-    PreflightFacts,
-    Survey,
-    check_disk_space,
-    raise_on_errors,
-    run_doctor,
-    run_preflight,
-)
-from covey.components.diagnostics.doctor.probes import check_stopped_node, clock_skew, disk_space, without_offline_nodes
+from covey.components.diagnostics.doctor.checks import Survey, check_disk_space, run_doctor
+from covey.components.diagnostics.doctor.probes import check_stopped_node, disk_space
 from covey.components.interfaces.health import ClusterStatus, Health, MtuMismatch, NodeReport, ProbeResult
 from covey.components.interfaces.networks import Distance
 from covey.config.loading.finding_codes import FINDINGS

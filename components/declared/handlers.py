@@ -1,0 +1,153 @@
+"""The RPC methods for declarations, rollouts and contents."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from ...bus.messages import Role
+from ...bus.rpc.client import Client
+from ...bus.rpc.deadlines import clamp_wait
+from ...bus.rpc.service import Request, Seconds, verb
+from ...controllers.schema.queries import (
+    AssignedResources,
+    ClusterMember,
+)
+from ..interfaces.cluster_file import Change
+from ..interfaces.health import Finding
+from ..interfaces.resources import (
+    DeclaredChange,
+    DeclaredStatus,
+    DeclaredValues,
+    KeptResource,
+)
+from ..interfaces.rollouts import RolloutStatus
+from ..resources.change_roles import require_role
+from ..resources.effects import EffectRunner
+from ..resources.messages import (
+    ChangeRequest,
+    DescribeClass,
+)
+from ..resources.rpc.change_router import audit
+from ..resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
+from ..sections.plan import ClusterFile
+from .content_store import ContentStore, read_content
+from .controller_view import list_members
+from .declaration import Declaration
+from .manager import DeclaredResources
+from .removals import give_up_removal
+from .review import Review
+from .section import DeclarationSection
+
+
+class DeclaredHandlers:
+    """The part of the service `resources` that deals with declarations, rollouts and contents."""
+
+    _bus: Client
+    _cluster: ClusterQueries
+    _runner: EffectRunner
+    _declared: DeclaredResources
+    _contents: ContentStore
+    _section: DeclarationSection
+
+    @verb()
+    async def declared(self, *, fresh: bool = False, wait: Seconds = 5.0) -> DeclaredStatus:
+        """Compare this node's resources with the cluster file's declarations: `{count, items, corrected}`.
+
+        `items` has `{name, class, key, state, attributes, message, hint}` for each one that is missing, different,
+        failed, invalid, unknown, or pending in a rollout. `fresh` first runs a discovery, for up to `wait` seconds.
+        """
+        return await self._declared.status(fresh, clamp_wait(wait, MAX_POLL_SECONDS))
+
+    @verb()
+    async def declaration(self, *, cls: str, resource: str) -> DeclaredValues | None:
+        """Return `{name, values, difference}` for the id of a resource on this node, or None if it is not declared."""
+        return await self._declared.describe(cls, resource, 5.0)
+
+    @verb(Role.COMPONENT)
+    async def rollout_after_hold(self, *, names: list[str], nodes: list[str]) -> dict[str, Any]:
+        """Return the registry values with which the end of a hold rolls these declarations out, from one of `nodes`."""
+        return await self._declared.rollouts.plan_after_hold(names, nodes)
+
+    @verb()
+    async def rollout_status(self) -> RolloutStatus:
+        """Describe the last rollout of declarations: `{state, id, started, revision, declarations, nodes, message}`."""
+        return await self._declared.rollouts.status()
+
+    @verb(Role.COMPONENT)
+    async def rollout_findings(self) -> list[Finding]:
+        """Check only the rollout, which takes no request to the other nodes."""
+        return await self._declared.rollouts.findings()
+
+    @verb(Role.OPERATOR)
+    async def rollout_retry(self, request: Request) -> RolloutStatus:
+        """Continue a rollout that cannot go on by itself, and make all nodes retry their failed declarations."""
+        is_retried = await self._declared.rollouts.retry("halted", "stuck", "waiting")
+        await self._section.start_over()
+        await audit(self._bus, request.source, request.uid, "rollout_retry", "done", {"new_rollout": is_retried})
+        return await self._declared.rollouts.status()
+
+    @verb(Role.COMPONENT)
+    async def declared_preview(
+        self, *, before: dict[str, Declaration], after: dict[str, Declaration]
+    ) -> list[DeclaredChange]:
+        """Return what this node would do under the declarations `after`, which replace or remove those in `before`."""
+        return await self._declared.preview(before, after)
+
+    @verb(Role.COMPONENT)
+    async def declared_start_over(self) -> None:
+        """Compare this node's declared resources with a new discovery, and retry failed changes now."""
+        self._declared.start_over()
+
+    @verb(Role.COMPONENT)
+    async def declared_local(self, *, cls: str, known: str = "") -> AssignedResources:
+        """Return this node's declared resources of a class as `{version, items}`. A `known` version has no items."""
+        return await self._declared.view.listing(await self._runner.request(DescribeClass(cls)), known)
+
+    @verb(Role.COMPONENT)
+    async def members(self) -> list[ClusterMember]:
+        """Return `{name, address, online, number}` for each node. Raises NoQuorum."""
+        return await list_members(self._bus)
+
+    @verb()
+    async def content(self, request: Request, *, reference: str) -> bytes:
+        """Return the bytes of a declared value `sha256:HEX` of `type: content`."""
+        if request.role >= Role.COMPONENT:  # A controller also validates the contents that are only staged.
+            return await self._contents.read(reference)
+        return await read_content(self._bus, reference)
+
+    @verb(Role.OPERATOR)
+    async def content_missing(self, *, references: list[str]) -> list[str]:
+        """Return those of the contents that must be staged before a plan or an apply can use them."""
+        return await self._contents.missing(references)
+
+    @verb(Role.OPERATOR)
+    async def content_stage(self, *, contents: list[bytes]) -> None:
+        """Keep contents in this node's memory for a few minutes. An apply stores those that it uses."""
+        self._contents.stage(contents)
+
+    @verb(Role.COMPONENT)
+    async def content_commit(self, *, references: list[str]) -> None:
+        """Write staged contents to the registry."""
+        await self._contents.commit(references)
+
+    @verb(Role.COMPONENT)
+    async def content_show(self, *, changes: list[Change]) -> list[Change]:
+        """Return changes of the settings with the text of the changed contents, or else their size."""
+        return await self._contents.show(changes)
+
+    @verb(Role.OPERATOR)
+    async def keep(self, request: Request, *, cls: str, key: str, of_node: int | None = None) -> KeptResource:
+        """Give up the pending removal of a resource that is no longer declared: `{class, key, nodes}`."""
+        for variant in await self._cluster.variants.fetch_variants(cls):
+            require_role(ChangeRequest("undefine", cls, role=request.role), variant.description)
+        kept = await give_up_removal(self._bus, cls, key, of_node)
+        await audit(self._bus, request.source, request.uid, "resource_keep", "done", msgspec.to_builtins(kept))
+        return kept
+
+    @verb(Role.COMPONENT)
+    async def spell_out_units(self, *, entries: dict[str, Any]) -> dict[str, Any]:
+        """Return declarations with the unit of each number that its class would take for another by now."""
+        review = await Review.load(self._bus, self._cluster.variants, ClusterFile(""), entries)
+        return {name: review.spell_out_units(entry) for name, entry in entries.items()}

@@ -1,0 +1,324 @@
+"""The RPC methods that list, watch and change resources.
+
+The node filter is named `of_node` because the bus reserves `node` for routing.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+import msgspec
+
+from ....bus.machine import Address, Received
+from ....bus.messages import Role
+from ....bus.rpc.deadlines import clamp_wait
+from ....bus.rpc.large_results import LargeResults
+from ....bus.rpc.service import Request, Seconds, verb
+from ....controllers.schema.classes import for_peer, to_wire
+from ....controllers.schema.key_notation import Key, to_key_text
+from ....controllers.schema.queries import (
+    ClassDetails,
+    ControllerSummary,
+    LocalSelection,
+    Row,
+    RowListing,
+)
+from ....controllers.schema.selection import compile_selection
+from ....errors import UsageError
+from ...interfaces.resources import (
+    ANY_CHANGE,
+    ActionOutcome,
+    ClassListing,
+    ClassSummary,
+    DiscoveryOutcome,
+    LocalChanges,
+    StoredEvents,
+)
+from ..effects import EffectRunner
+from ..messages import (
+    SERVICE,
+    ChangeRequest,
+    ClassVersions,
+    DescribeClass,
+    DiscoverAll,
+    ListControllers,
+    LocalDeadline,
+    ReadLocal,
+    RequestVersions,
+    SelectLocal,
+    WatchLocal,
+)
+from ..model.rows import DynamicValues
+from .action_rpc import ActionHandlers
+from .cluster_queries import MAX_POLL_SECONDS
+
+_peer_message_decoder = msgspec.msgpack.Decoder(RequestVersions | ClassVersions)
+
+
+class HealthClassQueries(Protocol):
+    """Queries of the health classes, which are computed on demand and have no controller. See `HealthQueries`."""
+
+    read_timeout: float
+
+    async def includes(self, cls: str) -> bool: ...
+    async def classes(self) -> list[ClassSummary]: ...
+    def describe(self, cls: str) -> ClassDetails: ...
+    async def refuse_change(self, cls: str) -> None: ...
+    async def ls(self, cls: str, of_node: int | None, fresh: bool, select: str = "") -> RowListing: ...
+    async def show(self, cls: str, key: str, of_node: int | None, fresh: bool) -> Row: ...
+    async def watch(self, query: WatchLocal) -> LocalChanges: ...
+
+
+class ResourceHandlers(ActionHandlers):
+    """The part of the service `resources` that deals with classes and their resources."""
+
+    _runner: EffectRunner
+    _health_classes: HealthClassQueries
+    _large_results: LargeResults
+
+    @verb()
+    async def classes(self) -> ClassListing:
+        """List the classes of the cluster: `items` of `{class, version, controller, nodes}`, and `warnings`.
+
+        The classes for the cluster's own health also have a `scope`, which is `cluster` or `node`.
+        """
+        result = await self._cluster.classes()
+        items = sorted([*result.items, *await self._health_classes.classes()], key=lambda item: item.cls)
+        return msgspec.structs.replace(result, items=items)
+
+    async def describe_class(self, *, cls: str, here: bool = False, of_node: int | None = None) -> ClassDetails:
+        """Return a class description and the `nodes` that have it. `of_node` picks that node's version.
+
+        `here` searches only this node.
+        """
+        if here:
+            return msgspec.convert(for_peer(to_wire(await self._runner.request(DescribeClass(cls)))), ClassDetails)
+        if await self._health_classes.includes(cls):
+            return self._health_classes.describe(cls)
+        nodes = self._cluster.variants.require_nodes(cls)
+        return ClassDetails(**msgspec.structs.asdict(await self._cluster.variants.describe(cls, of_node)), nodes=nodes)
+
+    @verb()
+    async def ls(
+        self, *, cls: str, of_node: int | None = None, fresh: bool = False, select: str = "", gone: bool = False
+    ) -> RowListing:
+        """List a class on all nodes: `items` of `{class, id, key, node, attributes, age_s}`, and `warnings`.
+
+        `fresh` bypasses cached dynamic attributes, `gone` includes removed resources, and `select` is a filter
+        expression evaluated on each node. A listing above 15 MiB fails with `bus.too_large`; see `part`.
+        """
+        if select and gone:
+            raise UsageError("gone resources cannot be selected by an expression", "remove one of them")
+        if await self._health_classes.includes(cls):
+            return self._large_results.return_or_store(await self._health_classes.ls(cls, of_node, fresh, select))
+        if select:
+            return self._large_results.return_or_store(await self._cluster.select(cls, select, of_node, fresh))
+        return self._large_results.return_or_store(await self._cluster.ls(cls, of_node, fresh, gone))
+
+    @verb()
+    async def part(self, *, token: str, index: int) -> bytes:
+        """Return a part of a listing that was too large. The error's details have `token` and the number of `parts`.
+
+        Fetch them in order from 0, within a minute. Joined, they are the listing in msgpack.
+        """
+        return self._large_results.part(token, index)
+
+    @verb()
+    async def deadline(self, *, cls: str = "", key: Key = "", of_node: int | None = None, action: str = "") -> float:
+        """Return the seconds that an action or a fresh read may take, or without `cls`, a discovery on this node.
+
+        The action `*change` stands for `set`, `define` and `undefine`, on any node.
+        """
+        if not cls:
+            return float(await self._runner.request(LocalDeadline()))
+        if await self._health_classes.includes(cls):
+            return self._health_classes.read_timeout
+        if action == ANY_CHANGE:
+            variants = await self._cluster.variants.fetch_variants(cls)
+            return max([self._settings.change_deadline, *(each.description.change_deadline or 0 for each in variants)])
+        return await self._cluster.deadline(cls, to_key_text(cls, key), of_node, action)
+
+    @verb()
+    async def show(self, *, cls: str, key: Key, of_node: int | None = None, fresh: bool = False) -> Row:
+        """Return one resource by id or key. Give a composite key as a mapping, VALUE,… or NAME=VALUE,…"""
+        queries = self._health_classes if await self._health_classes.includes(cls) else self._cluster
+        return await queries.show(cls, to_key_text(cls, key), of_node, fresh)
+
+    @verb(long_poll=True)
+    async def watch(
+        self,
+        *,
+        cls: str = "",
+        from_revision: int | None = None,
+        wait: Seconds = 10.0,
+        select: str = "",
+        of_node: int | None = None,
+    ) -> StoredEvents:
+        """Wait for changes to a class (default: all) and return `{from, to, events}`. Resume from `to + 1`.
+
+        An event is `{type: changed|gone|deleted, class, id, key, node, attributes, revision}`.
+        """
+        if await self._health_classes.includes(cls):  # These are not stored, so only `watch_local` has events for them.
+            compile_selection(self._health_classes.describe(cls).to_description(), select or "true")
+            select = ""
+        return await self._cluster.watch(cls, from_revision, wait, select, of_node)
+
+    @verb()
+    async def controllers(self) -> list[ControllerSummary]:
+        """Return `{name, state, reason, classes, resources}` for each controller on this node."""
+        statuses: list[ControllerSummary] = await self._runner.request(ListControllers())
+        return statuses
+
+    @verb(Role.OPERATOR)
+    async def refresh(self, request: Request, *, wait: Seconds = 0.0) -> list[DiscoveryOutcome]:
+        """Rerun discovery on this node and return a list of `{name, state: done|failed|late, reason}`."""
+        max_wait = await self._runner.request(LocalDeadline()) + 1.0
+        return await self._discover(
+            DiscoverAll(min(wait or max_wait, max_wait), rediscover=True, extend_on_progress=not wait), request
+        )
+
+    @verb(Role.COMPONENT)
+    async def discover(self, request: Request, *, wait: Seconds | None = None) -> list[DiscoveryOutcome]:
+        """Wait up to `wait` seconds for the initial discovery to be stored. Called by the DCM during a join.
+
+        Returns a list of `{name, state: done|failed|late, reason}`. Late results are stored when they arrive.
+        """
+        return await self._discover(DiscoverAll(self._settings.join_wait if wait is None else wait), request)
+
+    @verb(Role.OPERATOR)
+    async def set(
+        self,
+        request: Request,
+        *,
+        cls: str,
+        key: Key,
+        values: dict[str, Any],
+        of_node: int | None = None,
+        as_text: bool = False,
+    ) -> Row:
+        """Set writable attributes, and return the row with `warnings` once the registry is updated.
+
+        With `as_text`, string values are parsed according to the attribute types.
+        """
+        row = await self._find_changeable(cls, key, of_node)
+        change = ChangeRequest("set", cls, row.id, values, "", as_text)
+        return await self._with_class_version(cls, await self._changes.route(request, row.node, change, Row))
+
+    @verb(Role.OPERATOR)
+    async def define(
+        self,
+        request: Request,
+        *,
+        cls: str,
+        values: dict[str, Any],
+        of_node: int | None = None,
+        as_text: bool = False,
+    ) -> Row:
+        """Define a resource on a node (default: this node) and return its row."""
+        await self._health_classes.refuse_change(cls)
+        change = ChangeRequest("define", cls, "", values, "", as_text)
+        return await self._with_class_version(cls, await self._changes.route(request, of_node, change, Row))
+
+    @verb(Role.OPERATOR)
+    async def undefine(
+        self, request: Request, *, cls: str, key: Key, of_node: int | None = None, force: bool = False
+    ) -> Row:
+        """Remove a resource and return its last row. One that a failover service manages needs `force`."""
+        row = await self._find_changeable(cls, key, of_node)
+        return await self._changes.route(request, row.node, ChangeRequest("undefine", cls, row.id, force=force), Row)
+
+    @verb(Role.OPERATOR)
+    async def run(
+        self,
+        request: Request,
+        *,
+        cls: str,
+        key: Key,
+        action: str,
+        arguments: dict[str, Any] = {},  # noqa: B006  (the bus copies it for each call)
+        of_node: int | None = None,
+        as_text: bool = False,
+        detach: bool = False,
+        force: bool = False,
+    ) -> ActionOutcome:
+        """Run an action of a resource: `{class, id, key, node, action, result, warnings}`.
+
+        With `detach`, return its item as in `actions` without waiting. A request id of 8 to 64 letters, digits and
+        dashes becomes the id of the run, which lets the caller follow it with `action_wait`. An action that could
+        disrupt a failover service fails with `resource.managed`, unless `force` is set.
+        """
+        run = self._changes.new_run(request)
+        row = await self._find_changeable(cls, key, of_node)
+        change = ChangeRequest("run", cls, row.id, arguments, action, as_text, run, force)
+        if detach:
+            return await self._changes.route_detached(request, row.node, change)
+        return await self._changes.route(request, row.node, change, ActionOutcome)
+
+    @verb()
+    async def read_local(
+        self, *, cls: str, ids: tuple[str, ...] = (), fresh: bool = False, wait: Seconds = 2.0
+    ) -> list[DynamicValues]:
+        """Return the dynamic attributes of this node's resources of a class: `{id, attributes, age_s, reason}`."""
+        rows: list[DynamicValues] = await self._runner.request(ReadLocal(cls, ids, fresh, wait))
+        return self._large_results.return_or_store(rows)
+
+    @verb()
+    async def deadline_local(self, *, cls: str, ids: tuple[str, ...] = (), action: str = "") -> float:
+        """Return the seconds that an action or fresh reads of this node's resources may take."""
+        return float(await self._runner.request(LocalDeadline(cls, ids, action)))
+
+    @verb()
+    async def select_local(self, *, cls: str, select: str, fresh: bool = False, wait: Seconds = 2.0) -> LocalSelection:
+        """Return this node's resources that match an expression, as `{items, reasons}`.
+
+        With `undiscovered` or `partial`, the registry may have further resources from before a restart.
+        """
+        result: LocalSelection = await self._runner.request(SelectLocal(cls, select, fresh, wait))
+        return self._large_results.return_or_store(result)
+
+    @verb(long_poll=True)
+    async def watch_local(
+        self, *, cls: str, select: str = "", token: str = "", since: int = 0, wait: Seconds = 10.0
+    ) -> LocalChanges:
+        """Wait for local changes to a class, including dynamic attributes. Returns `{token, to, missed, events}`.
+
+        Resume with that `token` and `since=to`. An event is `{type: appeared|changed|gone, class, id, key, node,
+        attributes, changed: names}`. `select` applies to the attributes after the change.
+        """
+        query = WatchLocal(cls, select, token, since, clamp_wait(wait, MAX_POLL_SECONDS))
+        if await self._health_classes.includes(cls):
+            return await self._health_classes.watch(query)
+        result: LocalChanges = await self._runner.long_poll(query)
+        return result
+
+    @verb(Role.COMPONENT)
+    async def change_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> object:
+        """Apply a change forwarded by another node's Resource Manager, and return its row or its action's outcome."""
+        self._require_peer(request)
+        if change.role is None:  # An older node does not send the role, and has checked only for that of an operator.
+            change = msgspec.structs.replace(change, role=Role.OPERATOR)
+        return await self._changes.execute(change, who, uid, request.cause)
+
+    @verb(Role.COMPONENT)
+    async def message(self, request: Request, *, body: bytes) -> None:
+        """Receive a message from another node's Resource Manager."""
+        self._require_peer(request)
+        self._runner.feed(Received(Address(SERVICE, request.node), _peer_message_decoder.decode(body)))
+
+    async def _find_changeable(self, cls: str, key: Key, of_node: int | None) -> Row:
+        await self._health_classes.refuse_change(cls)
+        return await self._cluster.find_existing(cls, to_key_text(cls, key), of_node)
+
+    async def _with_class_version(self, cls: str, row: Row) -> Row:
+        """Add the class version to the result of a change, if it differs between nodes."""
+        if self._cluster.variants.table.difference(cls):
+            row.warnings = [*(row.warnings or ()), *await self._cluster.variants.annotate_rows(cls, [row])]
+        return row
+
+    async def _discover(self, query: DiscoverAll, request: Request) -> list[DiscoveryOutcome]:
+        result: list[DiscoveryOutcome] = await self._runner.request(query, request.cause)
+        return result
+
+
+# The RPC method is named `class`, which is a keyword in Python.
+setattr(ResourceHandlers, "class", verb()(ResourceHandlers.describe_class))
