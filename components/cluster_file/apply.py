@@ -22,8 +22,8 @@ from ...bus.messages import Role
 from ...bus.rpc.service import Request, verb
 from ...config.loading.findings import Finding, render_findings, sort_findings
 from ...errors import Busy, ChangedMeanwhile, CoveyError, Denied, InvalidFile, NoService, Refused, TooLarge
+from ..dcm.compare_and_swap import compare_and_swap
 from ..dcm.lifecycle.rpc_context import RpcContext
-from ..dcm.membership.update_driver import compare_and_swap
 from ..dcm.node.cluster_queries import read_hold
 from ..dcm.node_transactions import Transaction
 from ..interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack

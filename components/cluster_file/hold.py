@@ -13,8 +13,8 @@ from ...bus.rpc.client import Client
 from ...bus.rpc.service import Request, verb
 from ...errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
 from ..client.features import require_feature
+from ..dcm.compare_and_swap import submit_transaction
 from ..dcm.lifecycle.rpc_context import RpcContext
-from ..dcm.membership.update_driver import submit_transaction
 from ..dcm.node.cluster_queries import read_hold, read_value
 from ..dcm.node_transactions import Transaction
 from ..declared.removals import read_removals

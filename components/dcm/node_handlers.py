@@ -190,7 +190,7 @@ class NodeHandlers:
             # Such a request comes from another node's undefine, not from a person.
             if not operator:
                 self._undefiner.check_not_mutual(request.node)
-            self._mover.hold()
+            self._mover.abandon()
             try:
                 # Respond only after the flag is durable.
                 if operator:

@@ -15,8 +15,8 @@ from ....config.known_secrets import REDACTED
 from ....config.secret_text import hide_private_keys, is_literal_secret
 from ....controllers.schema.content import REFERENCE_PATTERN
 from ....errors import CoveyError
+from ...dcm.compare_and_swap import submit_transaction
 from ...dcm.lifecycle.driver import Daemon
-from ...dcm.membership.update_driver import submit_transaction
 from ...dcm.node.state import LocalNode
 from ...dcm.node_transactions import Transaction
 from ...declared.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PREFIX

@@ -19,8 +19,8 @@ import msgspec
 from ....bus.rpc.retry_delay import RetryDelay
 from ....errors import Busy, ChangedMeanwhile, CoveyError, NotFound
 from ...alerts.definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
+from ...dcm.compare_and_swap import submit_transaction
 from ...dcm.lifecycle.driver import Daemon
-from ...dcm.membership.update_driver import submit_transaction
 from ...dcm.network.transactions import GUARD_KEY as NETWORKS_GUARD_KEY
 from ...dcm.node.cluster_queries import read_value
 from ...dcm.node.state import LocalNode

@@ -40,6 +40,7 @@ from ....errors import (
 from ...interfaces.health import Finding
 from ...registry.keys import SERVERS_KEY
 from .. import node_transactions
+from ..compare_and_swap import compare_and_swap
 from ..definitions import Clusters, IssuedToken, NodeDefinition, PendingDefine
 from ..endpoints import join_endpoint, join_endpoints, other_join_endpoints
 from ..join_token import NONCE_BYTES, Token
@@ -62,7 +63,6 @@ from . import define_participant, exclusions, preflight, preflight_probes
 from .admission import AdmissionContext
 from .define_validation import DefineRequest, RegistryState
 from .definition_resolver import DefinitionResolver
-from .update_driver import compare_and_swap
 
 log = logging.getLogger(__name__)
 

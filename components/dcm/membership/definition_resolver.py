@@ -8,11 +8,11 @@ from __future__ import annotations
 from ....errors import Busy, Denied
 from ...interfaces.nodes import DefinitionStatus
 from .. import node_transactions
+from ..compare_and_swap import compare_and_swap
 from ..definitions import Replica
 from ..messages import Resolve, Resolved
 from ..node.cluster_queries import read_global, read_value
 from ..node.state import LocalNode
-from .update_driver import compare_and_swap
 
 
 class DefinitionResolver:

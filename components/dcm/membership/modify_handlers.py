@@ -14,6 +14,7 @@ from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import AlreadyDefined, NotFound, Refused, UsageError
 from ...interfaces.dcm import call_dcm
+from ..compare_and_swap import modify_definition
 from ..definitions import ClusterDefinition, NodeDefinition, check_name, check_name_not_id
 from ..endpoints import join_endpoint
 from ..lifecycle.rpc_context import RpcContext
@@ -23,7 +24,6 @@ from ..node.cluster_queries import GlobalConfig, read_global, read_value
 from ..node.name_uses import find_name_uses
 from ..node_transactions import Transaction, modify
 from ..settings import PEER_TIMEOUT_SECONDS
-from .update_driver import modify_definition
 
 CLUSTER_DEFINITION_KEY = "/cluster/definition"
 

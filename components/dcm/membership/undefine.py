@@ -10,14 +10,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from functools import partial
+from typing import Protocol
 
 from ....bus.rpc.driver import Background
 from ....errors import Busy, ConnectionLost, CoveyError, NodeOnline, NotFound, NotOnline, Refused, Unreachable
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMember, UndefinedNode
 from ...interfaces.registry import call_registry
-from ..definitions import NodeDefinition
+from ..compare_and_swap import MAX_WRITE_ATTEMPTS, compare_and_swap, submit_transaction
+from ..definitions import NodeDefinition, ServerList
 from ..endpoints import join_endpoints, other_join_endpoints
 from ..lifecycle.driver import Daemon
 from ..lifecycle.stop_extensions import call_through_stop
@@ -26,17 +27,73 @@ from ..node.cluster_queries import is_reachable, online_members, query_definitio
 from ..node.crash_points import reach_step
 from ..node.lifecycle_events import IDLE_STATES
 from ..node.state import LocalNode
-from ..node_transactions import Transaction, undefine
+from ..node_transactions import NodeEntry, Transaction, undefine
 from ..settings import (
     RESPONSE_GRACE_SECONDS,
     SERVER_CHANGE_TIMEOUT_SECONDS,
     UNDEFINE_LEAVE_TIMEOUT_SECONDS,
 )
 from ..storage.quarantine import quarantine
-from . import update_machine
-from .update_driver import compare_and_swap, run_machine, submit_transaction
+from .exclusions import undefine_and_exclude
 
 log = logging.getLogger(__name__)
+
+
+class UndefineSteps(Protocol):
+    """The operations that `undefine_node` consists of. The simulator has its own."""
+
+    async def read_node(self, number: int) -> tuple[NodeEntry | None, bool, ServerList]:
+        """Return a node's entry, whether it is in the view, and the registry servers."""
+
+    async def take_offline(self, number: int) -> None:
+        """Take a node offline, and wait until it has left the view."""
+
+    async def submit(self, transaction: Transaction) -> int | None:
+        """Return the revision of a transaction, or None if a comparison failed."""
+
+    async def notify(self, node: NodeDefinition) -> bool:
+        """Tell a node that it was undefined, and return whether it erased its data."""
+
+    def reach(self, step: str) -> None:
+        """Log a step, or crash there."""
+
+
+async def undefine_node(number: int, own_number: int, steps: UndefineSteps) -> UndefinedNode:
+    """Take a node offline, write its tombstone, and then notify it. Repeating this gives the same outcome."""
+    steps.reach("u1")
+    entry, is_online, servers = await steps.read_node(number)
+    if entry is None:
+        raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
+    for _ in range(MAX_WRITE_ATTEMPTS):
+        node = entry.definition
+        _require_removable(node, servers, own_number)
+        if is_online:
+            await steps.take_offline(number)
+            steps.reach("u2")
+        if await steps.submit(undefine_and_exclude(entry)) is not None:
+            steps.reach("u3")
+            break
+        entry, is_online, servers = await steps.read_node(number)
+        if entry is None or entry.definition.definition_id != node.definition_id:
+            break  # Another member has undefined it meanwhile.
+    else:
+        raise Refused(f"too many concurrent changes to node {node.name}", "try again")
+    # The undefine has succeeded either way: a node that misses this finds the tombstone at its next join.
+    if erased := await steps.notify(node):
+        steps.reach("u6")
+    return UndefinedNode(number, node.name, erased)
+
+
+def _require_removable(node: NodeDefinition, servers: ServerList, own_number: int) -> None:
+    remedy = f"`covey registry undefine-server {node.name}`"
+    if servers.servers == (node.number,):
+        hint = f"`covey registry define-server` another node first, then {remedy}"
+        raise Refused(f"node {node.name} is the last registry server", hint)
+    if node.number in servers.all:
+        raise Refused(f"node {node.name} is a registry server", f"{remedy} first")
+    if node.number == own_number:
+        hint = "run `covey node undefine` on another node of the cluster"
+        raise NodeOnline("an online node cannot undefine itself", hint)
 
 
 class Undefiner:
@@ -51,12 +108,9 @@ class Undefiner:
     async def undefine(self, number: int) -> UndefinedNode:
         """Remove a node from this cluster."""
         replica = self._local_node.require_replica()
-        machine = update_machine.UndefineCoordinator(number, replica.node.number)
-        on_step = partial(reach_step, local_node=self._local_node)
         self._removing.append(number)
         try:
-            undefined: UndefinedNode = await run_machine(machine, self._perform, on_step)
-            return undefined
+            return await undefine_node(number, replica.node.number, self)
         except CoveyError as error:
             if self._daemon.machine.state == "online":
                 raise
@@ -78,34 +132,30 @@ class Undefiner:
                 f"node {own_name} stays defined; to remove it too, undefine it from another node",
             )
 
-    async def _perform(self, effect: update_machine.Effect) -> update_machine.Input:
-        """Perform one effect of an undefine."""
-        local_node = self._local_node
-        cluster_id = local_node.require_replica().cluster.id
-        if isinstance(effect, update_machine.ReadRegistry):
-            config, online = await asyncio.gather(
-                read_global(local_node.bus, cluster_id), online_members(local_node.bus)
+    async def read_node(self, number: int) -> tuple[NodeEntry | None, bool, ServerList]:
+        bus, cluster_id = self._local_node.bus, self._local_node.require_replica().cluster.id
+        config, online = await asyncio.gather(read_global(bus, cluster_id), online_members(bus))
+        return config.entry(number), number in online, config.servers
+
+    async def take_offline(self, number: int) -> None:
+        # Do not set the offline flag. If the undefine does not complete, the node's next start must try to join.
+        with suppress(Unreachable):  # A node that has just died leaves the view anyway.
+            await call_through_stop(
+                self._local_node.bus,
+                lambda dcm: dcm.node_offline(wait=True, operator=False),
+                node=number,
+                timeout=UNDEFINE_LEAVE_TIMEOUT_SECONDS + 5,
             )
-            return update_machine.ReadFinished(
-                update_machine.UndefineFacts(config.entry(effect.number), effect.number in online, config.servers)
-            )
-        if isinstance(effect, update_machine.TakeOffline):
-            # Do not set the offline flag. If the undefine does not complete, the node's next start must try to join.
-            number = effect.number
-            with suppress(Unreachable):  # A node that has just died leaves the view anyway.
-                await call_through_stop(
-                    local_node.bus,
-                    lambda dcm: dcm.node_offline(wait=True, operator=False),
-                    node=number,
-                    timeout=UNDEFINE_LEAVE_TIMEOUT_SECONDS + 5,
-                )
-            await self._wait_until_left(number)
-            return update_machine.NodeLeft()
-        if isinstance(effect, update_machine.Notify):
-            return update_machine.Notified(await self._notify(join_endpoints(effect.node), cluster_id))
-        assert isinstance(effect, update_machine.Write)
-        revision = await submit_transaction(local_node.bus, effect.transaction)
-        return update_machine.WriteFinished(revision is not None)
+        await self._wait_until_left(number)
+
+    async def submit(self, transaction: Transaction) -> int | None:
+        return await submit_transaction(self._local_node.bus, transaction)
+
+    async def notify(self, node: NodeDefinition) -> bool:
+        return await self._notify(join_endpoints(node), self._local_node.require_replica().cluster.id)
+
+    def reach(self, step: str) -> None:
+        reach_step(step, self._local_node)
 
     async def undefine_cluster(self, force: bool) -> UndefinedCluster:
         """Undefine every node, this one last. Raises if others are online, unless `force`. Safe to retry.

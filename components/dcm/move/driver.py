@@ -1,18 +1,14 @@
-"""Performs the effects of `MoveMachine` in order, times each step and reports the outcome.
-
-`node/crash_points.py` defines the labels m1 to m6, which are logged steps and crash-injection points.
-"""
+"""Carries out the moves of this node, times their steps and reports the outcome. See `procedure.py`."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
-from typing import Any
+from contextlib import suppress
 
 import msgspec
 
-from ....bus.rpc.driver import Driver, settle
+from ....bus.rpc.driver import settle
 from ....errors import Busy, CoveyError, NotDefined, Refused
 from ...interfaces.nodes import DefinitionStatus, ErrorSummary, MoveProgress, MoveStep, MoveSummary
 from ...interfaces.registry import call_registry
@@ -25,12 +21,14 @@ from ..node.crash_points import reach_step
 from ..node.lifecycle_events import IDLE_STATES
 from ..node.state import LocalNode, new_id
 from ..settings import STATUS_TIMEOUT_SECONDS
-from . import machine
+from .procedure import Move, Report
 
 log = logging.getLogger(__name__)
 
 VOTING_STATES = ("primary", "follower")
 """Registry server states that count towards the quorum."""
+
+FORCE_HINT = "add another server with `covey registry define-server` first, or use --force"
 
 
 class Mover:
@@ -39,109 +37,103 @@ class Mover:
     def __init__(self, local_node: LocalNode, daemon: Daemon) -> None:
         self._local_node = local_node
         self._daemon = daemon
-        self.machine = machine.MoveMachine()
-        self._driver = Driver(self.machine, self._enqueue)
-        self._effects: asyncio.Queue[machine.Effect] = asyncio.Queue()
+        self._move = Move(self, None, "", offline=False)
+        self._move.state = "idle"
+        self._requests: asyncio.Queue[bool] = asyncio.Queue()  # the argument `force` of the move that is to run
+        self._news = asyncio.Event()
         self._finished: asyncio.Future[MoveSummary] | None = None
         self._departed: asyncio.Future[MoveSummary] | None = None  # resolved when the node starts to leave
         self._started_at = 0.0
         self._steps: list[tuple[str, float]] = []
         self._last_result: MoveProgress | None = None
         daemon.on_state = self._on_node_state
-        daemon.stop_extensions.listeners.append(self._on_stop_extended)
+        daemon.stop_extensions.listeners.append(lambda _component, seconds: self._move.extend(seconds))
 
     def progress(self) -> MoveProgress:
         """Return the current or last move."""
         if self._last_result is not None and not self._local_node.moving:
             return self._last_result
-        state = self.machine.state
-        summary = self._summary(self.machine.current, self.machine.target)
-        # The machine is idle before its result is stored, and a caller must not take that for the end.
-        return _to_progress("ending" if self._local_node.moving and state == "idle" else state, summary)
+        return _to_progress(self._move.state, self._summary())
 
     def start(self) -> None:
         """Resume an interrupted move, if any. Call before the lifecycle starts."""
         clusters = self._local_node.clusters
         if clusters.target is not None and clusters.target != clusters.current:
             log.info("resuming an interrupted move to another cluster")
-            self._begin()
-            self._driver.feed(machine.MoveResumed(clusters.current, clusters.target, clusters.offline))
+            self._begin(clusters.target, force=False)
+            self._move.resume()
 
     async def move_to(self, target: str, force: bool, wait: bool) -> MoveSummary:
         """Move the node. Without `wait`, return once the move has started."""
         if self._local_node.moving:
             raise Busy("this node is already being moved", "`covey cluster ls` shows the source and target")
-        clusters = self._local_node.clusters
         self._finished = asyncio.get_running_loop().create_future()
         self._departed = asyncio.get_running_loop().create_future()
-        future = self._finished if wait else self._departed
-        self._begin()
-        self._driver.feed(machine.MoveRequested(clusters.current, target, force, clusters.offline))
+        self._begin(target, force)
         # A caller that gives up must not cancel the future, which the move still has to resolve.
-        return await asyncio.shield(future)
+        return await asyncio.shield(self._finished if wait else self._departed)
 
-    def hold(self) -> None:
+    def abandon(self) -> None:
         """Keep a move in progress from bringing the node online. Call before taking the node offline."""
-        self._driver.feed(machine.OfflineRequested())
+        self._move.is_abandoned = True
+        self._news.set()
 
     async def run(self) -> None:
-        """Perform effects until cancelled. A state machine error terminates the DCM."""
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._driver.failed())
-            tasks.create_task(self._perform_all())
+        """Run the requested moves until cancelled."""
+        while True:
+            force = await self._requests.get()
+            try:
+                await self._move.run(force)
+            except CoveyError as error:
+                await self._report_result(error)
+            else:
+                await self._report_result(None)
 
-    # --- effects ----------------------------------------------------------------------------------------------
-
-    def _begin(self) -> None:
-        self._local_node.moving, self._started_at, self._steps = True, asyncio.get_running_loop().time(), []
-
-    def _enqueue(self, effect: machine.Effect) -> None:
-        self._effects.put_nowait(effect)
+    def _begin(self, target: str, force: bool) -> None:
+        clusters = self._local_node.clusters
+        self._move = Move(self, clusters.current, target, clusters.offline)
+        self._local_node.moving, self._started_at, self._steps = True, self.now(), []
+        self._requests.put_nowait(force)
 
     def _on_node_state(self, state: lifecycle_events.State, cluster: str) -> None:
-        self._driver.feed(machine.NodeStateChanged(state, cluster, self._daemon.machine.reason))
+        self._move.note_state(Report(state, cluster, self._daemon.machine.reason))
+        self._news.set()
 
-    def _on_stop_extended(self, _component: str, seconds: float) -> None:
-        self._driver.feed(lifecycle_events.StopExtended(seconds))
+    # --- the operations of `MovingNode` -----------------------------------------------------------------------
 
-    async def _perform_all(self) -> None:
-        while True:
-            effect = await self._effects.get()
-            await _EFFECT_HANDLERS[type(effect)](self, effect)
+    def now(self) -> float:
+        return asyncio.get_running_loop().time()
 
-    async def _record_step(self, effect: machine.StepReached) -> None:
-        self._steps.append((effect.step, asyncio.get_running_loop().time()))
-        reach_step(effect.step, self._local_node)
+    async def wait(self, until: float) -> None:
+        self._news.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(until):
+                await self._news.wait()
 
-    async def _check_move(self, effect: machine.Check) -> None:
-        try:
-            # Fail now if `clusters.json` is corrupt, because the pointers could not be written.
-            await asyncio.to_thread(self._local_node.store.clusters)
-            if not effect.force:
-                await self._require_quorum_without_node()
-            await self._require_defined_in_target(effect.target)
-        except CoveyError as error:
-            self._driver.feed(machine.Checked(error))
-        else:
-            self._driver.feed(machine.Checked())
+    def reach(self, step: str) -> None:
+        self._steps.append((step, self.now()))
+        reach_step(step, self._local_node)
 
-    async def _write_pointers(self, effect: machine.WritePointers) -> None:
-        local_node = self._local_node
+    async def check_move(self, target: str, force: bool) -> None:
+        # Fail now if `clusters.json` is corrupt, because the pointers could not be written.
+        await asyncio.to_thread(self._local_node.store.clusters)
+        if not force:
+            await self._require_quorum_without_node()
+        await self._require_defined_in_target(target)
 
+    async def write_pointers(self, current: str | None, target: str | None, online: bool) -> str:
         def update(clusters: Clusters) -> Clusters:
-            # The node may have been taken offline since this effect was queued.
-            online = effect.online and not self.machine.held
-            return clusters.with_pointers(effect.current, effect.target, offline=clusters.offline and not online)
+            goes_online = online and not self._move.is_abandoned
+            return clusters.with_pointers(current, target, offline=clusters.offline and not goes_online)
 
         try:
-            local_node.clusters = await asyncio.to_thread(local_node.store.update_clusters, update)
+            self._local_node.clusters = await asyncio.to_thread(self._local_node.store.update_clusters, update)
         except (CoveyError, OSError) as error:
             log.error("the pointers cannot be written: %s", error)
-            self._driver.feed(machine.PointersWritten(str(error)))
-            return
-        self._driver.feed(machine.PointersWritten())
+            return str(error) or type(error).__name__
+        return ""
 
-    async def _switch_cluster(self, effect: machine.SwitchCluster) -> None:
+    async def switch_cluster(self, reason: str) -> None:
         target = self._local_node.clusters.target
         try:
             server = target is not None and await asyncio.to_thread(self._local_node.is_server_of, target)
@@ -149,31 +141,32 @@ class Mover:
             # The lifecycle will meet the same error and report it.
             log.error("%s", error)
             server = False
-        # The node was taken offline after this effect was queued, and a switch would bring it online.
-        if self.machine.held:
+        # The node was taken offline while the files were read, and a switch would bring it online.
+        if self._move.is_abandoned:
             return
-        self._daemon.feed(lifecycle_events.Switch(new_id(), server, effect.reason))
+        self._daemon.feed(lifecycle_events.Switch(new_id(), server, reason))
         # A component may have extended its stop before the move's deadline was set.
         self._daemon.stop_extensions.notify()
         if self._departed is not None and not self._departed.done():
-            self._departed.set_result(self._summary(self.machine.current, self.machine.target))
+            self._departed.set_result(self._summary())
 
-    async def _go_offline(self, effect: machine.GoOffline) -> None:
-        self._daemon.feed(lifecycle_events.OfflineRequested(effect.reason, operator=False))
+    async def go_offline(self, reason: str) -> None:
+        self._daemon.feed(lifecycle_events.OfflineRequested(reason, operator=False))
         await self._daemon.wait_for_state(IDLE_STATES)
         await self._local_node.reload()
         if self._local_node.replica is None and self._daemon.machine.state in IDLE_STATES:
             self._daemon.feed(lifecycle_events.Undefined())
-        # A node that was idle already reports no change of state, but the machine waits for one.
+        # A node that was idle already reports no change of state, but the move waits for one.
         self._on_node_state(self._daemon.machine.state, self._local_node.clusters.target or "")
 
-    async def _report_result(self, effect: machine.Ended) -> None:
-        summary = self._summary(effect.current, effect.target)
-        problem = effect.problem
+    # --- the outcome ------------------------------------------------------------------------------------------
+
+    async def _report_result(self, problem: CoveyError | None) -> None:
+        self._move.state = "ending"
+        summary = self._summary()
         # Include the time of the failed attempt and of the rollback, which come after the last step.
         if problem:
-            ms = round((asyncio.get_running_loop().time() - self._started_at) * 1000, 1)
-            summary = msgspec.structs.replace(summary, ms=ms)
+            summary = msgspec.structs.replace(summary, ms=round((self.now() - self._started_at) * 1000, 1))
         outcome = problem.code if problem else "done"
         await self._local_node.audit("dcm", "moved", outcome, **msgspec.to_builtins(summary))
         self._last_result = _to_progress("idle", summary, problem)
@@ -185,7 +178,7 @@ class Mover:
                 future.exception()
         self._finished = self._departed = None
 
-    def _summary(self, current: str | None, target: str) -> MoveSummary:
+    def _summary(self) -> MoveSummary:
         names = {cluster: known.name for cluster, known in self._local_node.clusters.defined().items()}
         times = [self._started_at, *(at for _, at in self._steps)]
         steps = [
@@ -193,7 +186,7 @@ class Mover:
             for (step, at), before in zip(self._steps, times, strict=False)
         ]
         ms = round((times[-1] - self._started_at) * 1000, 1)
-        return MoveSummary(names.get(current or ""), names.get(target), ms, steps)
+        return MoveSummary(names.get(self._move.current or ""), names.get(self._move.target), ms, steps)
 
     # --- checks before a move ---------------------------------------------------------------------------------
 
@@ -268,15 +261,3 @@ class Mover:
 def _to_progress(state: str, move: MoveSummary, problem: CoveyError | None = None) -> MoveProgress:
     error = ErrorSummary.from_error(problem) if problem else None
     return MoveProgress(state, move.source, move.to, move.ms, move.steps, error)
-
-
-FORCE_HINT = "add another server with `covey registry define-server` first, or use --force"
-
-_EFFECT_HANDLERS: dict[type[Any], Callable[[Mover, Any], Any]] = {
-    machine.Check: Mover._check_move,
-    machine.WritePointers: Mover._write_pointers,
-    machine.SwitchCluster: Mover._switch_cluster,
-    machine.GoOffline: Mover._go_offline,
-    machine.StepReached: Mover._record_step,
-    machine.Ended: Mover._report_result,
-}

@@ -35,10 +35,10 @@ from ...interfaces.networks import (
     SubnetRow,
 )
 from ...sections.plan import SERVICE as SECTION_SERVICE
+from ..compare_and_swap import modify_definition
 from ..definitions import NetworkTable, NodeDefinition
 from ..lifecycle.rpc_context import RpcContext
 from ..lifecycle.watcher import Watcher
-from ..membership.update_driver import modify_definition
 from ..node.cluster_queries import GlobalConfig, read_global, read_value
 from ..node.state import new_id
 from ..node_transactions import Transaction, modify

@@ -14,13 +14,15 @@ from collections.abc import Callable
 from typing import Any
 
 from covey.components.dcm import node_transactions
+from covey.components.dcm.compare_and_swap import compare_and_swap
 from covey.components.dcm.definitions import NodeDefinition, ServerList
 from covey.components.dcm.identity.join_check import check_identity, stored_identity
-from covey.components.dcm.membership import update_machine
 from covey.components.dcm.membership.modify_handlers import plan_modification
+from covey.components.dcm.membership.undefine import undefine_node
 from covey.components.dcm.node.cluster_queries import GlobalConfig
 from covey.errors import CoveyError, Refused, Timeout
 
+from support.dcm.coroutines import Crashed, Response, start
 from support.dcm.define_world import CLUSTER, Registry, node
 
 EFFECT_TIMEOUT_SECONDS = 5.0
@@ -57,7 +59,7 @@ class World:
         self.cut: set[int] = set()  # the nodes that are partitioned from everything, including the registry
         self.on_step: dict[str, Callable[[], None]] = {}
         self.steps: list[str] = []
-        self.ended: list[update_machine.Finish] = []
+        self.ended: list[tuple[Any, CoveyError | None]] = []
         for host in self.nodes.values():
             self.watch(host, host.run)
 
@@ -188,89 +190,40 @@ class World:
 
     # --- a request ----------------------------------------------------------------------------------------------
 
-    def undefine(self, number: int = 2) -> None:
-        self.begin(update_machine.UndefineCoordinator(number, own_number=1))
+    def undefine(self, number: int = 2, own_number: int = 1) -> None:
+        start(undefine_node(number, own_number, Member(self)), lambda *end: self.ended.append(end))
 
     def rename(self, name: str, number: int = 2) -> None:
-        def decide(known: GlobalConfig) -> Any:
-            return plan_modification(known, number, {"name": name})
+        member = Member(self)
 
-        self.begin(update_machine.Change(decide, Refused("too many concurrent changes to it", "try again")))
+        async def plan() -> Any:
+            return plan_modification(await member.query(self.read_config), number, {"name": name})
 
-    def begin(self, machine: Any) -> None:
-        host = self.nodes[1]
-        request_ids = itertools.count()
-        self.feed(host, machine, update_machine.Requested(), request_ids)
+        async def modify() -> Any:
+            conflict = Refused("too many concurrent changes to it", "try again")
+            return (await compare_and_swap(None, plan, conflict, on_step=member.reach, submit=member.submit))[0]
 
-    def feed(self, host: SimulatedNode, machine: Any, input: Any, request_ids: Any) -> None:
-        run = host.run
-        for effect in machine.step(input):
-            if isinstance(effect, update_machine.Finish):
-                self.ended.append(effect)
-                return
-            if isinstance(effect, update_machine.StepReached):
-                self.steps.append(effect.step)
-                if effect.step in self.on_step:
-                    self.on_step.pop(effect.step)()
-            if not self.work(host) or host.run != run:
-                return
-            if not isinstance(effect, update_machine.StepReached):
-                self.perform(host, machine, effect, request_ids)
+        start(modify(), lambda *end: self.ended.append(end))
 
-    def perform(self, host: SimulatedNode, machine: Any, effect: Any, request_ids: Any) -> None:
-        """Perform an effect. Only the first response counts, and silence becomes a failure after a timeout."""
-        request_id = next(request_ids)
-        waiting = [request_id]
-
-        def respond(input: Any) -> None:
-            if waiting:
-                waiting.clear()
-                self.feed(host, machine, input, request_ids)
-
-        def time_out() -> None:
-            respond(
-                update_machine.Notified(False)
-                if isinstance(effect, update_machine.Notify)
-                else update_machine.Failed(Timeout("no answer"))
-            )
-
-        self.after_unless_crashed(host, EFFECT_TIMEOUT_SECONDS, time_out)
-        if isinstance(effect, update_machine.ReadRegistry):
-            self.query_registry(
-                host, lambda: self.read(effect.number), lambda result: respond(update_machine.ReadFinished(result))
-            )
-        elif isinstance(effect, update_machine.Write):
-            write = lambda: self.registry.txn(effect.transaction, f"{id(machine)}-{request_id}")  # noqa: E731
-            self.query_registry(host, write, lambda outcome: respond(update_machine.WriteFinished(outcome[0])))
-        else:
-            other = self.nodes[2]
-            reply = lambda input: self.send({1, 2}, lambda: respond(input) if host.run else None)  # noqa: E731
-            handler = self.leave if isinstance(effect, update_machine.TakeOffline) else self.on_notified
-            self.send({1, 2}, lambda: handler(other, reply) if other.run else None)
-
-    def read(self, number: int) -> Any:
-        if not number:
-            nodes = self.registry.nodes()
-            return GlobalConfig(CLUSTER, ServerList((1,), 1), nodes, self.registry.revision)
-        entry = next((entry for entry in self.registry.nodes() if entry.definition.number == number), None)
-        return update_machine.UndefineFacts(entry, self.nodes[number].online, ServerList((1,), 1))
+    def read_config(self) -> GlobalConfig:
+        return GlobalConfig(CLUSTER, ServerList((1,), 1), self.registry.nodes(), self.registry.revision)
 
     def leave(self, host: SimulatedNode, back: Callable[[Any], None]) -> None:
         if self.work(host):
             host.online = False
-            back(update_machine.NodeLeft())
+            back(None)
 
     def on_notified(self, host: SimulatedNode, reply: Callable[[Any], None]) -> None:
         """Handle the notification: check the registry, and erase only if it has the tombstone."""
 
         def on_response(result: tuple[NodeDefinition | None, str]) -> None:
             if result[1] != "gone" or host.online:
-                reply(update_machine.Notified(False))
+                reply(False)
             elif self.erase(host):
-                reply(update_machine.Notified(True))
+                reply(True)
 
         if host.disk is None:
-            reply(update_machine.Notified(True))
+            reply(True)
         else:
             self.query_registry(host, lambda: self.read_own_entry(host), on_response)
 
@@ -295,12 +248,66 @@ class World:
 
     def error(self) -> CoveyError | None:
         """Return the error of the only request."""
-        (end,) = self.ended
-        return end.error
+        ((_, error),) = self.ended
+        return error
 
     def name(self) -> str:
         """Return the name of node 2, or "" if the registry does not list it."""
         return next((entry.definition.name for entry in self.registry.nodes() if entry.definition.number == 2), "")
+
+
+class Member:
+    """The operations of one request on node 1. Each is a unit of work, and fails if its response does not arrive."""
+
+    def __init__(self, world: World) -> None:
+        self.world, self.host = world, world.nodes[1]
+        self.run = self.host.run
+
+    def work(self) -> None:
+        if not self.world.work(self.host) or self.host.run != self.run:
+            raise Crashed
+
+    def reach(self, step: str) -> None:
+        self.world.steps.append(step)
+        self.world.on_step.pop(step, lambda: None)()
+        self.work()
+
+    def expect(self, on_timeout: Any) -> Response:
+        self.work()
+        response = Response()
+        self.world.after_unless_crashed(self.host, EFFECT_TIMEOUT_SECONDS, lambda: response.set(on_timeout))
+        return response
+
+    def query(self, operation: Callable[[], Any]) -> Response:
+        response = self.expect(Timeout("no answer"))
+        self.world.query_registry(self.host, operation, response.set)
+        return response
+
+    def call_other(self, handler: Callable[[SimulatedNode, Callable[[Any], None]], None], on_timeout: Any) -> Response:
+        world, other, response = self.world, self.world.nodes[2], self.expect(on_timeout)
+
+        def reply(result: Any) -> None:
+            world.send({1, 2}, lambda: response.set(result) if self.host.run == self.run else None)
+
+        world.send({1, 2}, lambda: handler(other, reply) if other.run else None)
+        return response
+
+    async def read_node(self, number: int) -> Any:
+        world = self.world
+        return await self.query(
+            lambda: (world.read_config().entry(number), world.nodes[number].online, ServerList((1,), 1))
+        )
+
+    async def submit(self, transaction: node_transactions.Transaction) -> int | None:
+        request_id = f"request-{next(self.world.order)}"
+        succeeded, *_ = await self.query(lambda: self.world.registry.txn(transaction, request_id))
+        return self.world.registry.revision if succeeded else None
+
+    async def take_offline(self, number: int) -> None:
+        await self.call_other(self.world.leave, Timeout("no answer"))
+
+    async def notify(self, node: NodeDefinition) -> bool:
+        return await self.call_other(self.world.on_notified, on_timeout=False)
 
 
 def rename_concurrently(world: World, name: str, number: int = 2) -> None:

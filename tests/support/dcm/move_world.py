@@ -1,4 +1,4 @@
-"""A node with its move and lifecycle state machines, and the two clusters that it is defined to, in virtual time.
+"""A node with its move procedure and its lifecycle state machine, and the two clusters that it is defined to, in virtual time.
 
 Any message may be lost, delayed or duplicated, the daemon may crash at any unit of work, and the node may be
 partitioned from either cluster. At every step, the node's components run for at most one cluster, they start only for
@@ -16,9 +16,11 @@ from typing import Any
 from covey.components.dcm.definitions import Clusters
 from covey.components.dcm.identity.join_check import StoredIdentity
 from covey.components.dcm.machine import NodeMachine
-from covey.components.dcm.move import machine as move
+from covey.components.dcm.move.procedure import Move, Report
 from covey.components.dcm.node import lifecycle_events
 from covey.errors import CoveyError, Refused
+
+from support.dcm.coroutines import Crashed, Response, start
 
 A, B = "a" * 32, "b" * 32
 NAMES = {A: "A", B: "B"}
@@ -54,8 +56,8 @@ class FakeCluster:
 class World:
     """The node starts online in cluster A. `moved` holds the outcome of each move."""
 
-    def __init__(self, seed: int = 0, machine: type[move.MoveMachine] = move.MoveMachine) -> None:
-        self.machine = machine
+    def __init__(self, seed: int = 0, move_type: type[Move] = Move) -> None:
+        self.move_type = move_type
         self.random = random.Random(seed)
         self.loss = self.double = self.late = 0.0
         self.now = 0.0
@@ -121,11 +123,13 @@ class World:
     def start(self) -> None:
         self.daemon_run += 1
         self.component_runs: dict[str, tuple[str, str]] = {}  # by component: its cluster and boot id
-        self.node, self.mover = NodeMachine(PLAN), self.machine()
+        self.node = NodeMachine(PLAN)
+        self.move: Move | None = None
+        self.news = Response()
         self.active_cluster: str | None = self.disk.target
         self.boot = ""
         if self.disk.target is not None and self.disk.target != self.disk.current:
-            self.to_mover(move.MoveResumed(self.disk.current, self.disk.target, self.disk.offline))
+            self.request_move(self.disk.target, is_resumed=True)
         self.feed(lifecycle_events.Started(self.active_cluster is not None, False, self.disk.offline, self.new_boot()))
 
     def crash(self) -> None:
@@ -136,8 +140,22 @@ class World:
     def new_boot(self) -> str:
         return f"boot-{next(self.boots)}"
 
-    def request_move(self, target: str) -> None:
-        self.to_mover(move.MoveRequested(self.disk.current, target, offline=self.disk.offline))
+    def request_move(self, target: str, is_resumed: bool = False) -> None:
+        def on_end(_: None, error: CoveyError | None) -> None:
+            self.move = None
+            self.moved.append(error)
+
+        self.move = self.move_type(MovingNode(self), self.disk.current, target, self.disk.offline)
+        if is_resumed:
+            self.move.resume()
+        start(self.move.run(), on_end)
+
+    def abandon_move(self) -> None:
+        """Take the node offline as an operator does."""
+        if self.move:
+            self.move.is_abandoned = True
+        self.feed(lifecycle_events.OfflineRequested("asked by an operator"))
+        self.after_unless_crashed(0.0, self.news.set)
 
     def feed(self, input: Any) -> None:
         daemon_run = self.daemon_run
@@ -148,70 +166,17 @@ class World:
                 self.perform_node_effect(effect)
         self.arm(self.node, self.feed)
 
-    def to_mover(self, input: Any) -> None:
-        daemon_run = self.daemon_run
-        for effect in self.mover.step(self.now, input):
-            if self.daemon_run == daemon_run and self.work():
-                self.perform_move_effect(effect)
-        self.arm(self.mover, self.to_mover)
-
     def arm(self, machine: Any, feed: Callable[[Any], None]) -> None:
         deadline = machine.deadline
         if deadline is not None:
             wait = max(0.0, deadline - self.now)
             self.after_unless_crashed(wait, lambda: feed(None) if machine.deadline == deadline else None)
 
-    # --- effects of the move state machine ------------------------------------------------------------------------
-
-    def perform_move_effect(self, effect: Any) -> None:
-        if isinstance(effect, move.Check):
-            self.after_unless_crashed(3.0, lambda: self.checked(Refused("no registry server answers")))
-            target = self.clusters[effect.target]
-            refusal = None if target.listed else Refused("it does not list this node")
-            if target.up:
-                self.send(effect.target, lambda: self.send(effect.target, lambda: self.checked(refusal)))
-        elif isinstance(effect, move.WritePointers):
-            self.after_unless_crashed(0.005, lambda: self.write_pointers(effect))
-        elif isinstance(effect, move.SwitchCluster):
-            destination = self.mover.target if self.mover.state == "moving" else self.mover.current
-            assert self.disk.target == destination, "INV-29: joins a cluster that the target pointer does not name"
-            self.feed(lifecycle_events.Switch(self.new_boot(), False, effect.reason))
-        elif isinstance(effect, move.GoOffline):
-            self.feed(lifecycle_events.OfflineRequested(effect.reason, operator=False))
-            if self.node.state in move.IDLE_STATES:
-                self.after_unless_crashed(
-                    0.0, lambda: self.to_mover(move.NodeStateChanged(self.node.state, self.disk.target or ""))
-                )
-        elif isinstance(effect, move.StepReached):
-            self.steps.append(effect.step)
-            if effect.step in self.on_step:
-                self.on_step.pop(effect.step)()
-        else:
-            self.moved.append(effect.problem)
-
-    def checked(self, problem: CoveyError | None) -> None:
-        if self.mover.state == "checking":
-            self.to_mover(move.Checked(problem))
-
-    def write_pointers(self, effect: move.WritePointers) -> None:
-        if self.full:
-            self.to_mover(move.PointersWritten("no room"))
-            return
-        if effect.current != self.disk.current:
-            assert (self.node.state, self.active_cluster) == ("online", effect.current), (
-                "INV-29: current pointer moved early"
-            )
-        self.disk = self.disk.with_pointers(
-            effect.current, effect.target, offline=self.disk.offline and not effect.online
-        )
-        if self.work():
-            self.to_mover(move.PointersWritten())
-
     # --- effects of the lifecycle state machine -------------------------------------------------------------------
 
     def perform_node_effect(self, effect: Any) -> None:
         if isinstance(effect, lifecycle_events.StateChanged):
-            if effect.state in move.IDLE_STATES:
+            if effect.state in lifecycle_events.IDLE_STATES:
                 self.active_cluster = self.disk.target
             self.report_state(effect.state)
         elif isinstance(effect, lifecycle_events.BeginBoot):
@@ -243,7 +208,9 @@ class World:
             self.after_unless_crashed(0.01, lambda: self.feed(lifecycle_events.Erased()))
 
     def report_state(self, state: lifecycle_events.State) -> None:
-        self.to_mover(move.NodeStateChanged(state, self.active_cluster or "", self.node.reason))
+        if self.move:
+            self.move.note_state(Report(state, self.active_cluster or "", self.node.reason))
+            self.after_unless_crashed(0.0, self.news.set)
 
     def advance_component(self, name: str, boot: str) -> None:
         """Make a component ready as soon as its dependencies are."""
@@ -358,7 +325,7 @@ class World:
         self.crash_at, self.lose, self.twice = set(), set(), set()
         self.run(100.0)
         disk = self.disk
-        assert self.mover.state == "idle", f"INV-31: the move never ends: {self.mover.state}"
+        assert self.move is None, f"INV-31: the move never ends: {self.move.state}"
         assert disk.current == disk.target, "INV-29: the pointers still differ"
         if disk.current is None or disk.offline:
             assert not self.component_runs
@@ -372,3 +339,68 @@ class World:
                 f"{NAMES[name]} lists {cluster.member}"
             )
         return NAMES[disk.current]
+
+
+class MovingNode:
+    """The operations of a move in one run of the daemon. Each is a unit of work."""
+
+    def __init__(self, world: World) -> None:
+        self.world, self.daemon_run = world, world.daemon_run
+
+    def work(self) -> None:
+        if self.world.daemon_run != self.daemon_run or not self.world.work():
+            raise Crashed
+
+    def respond_after(self, seconds: float, result: Any = None) -> Response:
+        response = Response()
+        self.world.after_unless_crashed(seconds, lambda: response.set(result))
+        return response
+
+    def now(self) -> float:
+        return self.world.now
+
+    async def wait(self, until: float) -> None:
+        self.world.news = self.respond_after(until - self.world.now)
+        await self.world.news
+
+    def reach(self, step: str) -> None:
+        self.work()
+        self.world.steps.append(step)
+        self.world.on_step.pop(step, lambda: None)()
+
+    async def check_move(self, target: str, force: bool) -> None:
+        self.work()
+        world, response = self.world, self.respond_after(3.0, Refused("no registry server answers"))
+        refusal = None if world.clusters[target].listed else Refused("it does not list this node")
+        if world.clusters[target].up:
+            world.send(target, lambda: world.send(target, lambda: response.set(refusal)))
+        await response
+
+    async def write_pointers(self, current: str | None, target: str | None, online: bool) -> str:
+        world = self.world
+        self.work()
+        await self.respond_after(0.005)
+        if world.full:
+            return "no room"
+        if current != world.disk.current and not world.move.is_abandoned:
+            assert (world.node.state, world.active_cluster) == ("online", current), (
+                "INV-29: current pointer moved early"
+            )
+        goes_online = online and not world.move.is_abandoned
+        world.disk = world.disk.with_pointers(current, target, offline=world.disk.offline and not goes_online)
+        self.work()
+        return ""
+
+    async def switch_cluster(self, reason: str) -> None:
+        world = self.world
+        self.work()
+        destination = world.move.target if world.move.state == "moving" else world.move.current
+        assert world.disk.target == destination, "INV-29: joins a cluster that the target pointer does not name"
+        if not world.move.is_abandoned:
+            world.feed(lifecycle_events.Switch(world.new_boot(), False, reason))
+
+    async def go_offline(self, reason: str) -> None:
+        self.work()
+        self.world.feed(lifecycle_events.OfflineRequested(reason, operator=False))
+        if self.world.node.state in lifecycle_events.IDLE_STATES:
+            self.world.report_state(self.world.node.state)

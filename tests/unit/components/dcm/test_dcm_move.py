@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import pytest
-from covey.bus.machine import ImpossibleTransition
-from covey.components.dcm.move import machine as move
+from covey.components.dcm.move.procedure import Move
 from covey.components.dcm.node import lifecycle_events
+from covey.components.dcm.settings import MOVE_TIMEOUT_SECONDS
 from covey.errors import MoveFailed, Refused
 from support.dcm.move_world import A, B, World
 
@@ -72,7 +73,7 @@ def test_a_partition_fails_the_move_only_if_it_outlasts_the_timeout(step: str, c
     world = World()
     world.on_step[step] = lambda: (world.cut.add(cluster), world.after(seconds, world.cut.clear))  # type: ignore[func-returns-value]
     world.request_move(B)
-    times_out = cluster == B and seconds > move.MOVE_TIMEOUT_SECONDS and step in ("m1", "m2", "m3", "m4")
+    times_out = cluster == B and seconds > MOVE_TIMEOUT_SECONDS and step in ("m1", "m2", "m3", "m4")
     assert world.settle() == ("A" if times_out else "B")
     assert isinstance(world.moved[0], MoveFailed) == times_out
 
@@ -116,9 +117,12 @@ def test_a_full_disk_fails_a_move_at_its_start_and_only_delays_its_end() -> None
     world = World()
     world.full = True
     world.request_move(B)
+    boot = world.boot
     world.run(5.0)
+    assert not world.moved  # The pointers on disk are unknown until they have been written back.
     assert world.settle() == "A"
     assert isinstance(world.moved[0], MoveFailed)
+    assert world.boot == boot  # On a full disk, the node could leave but not rejoin.
     world = World()
     world.on_step["m5"] = lambda: (
         setattr(world, "full", True),
@@ -155,43 +159,50 @@ def test_an_offline_node_stays_offline_when_its_move_fails() -> None:
     assert (world.disk.offline, world.node.state) == (True, "offline")
 
 
-def test_an_impossible_transition_names_the_state_and_the_input() -> None:
-    machine = move.MoveMachine()
-    machine.step(0.0, move.MoveRequested(A, B))
-    with pytest.raises(ImpossibleTransition, match=r"checking \+ MoveRequested"):
-        machine.step(0.0, move.MoveRequested(A, B))
+@pytest.mark.parametrize("step", ALL_STEPS)
+@pytest.mark.parametrize("delay", [0.0, 0.004, 0.05])
+def test_a_node_that_is_taken_offline_at_any_step_stays_offline(step: str, delay: float) -> None:
+    world = World()
+    world.on_step[step] = lambda: world.after(delay, world.abandon_move)
+    world.request_move(B)
+    assert world.settle() == ("A" if isinstance(world.moved[0], MoveFailed) else "B")
+    assert (world.disk.offline, world.node.state) == (True, "offline")
 
 
-class IgnoresFailedPointerWrite(move.MoveMachine):
-    def step(self, now: float, input: move.Input | None = None) -> list[move.Effect]:
-        target_write = self.state == "pointing" and isinstance(input, move.PointersWritten)
-        return super().step(now, move.PointersWritten() if target_write else input)
+def test_a_node_that_is_taken_offline_while_it_returns_stays_offline() -> None:
+    world = World()
+    world.on_step["m3"] = lambda: world.cut.update((A, B))
+    world.after(MOVE_TIMEOUT_SECONDS + 10, world.abandon_move)
+    world.request_move(B)
+    assert world.run(MOVE_TIMEOUT_SECONDS + 9).move.state == "returning"
+    assert (world.settle(), world.node.state) == ("A", "offline")
 
 
-class CommitsTooEarly(move.MoveMachine):
-    def step(self, now: float, input: move.Input | None = None) -> list[move.Effect]:
-        effects = super().step(now, input)
-        early = any(isinstance(effect, move.SwitchCluster) for effect in effects) and self.state == "moving"
-        return [*effects, move.WritePointers(self.target, self.target)] if early else effects
+class IgnoresFailedPointerWrite(Move):
+    async def _point_to_target(self, force: bool) -> None:
+        await self._node.write_pointers(self.current, self.target, online=False)
 
 
-class NeverReturns(move.MoveMachine):
-    def step(self, now: float, input: move.Input | None = None) -> list[move.Effect]:
-        effects = super().step(now, input)
-        return [
-            effect for effect in effects if not (isinstance(effect, move.SwitchCluster) and self.state == "returning")
-        ]
+class CommitsTooEarly(Move):
+    async def _wait_until_online(self) -> None:
+        pass
 
 
-class NeverTimesOut(move.MoveMachine):
-    @property
-    def deadline(self) -> float | None:
-        return None if self.state == "moving" else super().deadline
+class NeverReturns(Move):
+    async def _return(self, reason: str) -> None:
+        pass
 
 
-class NeverResumes(move.MoveMachine):
-    def step(self, now: float, input: move.Input | None = None) -> list[move.Effect]:
-        return [] if isinstance(input, move.MoveResumed) else super().step(now, input)
+class NeverTimesOut(Move):
+    async def _wait_until_online(self) -> None:
+        self.extend(math.inf)
+        await super()._wait_until_online()
+
+
+class NeverResumes(Move):
+    async def run(self, force: bool = False) -> None:
+        if self.state == "checking":
+            await super().run(force)
 
 
 def plain_move(world: World) -> None:
@@ -230,10 +241,8 @@ def crash_midway(world: World) -> None:
         (NeverResumes, crash_midway, "INV-29: the pointers still differ"),
     ],
 )
-def test_a_mutant_violates_its_invariant(
-    mutant: type[move.MoveMachine], scenario: Callable[[World], None], invariant: str
-) -> None:
-    scenario(World())  # the real state machine passes
-    world = World(machine=mutant)
+def test_a_mutant_violates_its_invariant(mutant: type[Move], scenario: Callable[[World], None], invariant: str) -> None:
+    scenario(World())  # the real procedure passes
+    world = World(move_type=mutant)
     with pytest.raises(AssertionError, match=f"^{invariant}"):
         scenario(world)

@@ -9,8 +9,6 @@ import itertools
 from collections.abc import Callable
 
 import pytest
-from covey.bus.machine import ImpossibleTransition
-from covey.components.dcm.membership import update_machine
 from covey.components.dcm.node import lifecycle_events
 from covey.components.interfaces.nodes import UndefinedNode
 from covey.errors import AlreadyDefined, NodeOnline, NotFound, Refused, Timeout
@@ -57,9 +55,9 @@ def test_an_operation_passes_through_its_steps_in_order(operation: Operation, st
     assert (world.error(), world.steps) == (None, steps)
     assert world.settle().name() == FINAL_NAME[operation]
     if operation is rename:
-        assert world.ended[0].result.name == "new"
+        assert world.ended[0][0].name == "new"
     else:
-        assert world.ended[0].result == UndefinedNode(2, "n2", erased=True)
+        assert world.ended[0][0] == UndefinedNode(2, "n2", erased=True)
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
@@ -167,16 +165,10 @@ def test_a_conflict_is_retried_and_constant_conflicts_are_refused() -> None:
         assert isinstance(world.error(), Refused)
 
 
-def test_a_node_cannot_undefine_itself_and_an_impossible_input_raises() -> None:
-    machine = update_machine.UndefineCoordinator(2, own_number=2)
-    machine.step(update_machine.Requested())
+def test_a_node_cannot_undefine_itself() -> None:
     world = World()
-    (end,) = machine.step(update_machine.ReadFinished(world.read(2)))
-    assert isinstance(end, update_machine.Finish)
-    assert isinstance(end.error, NodeOnline)
-    for done in (machine, update_machine.Change(lambda data: (None, data), Refused("a conflict"))):
-        with pytest.raises(ImpossibleTransition):
-            done.step(update_machine.Notified(True))
+    world.undefine(2, own_number=2)
+    assert isinstance(world.advance(5.0).error(), NodeOnline)
 
 
 # --- join -------------------------------------------------------------------------------------------------------
