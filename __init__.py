@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from .components.registry.locks.clock import lease_clock as lease_clock
     from .components.registry.locks.queue import LockHolder as LockHolder
     from .components.registry.locks.queue import lock_prefix as lock_prefix
+    from .components.registry.mirror import RegistryMirror as RegistryMirror
     from .components.registry.prefix_deletion import PrefixDeletion as PrefixDeletion
     from .components.registry.watch import RegistryBatch as RegistryBatch
     from .components.registry.watch import RegistryChange as RegistryChange
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from .config.fields.field_types import Secret as Secret
     from .config.fields.quantities import Duration as Duration
     from .config.fields.quantities import between as between
+    from .config.fields.setting_marks import Setting as Setting
     from .config.known_secrets import register_secret as register_secret
     from .config.loading.verbatim import Verbatim as Verbatim
     from .config.secret_text import is_literal_secret as is_literal_secret
@@ -111,6 +113,8 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("LockHolder", "lock_prefix"), "components.registry.locks.queue"),
     "RegistryEntry": "components.interfaces.registry",
     **dict.fromkeys(("Registry", "RegistryListing", "TransactionResult"), "components.registry.api"),
+    "RegistryMirror": "components.registry.mirror",
+    "Setting": "config.fields.setting_marks",
     "PrefixDeletion": "components.registry.prefix_deletion",
     **dict.fromkeys(("RegistryWatch", "RegistryChange", "RegistryBatch"), "components.registry.watch"),
     "Resources": "components.client.resources",

@@ -110,7 +110,6 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
         super().__init__(selector)
 
     def time(self) -> float:
-        """Return the virtual time."""
         return self.now
 
     def run_until_complete(self, future: Awaitable[T] | Generator[Any, None, T]) -> T:

@@ -9,12 +9,19 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 
+from ..config.timestamps import format_time
+
 _sources: list[Callable[[], float]] = [time.time]
 
 
 def now() -> datetime:
     """Return the current time in UTC. In tests, the `clock` fixture moves it."""
     return datetime.fromtimestamp(_sources[-1](), UTC)
+
+
+def current_timestamp() -> str:
+    """Return `now` in the format of `format_time`."""
+    return format_time(now())
 
 
 def inject(source: Callable[[], float]) -> Callable[[], None]:

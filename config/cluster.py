@@ -15,6 +15,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 from ..errors import SecretFileError
 from .cluster_secret import read_secrets
 from .fields.field_types import Name, ResolvedPath, resolve_path
+from .fields.setting_marks import PUBLIC
 from .file_modes import source_of
 from .loading.error_locator import Problem
 from .loading.error_messages import as_yaml, validation_error
@@ -91,7 +92,7 @@ class SecretFile(BaseModel):
             raise validation_error("wrong_type", "the secret must be stored in a separate file", hint)
         return value
 
-    file: ResolvedPath = Field(
+    file: Annotated[ResolvedPath, PUBLIC] = Field(
         description="Path relative to this file. Mode 0600, or 0440 for the daemon's group.",
         examples=["cluster.secret"],
     )
@@ -102,10 +103,10 @@ class ClusterSection(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    name: Annotated[Name, AfterValidator(_reject_cluster_id)] = Field(
+    name: Annotated[Name, AfterValidator(_reject_cluster_id), PUBLIC] = Field(
         description="Cluster name, with the same rules as a node name. No default.", examples=["prod"]
     )
-    servers: tuple[Annotated[str, AfterValidator(_validate_server)], ...] = Field(
+    servers: Annotated[tuple[Annotated[str, AfterValidator(_validate_server)], ...], PUBLIC] = Field(
         min_length=1,
         max_length=MAX_SERVERS,
         description="The registry servers: one to five host names or addresses, with :PORT if it differs from this "

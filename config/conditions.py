@@ -14,6 +14,7 @@ from .expressions.expression import parse
 from .expressions.predicate import FieldType, compile_predicate
 from .fields.field_types import Days, Hours, Name
 from .fields.quantities import Duration, between
+from .fields.setting_marks import PUBLIC, Setting
 from .loading.error_locator import Problem
 from .loading.error_messages import suggestion_hint, validation_error
 from .loading.findings import Finding, quoted, render_findings
@@ -76,34 +77,38 @@ class ConditionSection(_Section):
 class ResponseSection(_Section):
     """A response: run a command, call a webhook, publish an event or write a log line."""
 
-    command: Annotated[tuple[Verbatim, ...], Field(min_length=1)] | None = Field(
+    command: Annotated[Annotated[tuple[Verbatim, ...], Field(min_length=1)] | None, Setting(public="0")] = Field(
         default=None, description="A program and its arguments, run without a shell as the daemon's user."
     )
     webhook: Annotated[WebhookSection, BeforeValidator(_expand_url, WebhookSection | str)] | None = Field(
         default=None, description="An HTTP POST request. A URL alone stands for `{url: URL}`."
     )
-    event: Annotated[str, AfterValidator(_validate_topic)] | None = Field(
+    event: Annotated[Annotated[str, AfterValidator(_validate_topic)] | None, PUBLIC] = Field(
         default=None, description="Event topic to publish."
     )
-    log: Literal["debug", "info", "warning", "error"] | None = Field(default=None, description="Log level.")
-    on: Literal["fired", "rearmed", "both"] = Field(
+    log: Annotated[Literal["debug", "info", "warning", "error"] | None, PUBLIC] = Field(
+        default=None, description="Log level."
+    )
+    on: Annotated[Literal["fired", "rearmed", "both"], PUBLIC] = Field(
         default="fired", description="Which transitions trigger it. `both` includes `gone` and `not_evaluable`."
     )
-    days: Days | None = Field(default=None, description="Only on these days: `mon-fri`, `sat,sun`.")
-    hours: Hours | None = Field(default=None, description="Only during these hours, node local time: `08:00-18:00`.")
-    deadline: Annotated[Duration, between("1s", "1h")] = Field(
+    days: Annotated[Days | None, PUBLIC] = Field(default=None, description="Only on these days: `mon-fri`, `sat,sun`.")
+    hours: Annotated[Hours | None, PUBLIC] = Field(
+        default=None, description="Only during these hours, node local time: `08:00-18:00`."
+    )
+    deadline: Annotated[Duration, between("1s", "1h"), PUBLIC] = Field(
         default=30.0, description="Timeout of one attempt. A command and its children are then killed. Default 30s."
     )
-    retry_for: Annotated[Duration, between("0s", "7d")] | None = Field(
+    retry_for: Annotated[Annotated[Duration, between("0s", "7d")] | None, PUBLIC] = Field(
         default=None, description="How long failures are retried; `0s` for never. Default: 10m for a command, else 1d."
     )
-    repeat: Annotated[Duration, between("1s", "30d")] | None = Field(
+    repeat: Annotated[Annotated[Duration, between("1s", "30d")] | None, PUBLIC] = Field(
         default=None, description="Run it again at this interval while the alert is unresolved. Default: never."
     )
     built_in_conditions: bool = Field(
         default=False, description="Also run it for every built-in condition, including those of future releases."
     )
-    summary: str = Field(default="", description="One-line description.")
+    summary: Annotated[str, PUBLIC] = Field(default="", description="One-line description.")
 
     @model_validator(mode="after")
     def _require_one_action(self) -> ResponseSection:

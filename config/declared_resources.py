@@ -8,6 +8,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, TypeAdapter,
 
 from .fields.field_types import Name
 from .fields.quantities import DURATION_PATTERN, Duration, between
+from .fields.setting_marks import PUBLIC, Setting
 from .loading.error_messages import validation_error
 
 ALL_NODES_HINT = "omit 'nodes' to declare the resource on every node that has the class"
@@ -26,9 +27,11 @@ class TriggerEntry(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    cls: str = Field(alias="class", description="Class of the resource that has the action.", examples=["Service"])
+    cls: Annotated[str, PUBLIC] = Field(
+        alias="class", description="Class of the resource that has the action.", examples=["Service"]
+    )
     key: str = Field(default="", description="Its key, unless the class has none.", examples=["nginx"])
-    action: str = Field(description="The action.", examples=["Reload"])
+    action: Annotated[str, PUBLIC] = Field(description="The action.", examples=["Reload"])
     arguments: dict[str, Any] = Field(default={}, description="The action's arguments.")
 
 
@@ -37,17 +40,17 @@ class RolloutEntry(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    at_once: Annotated[int, Field(ge=1)] | Literal["all"] | None = Field(
+    at_once: Annotated[Annotated[int, Field(ge=1)] | Literal["all"] | None, PUBLIC] = Field(
         default=None, description="How many nodes change at a time. Default: one first, and then all the others."
     )
-    check: list[str] | None = Field(
+    check: Annotated[list[str] | None, Setting(public="0")] = Field(
         default=None,
         min_length=1,
         description="A command that must succeed on each node after its changes.",
         examples=["[curl, -fsS, 'http://localhost/']"],
     )
     timeout: Annotated[
-        str, BeforeValidator(_check_timeout), WithJsonSchema({"type": "string", "pattern": DURATION_PATTERN})
+        str, BeforeValidator(_check_timeout), WithJsonSchema({"type": "string", "pattern": DURATION_PATTERN}), PUBLIC
     ] = Field(default="1m", description="How long a node may take to apply the change and pass the check, 1s to 1d.")
 
     @field_validator("check")
@@ -65,20 +68,20 @@ class DeclarationEntry(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    cls: str = Field(alias="class", description="Resource class.", examples=["Note"])
-    nodes: list[Name] | None = Field(
+    cls: Annotated[str, PUBLIC] = Field(alias="class", description="Resource class.", examples=["Note"])
+    nodes: Annotated[list[Name] | None, PUBLIC] = Field(
         default=None, min_length=1, description="Node names. Default: all nodes that have the class."
     )
     values: dict[str, Any] = Field(
         description="The key and the wanted values, as for `covey resource define`.", examples=["{Name: shopping}"]
     )
-    drift: Literal["correct", "report"] = Field(
+    drift: Annotated[Literal["correct", "report"], PUBLIC] = Field(
         default="correct", description="Whether a later change of the resource is undone, or only reported."
     )
     per_node: dict[Name, dict[str, Any]] = Field(
         default={}, description="Values that differ on a node, by its name.", examples=["{n3: {Colour: red}}"]
     )
-    after: list[str] = Field(
+    after: Annotated[list[str], PUBLIC] = Field(
         default=[], max_length=100, description="The declarations that a node applies before this one."
     )
     on_change: list[TriggerEntry] = Field(

@@ -10,7 +10,7 @@ import ipaddress
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self, TypedDict, Unpack
 
 from pydantic import (
     BaseModel,
@@ -44,6 +44,7 @@ from .fields.field_types import (
     resolve_path,
 )
 from .fields.quantities import Duration, Size, between
+from .fields.setting_marks import PUBLIC
 from .file_modes import source_of
 from .host.local_users import known_names, uids_of
 from .loading.error_locator import Part, Problem
@@ -91,20 +92,20 @@ class Settings(BaseModel):
 class Identity(Settings):
     """The source of the host's original id."""
 
-    source: str
+    source: Annotated[str, PUBLIC]
     value: Any = None
 
 
 class NodeSection(Settings):
     """The node's name, state directory and addresses."""
 
-    name: Name = Field(
+    name: Annotated[Name, PUBLIC] = Field(
         description="Display name: up to 63 letters, digits, '_', and after the first character '-' and '.'. Cannot "
         "be all digits, which denotes a node number. Default with a `cluster` section: the host name. No default "
         "otherwise.",
         examples=["n1"],
     )
-    state_dir: StateDirectory = Field(
+    state_dir: Annotated[StateDirectory, PUBLIC] = Field(
         default=as_written(DEFAULT_STATE_DIR),
         description="State directory, relative to this file. The socket path DIR/run/events.sock must fit in 107 "
         "bytes. The default suits a system service.",
@@ -129,13 +130,13 @@ class NodeSection(Settings):
         "reinstall.",
         examples=["machine-id"],
     )
-    adapters: Literal["auto"] | Annotated[tuple[Adapter, ...], Field(min_length=1)] = Field(
+    adapters: Annotated[Literal["auto"] | Annotated[tuple[Adapter, ...], Field(min_length=1)], PUBLIC] = Field(
         description="Addresses for cluster traffic: a list of ADDRESS/PREFIX entries (IPv4 or IPv6), subnets, "
         "interface names or host names, or auto to detect them. Default with a `cluster` section: auto. No default "
         "otherwise.",
         examples=[["127.1.0.1/16"]],
     )
-    port: Annotated[int, Field(ge=1, le=65534)] = Field(
+    port: Annotated[int, Field(ge=1, le=65534), PUBLIC] = Field(
         default=DEFAULT_PORT,
         description="TCP port for peers, 1 to 65534; the join port is the next one, and a registry server also "
         "uses the one after that. The default is free on most systems and needs no privilege.",
@@ -155,7 +156,9 @@ class KeyFile(Settings):
             raise validation_error("wrong_type", text, f"write {replacement}", repair=Repair(replacement, sure=True))
         return value
 
-    file: ResolvedPath = Field(description="Path relative to this file. Must have mode 0600.", examples=["n1.key"])
+    file: Annotated[ResolvedPath, PUBLIC] = Field(
+        description="Path relative to this file. Must have mode 0600.", examples=["n1.key"]
+    )
 
 
 class Roles(Settings):
@@ -172,7 +175,7 @@ class Roles(Settings):
 class Security(Settings):
     """Authentication and access control."""
 
-    mode: Literal["curve", "open"] = Field(
+    mode: Annotated[Literal["curve", "open"], PUBLIC] = Field(
         default="curve",
         description="curve: encrypt traffic between nodes and authenticate each node by its key. open: no encryption "
         "or authentication, loopback addresses only. Default curve.",
@@ -184,7 +187,9 @@ class Security(Settings):
         "`mode: open`. Default with a `cluster` section: node.key in the state directory, generated at first start.",
         examples=[{"file": "n1.key"}],
     )
-    roles: Roles = Field(default_factory=Roles, description="Roles of local users. All others are read-only.")
+    roles: Annotated[Roles, PUBLIC] = Field(
+        default_factory=Roles, description="Roles of local users. All others are read-only."
+    )
 
     @model_validator(mode="after")
     def _require_key_for_curve(self) -> Self:
@@ -212,15 +217,15 @@ class ControllerSettings(Settings):
     """Settings of one resource controller."""
 
     enabled: bool = Field(default=True, description="Whether to run the controller. Default true.")
-    poll: Annotated[Duration, between("100ms", "1d")] | None = Field(
+    poll: Annotated[Annotated[Duration, between("100ms", "1d")] | None, PUBLIC] = Field(
         default=None,
         description="Polling interval for dynamic attributes, 100ms to 1d. Default: from each class description.",
     )
-    discover: Annotated[Duration, between("1s", "7d")] | None = Field(
+    discover: Annotated[Annotated[Duration, between("1s", "7d")] | None, PUBLIC] = Field(
         default=None,
         description="Discovery interval, 1s to 7d. Default: from each class description.",
     )
-    memory: Annotated[Size, between("16MiB", "1000GiB")] | None = Field(
+    memory: Annotated[Annotated[Size, between("16MiB", "1000GiB")] | None, PUBLIC] = Field(
         default=None,
         description="Memory limit of a third-party controller, 16MiB to 1000GiB. It is restarted if it exceeds the "
         "limit. Not applied to built-in controllers or with `isolation: inline`. Default 1GiB.",
@@ -258,7 +263,7 @@ class NodeConfig(Settings, ConditionalDefaults):
         "so the node waits for `covey cluster define` or `covey node define`.",
         examples=[{"name": "prod", "servers": ["db1", "db2", "db3"], "secret": {"file": "cluster.secret"}}],
     )
-    isolation: Literal["process", "inline"] = Field(
+    isolation: Annotated[Literal["process", "inline"], PUBLIC] = Field(
         default="process",
         description="process: run each component in its own process. inline: run all in one process, for tests, labs "
         "and small hosts. Default process, which isolates component failures.",
@@ -268,7 +273,7 @@ class NodeConfig(Settings, ConditionalDefaults):
         description="Allow `covey lab cut` to partition this node. Loopback addresses only. Default false.",
     )
     registry: RegistrySection = Field(default_factory=RegistrySection, description="The registry's engine.")
-    liveness: Liveness = Field(default_factory=Liveness, description="Failure detection.")
+    liveness: Annotated[Liveness, PUBLIC] = Field(default_factory=Liveness, description="Failure detection.")
     controllers: dict[str, ControllerSettings] = Field(
         default_factory=dict,
         description="Resource controller settings, by name. They override those of the cluster file, key by key. "
@@ -310,66 +315,48 @@ class NodeConfig(Settings, ConditionalDefaults):
         return self._directory
 
 
+class Checks(TypedDict, total=False):
+    """What a node file is validated against. A check whose entry is missing or None is skipped.
+
+    `controllers`, `components` and `identity_sources` list what is installed, `check_key` validates the key file, and
+    `options_of` supplies controller option models. The options of the `cluster_controllers` may be incomplete, because
+    they only override those of the cluster.
+    """
+
+    controllers: Collection[str] | None
+    components: ComponentModels | None
+    identity_sources: Collection[str] | None
+    check_key: KeyCheck | None
+    options_of: OptionsOf | None
+    cluster_controllers: ClusterControllers | None
+
+
 def load_node(
-    path: str | os.PathLike[str],
-    *,
-    controllers: Collection[str] | None = None,
-    components: ComponentModels | None = None,
-    identity_sources: Collection[str] | None = None,
-    check_key: KeyCheck | None = None,
-    options_of: OptionsOf | None = None,
-    cluster_controllers: ClusterControllers | None = None,
-    env: Mapping[str, str] | None = None,
+    path: str | os.PathLike[str], *, env: Mapping[str, str] | None = None, **checks: Unpack[Checks]
 ) -> NodeConfig:
     """Like `check_node`, but return the configuration or raise `InvalidFile`."""
-    context = _validation_context(controllers, components, identity_sources, check_key, options_of)
-    context["cluster_controllers"] = cluster_controllers
+    context = dict.fromkeys(Checks.__optional_keys__) | checks
     return load(path, NodeConfig, env=env, context=context, check=cross_field_problems, drop_ins=True)
 
 
 def check_node(
     path: str | os.PathLike[str],
     *,
-    controllers: Collection[str] | None = None,
-    components: ComponentModels | None = None,
-    identity_sources: Collection[str] | None = None,
-    check_key: KeyCheck | None = None,
-    options_of: OptionsOf | None = None,
-    cluster_controllers: ClusterControllers | None = None,
     env: Mapping[str, str] | None = None,
     host_check: HostCheck | None = None,
+    **checks: Unpack[Checks],
 ) -> list[Finding]:
     """Validate a node configuration and return the findings in file order.
 
-    `controllers`, `components` and `identity_sources` list what is installed, `check_key` validates the key file,
-    `options_of` supplies controller option models, and `host_check` checks a valid file against the host. Passing None
-    skips that check. `env` supplies `${env:…}` and defaults to the process environment. The options of the
-    `cluster_controllers` may be incomplete, because they only override those of the cluster.
+    `env` supplies `${env:…}` and defaults to the process environment. `host_check` compares a valid file with the host.
     """
-    context = _validation_context(controllers, components, identity_sources, check_key, options_of)
-    context["cluster_controllers"] = cluster_controllers
+    context: dict[str, Any] = dict.fromkeys(Checks.__optional_keys__) | checks
     config, findings = read(path, NodeConfig, env=env, context=context, check=cross_field_problems, drop_ins=True)
     if config is None or host_check is None:
         return findings
     context["config"] = config
     on_host = read(path, NodeConfig, env=env, context=context, check=host_check, drop_ins=True)[1]
     return sort_findings([*findings, *on_host])
-
-
-def _validation_context(
-    controllers: Collection[str] | None,
-    components: ComponentModels | None,
-    identity_sources: Collection[str] | None,
-    check_key: KeyCheck | None,
-    options_of: OptionsOf | None,
-) -> dict[str, Any]:
-    return {
-        "controllers": controllers,
-        "components": components,
-        "identity_sources": identity_sources,
-        "check_key": check_key,
-        "options_of": options_of,
-    }
 
 
 def cross_field_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Problem | Part]:

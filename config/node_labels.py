@@ -54,7 +54,6 @@ class NodeLabels:
         self.names.update((number, name) for number, name in names.items() if name)
 
     def node(self, number: int) -> str:
-        """Return a node's label."""
         return node_label(number, self.names.get(number))
 
     def field(self, number: int) -> dict[str, str]:

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
 from .fields.field_types import ResolvedPath, resolve_path
+from .fields.setting_marks import PUBLIC
 from .file_modes import read_obstacle, source_of
 from .install_hints import install_hint, requirements_of
 from .loading.error_locator import Problem
@@ -90,7 +91,7 @@ class PasswordFile(_Section):
             raise validation_error("wrong_type", "the password must be stored in a separate file", "write {file: PATH}")
         return value
 
-    file: ResolvedPath = Field(
+    file: Annotated[ResolvedPath, PUBLIC] = Field(
         description="Path relative to this file. Its first line is the password.", examples=["etcd.password"]
     )
 
@@ -98,25 +99,27 @@ class PasswordFile(_Section):
 class RegistrySection(_Section):
     """Where the registry is stored. Only registry servers use this section."""
 
-    engine: Literal["embedded", "etcd"] = Field(
+    engine: Annotated[Literal["embedded", "etcd"], PUBLIC] = Field(
         default="embedded",
         description="embedded: covey replicates the registry itself. etcd: use an existing etcd cluster, which needs "
         "the etcd client library. Applies to clusters that this node bootstraps or restores. Default embedded.",
         examples=["etcd"],
     )
-    endpoints: tuple[Annotated[str, AfterValidator(_validate_endpoint)], ...] = Field(
+    endpoints: Annotated[tuple[Annotated[str, AfterValidator(_validate_endpoint)], ...], PUBLIC] = Field(
         default=(),
         max_length=MAX_ENDPOINTS,
         description="etcd's client URLs, tried in order. Required with `engine: etcd`. No default.",
         examples=[["https://etcd1:2379", "https://etcd2:2379", "https://etcd3:2379"]],
     )
-    prefix: Annotated[str, AfterValidator(_validate_prefix)] = Field(
+    prefix: Annotated[str, AfterValidator(_validate_prefix), PUBLIC] = Field(
         default=DEFAULT_PREFIX,
         description="Each cluster's keys are stored under PREFIX/CLUSTER_ID/. Default /covey.",
         examples=[DEFAULT_PREFIX],
     )
-    tls: Tls | None = Field(default=None, description="Certificates for https endpoints. Default: none.")
-    user: Annotated[str, Field(min_length=1)] | None = Field(
+    tls: Annotated[Tls | None, PUBLIC] = Field(
+        default=None, description="Certificates for https endpoints. Default: none."
+    )
+    user: Annotated[Annotated[str, Field(min_length=1)] | None, PUBLIC] = Field(
         default=None, description="An etcd user that may read and write the prefix. Default: none.", examples=["covey"]
     )
     password: PasswordFile | None = Field(

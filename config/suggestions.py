@@ -1,8 +1,8 @@
-"""Suggests the name that a user probably meant. Pure: no I/O."""
+"""Wording for messages: the name that a user probably meant, and lists of names. Pure: no I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 MIN_SIMILARITY = 0.6
 """The `difflib` ratio from which a candidate is suggested."""
@@ -37,3 +37,9 @@ def ranked_matches(name: str, candidates: Iterable[str]) -> list[tuple[float, st
 
 def _normalize(name: str) -> str:
     return name.lower().replace("-", "_").replace(" ", "_")
+
+
+def format_some(items: Sequence[str], limit: int = 5) -> str:
+    """Join the first items with commas, and count the others."""
+    omitted = len(items) - limit
+    return ", ".join(items[:limit]) + (f" and {omitted} more" if omitted > 0 else "")

@@ -12,6 +12,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from .body_templates import FIELDS, FORM, JSON, PLACEHOLDER, template_text
 from .fields.field_types import SECRET_FILE_HINT, is_file_reference
+from .fields.setting_marks import PUBLIC, Setting
 from .loading.error_messages import suggestion_hint, validation_error
 from .loading.findings import quoted
 from .loading.verbatim import KeepText
@@ -178,7 +179,7 @@ class WebhookSection(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    url: Annotated[_TextOrFile, AfterValidator(_validate_url)] = Field(
+    url: Annotated[_TextOrFile, AfterValidator(_validate_url), Setting(public="file")] = Field(
         default=None,
         description="The URL, or `{file: PATH}` for a private file on each node that contains it. Required, except "
         "with `format: pagerduty`.",
@@ -192,21 +193,23 @@ class WebhookSection(BaseModel):
         description="A template with placeholders such as `{message}`: a mapping, a list or a string. Default: all "
         "details as a JSON object.",
     )
-    content_type: Literal["application/json", "application/x-www-form-urlencoded", "text/plain"] = Field(
-        default="application/json", description="The type of `body`. Values are escaped for it."
+    content_type: Annotated[Literal["application/json", "application/x-www-form-urlencoded", "text/plain"], PUBLIC] = (
+        Field(default="application/json", description="The type of `body`. Values are escaped for it.")
     )
-    escape: Literal["html"] | None = Field(
+    escape: Annotated[Literal["html"] | None, PUBLIC] = Field(
         default=None, description="Also escape `&`, `<` and `>` in values, for services that interpret them."
     )
-    format: Literal["covey", "alertmanager", "pagerduty"] = Field(
+    format: Annotated[Literal["covey", "alertmanager", "pagerduty"], PUBLIC] = Field(
         default="covey",
         description="The JSON that is sent without `body`. `alertmanager` is for its API version 2, and `pagerduty` "
         "for the Events API version 2.",
     )
-    routing_key: Annotated[Any, BeforeValidator(_validate_routing_key), WithJsonSchema(_FILE_SCHEMA)] = Field(
+    routing_key: Annotated[
+        Any, BeforeValidator(_validate_routing_key), WithJsonSchema(_FILE_SCHEMA), Setting(public="file")
+    ] = Field(
         default=None, description="`{file: PATH}` for a private file on each node with PagerDuty's integration key."
     )
-    ca_file: Annotated[str, AfterValidator(_validate_path)] | None = Field(
+    ca_file: Annotated[Annotated[str, AfterValidator(_validate_path)] | None, PUBLIC] = Field(
         default=None, description="A PEM file on each node with the only CAs to trust. Default: those of the system."
     )
 

@@ -26,7 +26,12 @@ SOURCES = sorted(
     for path in [*ROOT.glob("*.py"), *(p for package in PACKAGES for p in (ROOT / package).rglob("*.py"))]
 )
 LAYERS = {"errors": -1, "config": 0, "plugins": 1, "bus": 1, "controllers": 2, "components": 3, "cli": 4, "testing": 4}
-COMPONENTS = ("registry", "liveness", "groups", "resources", "dcm")  # A component may import only those to its left.
+COMPONENT_PACKAGES = (
+    "interfaces", "registry", "liveness", "groups", "client", "sections", "failover", "resources", "alerts", "declared",
+    "dcm", "cluster_file", "backups", "diagnostics", "daemon",
+)  # fmt: skip
+"""The packages in `components/`. Each may import only those before it."""
+MAX_PACKAGE_LINES = 17_000
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "fcntl", "logging", "multiprocessing", "os", "psutil", "random", "secrets",
     "select", "selectors", "shutil", "signal", "socket", "subprocess", "tempfile", "threading", "time", "uuid", "zmq",
@@ -109,15 +114,9 @@ def test_imports_follow_the_layers() -> None:
             violations.append(
                 f"{path}:{line}: {importer} (layer {LAYERS[importer]}) imports {target} (layer {LAYERS[target]})"
             )
-        if (
-            importer == target == "components"
-            and len(parts) > 2
-            and parts[2] in COMPONENTS
-            and path.parts[1] in COMPONENTS
-        ):
-            upward = COMPONENTS.index(parts[2]) > COMPONENTS.index(path.parts[1])
-            if upward and parts[3:4] != ["messages"]:
-                violations.append(f"{path}:{line}: component {path.parts[1]} imports {parts[2]}, which depends on it")
+        is_between_packages = importer == target == "components" and parts[2] in COMPONENT_PACKAGES
+        if is_between_packages and COMPONENT_PACKAGES.index(parts[2]) > COMPONENT_PACKAGES.index(path.parts[1]):
+            violations.append(f"{path}:{line}: {path.parts[1]} imports {parts[2]}, which is above it")
     assert not violations, "\n".join(violations)
 
 
@@ -176,11 +175,13 @@ def test_every_module_has_a_docstring() -> None:
     assert not undocumented, undocumented
 
 
-def test_every_component_has_the_standard_files() -> None:
-    for name in COMPONENTS:
-        files = {path.name for path in (ROOT / "components" / name).iterdir()}
-        missing = {"__init__.py", "messages.py", "machine.py", "service.py", "settings.py", "README.md"} - files
-        assert not missing, f"components/{name} lacks {sorted(missing)}"
+def test_every_package_of_components_is_ordered_described_and_small() -> None:
+    assert {path.parts[1] for path in SOURCES if path.parts[0] == "components"} == {*COMPONENT_PACKAGES, "__init__.py"}
+    for name in COMPONENT_PACKAGES:
+        directory = ROOT / "components" / name
+        assert (directory / "README.md").is_file(), f"components/{name} lacks a README.md"
+        lines = sum(len(path.read_text().splitlines()) for path in directory.rglob("*.py"))
+        assert lines <= MAX_PACKAGE_LINES, f"components/{name} has {lines} lines; split it by job"
 
 
 def test_each_module_imports_alone() -> None:
@@ -290,8 +291,7 @@ def find_import_cycles() -> Iterator[str]:
                 continue
             depth = next(n for n in range(1, len(path.parts) + 1) if path.parts[:n] != target.parts[:n])
             importer, imported = Path(*path.parts[:depth]), Path(*target.parts[:depth])
-            if imported.parent != Path("components") or target.name != "messages.py":  # components share their messages
-                graph.setdefault(importer, {}).setdefault(imported, f"{path}:{line} imports {target}")
+            graph.setdefault(importer, {}).setdefault(imported, f"{path}:{line} imports {target}")
     while True:
         try:
             TopologicalSorter(graph).prepare()

@@ -134,7 +134,6 @@ class Segments:
         self._written = 0
 
     def write(self, record: Record) -> None:
-        """Write a record."""
         self.lost += record.lost
         self._write_record(record)
 

@@ -314,7 +314,6 @@ class Tap:
         return records
 
     def counters(self) -> TapCounters:
-        """Return the counters."""
         return TapCounters(
             passed=self._matcher.passed,
             matched=self._matcher.matched,

@@ -142,7 +142,6 @@ class Acceptor:
         return [self._make_refusal(connection, number, END_UNKNOWN_SESSION)]
 
     def has_session(self, connection: bytes) -> bool:
-        """Whether a session is on this connection."""
         return connection in self._connections
 
     def handle_disconnect(self, now: float, connection: bytes) -> None:

@@ -57,7 +57,6 @@ class Link:
             self.perform(effects)
 
     def perform(self, effects: Sequence[DialerEffect]) -> None:
-        """Perform the dialer's effects."""
         try:
             for effect in effects:
                 if isinstance(effect, Transmit):

@@ -125,7 +125,6 @@ Effect = Transmit | Deliver | Up | Down | Closed
 
 
 def encode_frame(type: int, session: int, sequence: int = 0, ack: int = 0, extra: int = 0) -> bytes:
-    """Return the bytes of a session frame."""
     return _FRAME.pack(VERSION, type, session, sequence, ack, extra)
 
 
@@ -370,7 +369,6 @@ class Session:
         return self._make_frame(now, type, attempt, extra)
 
     def make_end_frame(self, now: float, reason: int) -> Transmit:
-        """Return the frame that ends the session."""
         return self._make_frame(now, END, self._sent, reason)
 
     def check_invariants(self) -> None:

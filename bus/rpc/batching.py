@@ -313,7 +313,6 @@ class Outbox:
         return batches
 
     def _send_full_batch(self, batch: Batch) -> None:
-        """Send a batch that is full."""
         del self._open_batches.pop(batch)[batch.key]
         self._send(batch)
 

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 from msgspec import UNSET
 
-from ...errors import CoveyError
 from ..messages import SubnetRoute
 from .interface import Interface, OneWay
 from .results import Maybe, Result
+from .retry_delay import RetryDelay
 
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
     from .client import Client
@@ -110,14 +111,10 @@ class ComponentContext:
     async def need(self, function: str) -> None:
         """Wait until a function is ready on this node. The DCM reports the dependency meanwhile."""
         dcm = _call_dcm(self.bus, timeout=FUNCTION_POLL_SECONDS + 10)
-        while True:
-            try:
-                state = await dcm.function_wait(function=function, component=self.name, wait=FUNCTION_POLL_SECONDS)
-            except CoveyError:
-                await asyncio.sleep(0.1)  # The DCM is restarting.
-                continue
-            if state.ready:
-                return
+        poll = partial(dcm.function_wait, function=function, component=self.name, wait=FUNCTION_POLL_SECONDS)
+        is_ready, retry = False, RetryDelay(0.2, 0.2)  # A call fails while the DCM is being restarted.
+        while not is_ready:
+            is_ready = (await retry.until_success(poll)).ready
 
     async def ready(self, *functions: str) -> None:
         """Tell the DCM that this component now offers these functions."""

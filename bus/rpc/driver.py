@@ -117,7 +117,6 @@ class Driver(Generic[E]):
 
     @property
     def stopped(self) -> bool:
-        """Whether the driver has stopped."""
         return self._stopped
 
     def fail_pending(self, error: CoveyError) -> None:

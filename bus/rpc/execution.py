@@ -11,7 +11,6 @@ import inspect
 import math
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -19,6 +18,7 @@ from typing import Any
 import msgspec
 
 from ...errors import Timeout
+from .wakeups import wait_for_event
 
 CALLER_CHECK_SECONDS = 0.1
 """Seconds between a waiting blocking handler's checks of its deadline, which a cancellation moves into the past."""
@@ -69,9 +69,7 @@ async def wait_within_deadline(event: asyncio.Event) -> None:
         await event.wait()
         return
     while not event.is_set():
-        with suppress(TimeoutError):
-            async with asyncio.timeout(execution.next_wait_seconds(asyncio.get_running_loop().time())):
-                await event.wait()
+        await wait_for_event(event, execution.next_wait_seconds(asyncio.get_running_loop().time()))
 
 
 def with_thread_deadline(function: Callable[[], Any]) -> Callable[[], Any]:

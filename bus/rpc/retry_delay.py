@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
+from ...errors import CoveyError
 from ..backoff import backoff
+
+T = TypeVar("T")
 
 
 def jittered(seconds: float) -> float:
@@ -37,3 +42,17 @@ class RetryDelay:
     def reset(self) -> None:
         """Start over after a success."""
         self._failures = 0
+
+    async def until_success(
+        self, attempt: Callable[[], Awaitable[T]], report: Callable[[CoveyError], object] = lambda error: None
+    ) -> T:
+        """Repeat an attempt until it raises no CoveyError, and return its result. `report` receives each error."""
+        while True:
+            try:
+                result = await attempt()
+            except CoveyError as error:
+                report(error)
+                await self.wait()
+            else:
+                self.reset()
+                return result

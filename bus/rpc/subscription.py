@@ -12,7 +12,6 @@ import logging
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from itertools import chain, repeat
 from typing import Any, TypeVar
 
@@ -33,6 +32,7 @@ from ..messages import (
     topic_matches,
 )
 from .losses import NodeLosses
+from .wakeups import wait_for_event
 
 log = logging.getLogger(__name__)
 
@@ -188,9 +188,7 @@ class Subscription:
         except TimeoutError:
             raise Timeout(f"the broker did not confirm the subscription within {CONFIRM_TIMEOUT_SECONDS:g} s") from None
         if self._unconfirmed_peers:  # A node that confirms later also reports what was published meanwhile.
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(self.started_at + PEERS_CONFIRM_SECONDS):
-                    await self._peers_confirmed.wait()
+            await wait_for_event(self._peers_confirmed, until=self.started_at + PEERS_CONFIRM_SECONDS)
         # Another node may have rejected the subscription after the local broker confirmed it.
         if self._error and self.peers is not None:
             raise self._error

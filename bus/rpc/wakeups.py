@@ -7,6 +7,13 @@ from collections.abc import Callable
 from contextlib import suppress
 
 
+async def wait_for_event(event: asyncio.Event, seconds: float | None = None, *, until: float | None = None) -> None:
+    """Wait until an event is set, but only for some `seconds`, or `until` a time on the loop's clock."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(until) if seconds is None else asyncio.timeout(seconds):
+            await event.wait()
+
+
 class Signal:
     """Wakes the tasks that are waiting for a state to change. Unlike `asyncio.Event`, it does not stay set."""
 
@@ -22,9 +29,7 @@ class Signal:
     async def wait(self, timeout: float | None = None) -> None:
         """Wait for the next notification, or for at most `timeout` seconds."""
         event = self._event = self._event or asyncio.Event()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                await event.wait()
+        await wait_for_event(event, timeout)
 
     async def until(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
         """Wait until `condition` holds, checking it after each notification. Return False after `timeout` seconds."""

@@ -86,7 +86,6 @@ def _enrolment_wait(status: ClusterStatus) -> str:
 
 
 def render_status(status: ClusterStatus) -> list[Block]:
-    """Render the cluster status."""
     names = status.node_names()
     view = view_text(status.view.id, [names.get(number, str(number)) for number in status.view.members])
     states = [node.health or node.state for node in status.nodes]

@@ -56,7 +56,6 @@ class SettingsChange:
     _confirmed: Applied | None = None
 
     async def plan(self, session: Session) -> Applied:
-        """Return the plan."""
         return await self._call(session, True, {})
 
     async def commit(self, session: Session) -> Applied:

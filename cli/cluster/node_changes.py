@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...config.suggestions import format_some
 from ...errors import BadArguments, CoveyError, Failed, Refused, Unsupported
 from ..core.node_names import number_by_name
 from ..core.output import Block, Table
@@ -175,5 +176,4 @@ async def _undefine(session: Session, removals: set[Removal]) -> dict[Removal, s
 
 
 def _name_resources(removals: set[Removal]) -> str:
-    named = [f"{cls} {key} on {node}" for cls, key, node in sorted(removals)[:MAX_NAMED_RESOURCES]]
-    return ", ".join(named) + (f" and {len(removals) - len(named)} more" if len(removals) > len(named) else "")
+    return format_some([f"{cls} {key} on {node}" for cls, key, node in sorted(removals)], MAX_NAMED_RESOURCES)

@@ -38,8 +38,8 @@ def installed_plugins() -> dict[str, Any]:
 
 def load_or_fail(file: str) -> Any:
     """Load a node configuration and print its warnings; raises InvalidFile with all findings."""
-    from ...config import check_node, load_node
     from ...config.loading.findings import render_findings
+    from ...config.node import check_node, load_node
 
     installed = installed_plugins()
     settings = load_node(file, **installed)
@@ -78,10 +78,10 @@ def check(file: str, deep: bool, fix: bool) -> int:
 
 
 def _check(file: str, deep: bool, fix: bool) -> int:
-    from ...config import check_node
     from ...config.loading.drop_ins import list_drop_ins
     from ...config.loading.findings import render_findings
     from ...config.loading.loader import apply_safe_fixes
+    from ...config.node import check_node
 
     if fix and file == "-":
         raise click.UsageError("--fix needs a file, not standard input")
@@ -92,7 +92,7 @@ def _check(file: str, deep: bool, fix: bool) -> int:
     findings = check_node(file, **installed, host_check=_host_check(deep))
     if not any(finding.severity == "error" for finding in findings):
         from ...components.dcm.node.config_file import check_option_files
-        from ...config import load_node
+        from ...config.node import load_node
 
         config = load_node(file, **installed)
         findings += check_option_files(config, installed["options_of"])
@@ -178,7 +178,7 @@ def schema() -> int:
 
     With -o json, the schema is wrapped in the standard output envelope.
     """
-    from ...config import node_schema
+    from ...config.json_schema import node_schema
     from ..core.output import to_json
 
     host_checks = ("check_key", "cluster_controllers")

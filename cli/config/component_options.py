@@ -11,8 +11,8 @@ from typing import Any
 from ...components.dcm.plugins.inspector import run_on_daemon_thread
 from ...components.dcm.plugins.loading import load_options_model, read_declaration
 from ...components.dcm.settings import INSPECT_TIMEOUT_SECONDS
-from ...config import check_node
 from ...config.loading.findings import Finding
+from ...config.node import check_node
 from ...errors import PluginError
 from ...plugins.tracebacks import format_error
 from ..core.output import print_note

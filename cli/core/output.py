@@ -11,6 +11,7 @@ import json
 import math
 import re
 import sys
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -244,7 +245,6 @@ def align_table(table: Table) -> list[str]:
 
 
 def column_widths(table: Table) -> list[int]:
-    """Return the width of each column."""
     return [max(map(len, column)) for column in zip(*_cell_texts(table), strict=True)]
 
 
@@ -420,6 +420,6 @@ def _is_ascii_only() -> bool:
 
 def timestamp() -> str:
     """Return the current UTC time in RFC 3339 format, with milliseconds."""
-    from datetime import UTC, datetime
+    from ...config.timestamps import format_time
 
-    return datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return format_time(time.time())

@@ -118,13 +118,11 @@ class Session:
     # These import their interfaces on first use, so that `--help` loads none and a command only those that it calls.
 
     def broker(self, **options: Unpack[CallOptions]) -> BrokerMethods:
-        """Return the methods of the broker."""
         from ...bus.server.interface import call_broker
 
         return call_broker(self, **options)
 
     def dcm(self, **options: Unpack[CallOptions]) -> DcmMethods:
-        """Return the methods of the DCM."""
         from ...components.interfaces.dcm import call_dcm
 
         return call_dcm(self, **options)
@@ -136,13 +134,11 @@ class Session:
         return call_groups(self, **options)
 
     def liveness(self, **options: Unpack[CallOptions]) -> LivenessMethods:
-        """Return the methods of Liveness."""
         from ...components.interfaces.liveness import call_liveness
 
         return call_liveness(self, **options)
 
     def registry(self, **options: Unpack[CallOptions]) -> RegistryMethods:
-        """Return the methods of the registry."""
         from ...components.interfaces.registry import call_registry
 
         return call_registry(self, **options)

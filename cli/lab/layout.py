@@ -113,7 +113,6 @@ class Member(Node):
 
     @property
     def name(self) -> str:
-        """The member's name."""
         return f"etcd{self.number}"
 
     @property

@@ -24,7 +24,6 @@ class PortReservation:
         self._socket = reservation
 
     def release(self) -> None:
-        """Release the reservation."""
         self._socket.close()
 
 

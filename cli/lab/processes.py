@@ -99,7 +99,6 @@ def log_start(log: IO[bytes], command: list[str]) -> None:
 
 
 def write_pid_file(node: Node, pid: int) -> None:
-    """Write a node's pid file."""
     process = read_process(pid)
     record = {"pid": pid, "started": process.started if process else 0, "boot": _boot_id()}
     node.pid_file.write_text(json.dumps(record) + "\n")

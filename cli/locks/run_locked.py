@@ -11,6 +11,7 @@ import socket
 import sys
 from collections.abc import Sequence
 
+from ...bus.rpc.wakeups import wait_for_event
 from ...components.client.connection import Connection
 from ...components.registry.locks.client import Lock
 from ...components.registry.locks.lease_machine import default_margin
@@ -67,9 +68,7 @@ class LockedCommand:
             await lock.release()
 
     async def _hold_until(self, release_at: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(release_at):
-                await self._hold_ended.wait()
+        await wait_for_event(self._hold_ended, until=release_at)
         if not self._lock.held:
             print_warning(f"lock {self._lock.name!r} was lost after the command ended, before --hold was over")
 

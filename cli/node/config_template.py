@@ -128,7 +128,7 @@ def _check_existing(
 ) -> dict[str, Any]:
     """Describe an existing configuration; raises Refused unless it matches the arguments."""
     from ...bus.transport.keys import key_file_problem, load_keys
-    from ...config import load_node
+    from ...config.node import load_node
 
     def check_key(path: Path) -> CoveyError | None:
         problem = key_file_problem(path)

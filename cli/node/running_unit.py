@@ -7,6 +7,7 @@ import os
 import subprocess
 from pathlib import Path
 
+from ...config.host.systemd import show_unit
 from ...errors import CoveyError, Refused
 from ..config.commands import load_or_fail
 from ..config.daemon_view import as_daemon, node_file_of
@@ -16,13 +17,8 @@ PROPERTIES = "ActiveState,FragmentPath,KillMode,LoadState,NeedDaemonReload"
 
 def check_unit(unit: str) -> Path:
     """Return the state directory of a unit's node. Raises a CoveyError unless the unit runs and could start again."""
-    try:
-        command = ["systemctl", "show", f"--property={PROPERTIES}", "--", unit]
-        output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        raise Refused("systemd is not available", "this command restarts a node that runs as a systemd unit") from None
-    properties = dict.fromkeys(PROPERTIES.split(","), "unknown")  # systemctl omits a property that it cannot read.
-    properties.update(line.partition("=")[::2] for line in output.splitlines())
+    if (properties := show_unit(unit, PROPERTIES)) is None:
+        raise Refused("systemd is not available", "this command restarts a node that runs as a systemd unit")
     if properties["LoadState"] != "loaded":
         raise Refused(f"{unit} is {properties['LoadState']}", "name the node's unit: `covey node restart UNIT`")
     if properties["ActiveState"] != "active":

@@ -7,9 +7,9 @@ Events from different nodes are printed in arrival order.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from ...bus.rpc.wakeups import wait_for_event
 from ...errors import BadExpression, CoveyError
 from ..core.output import Stream, fields_of, format_cell, timestamp
 from ..core.session import Session
@@ -58,8 +58,7 @@ class Watch:
                 for node in await self._nodes_with_class(sorted(tasks)):
                     if node not in tasks:
                         tasks[node] = asyncio.create_task(self._follow(node))
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self.ended.wait(), LONG_POLL_SECONDS)
+                await wait_for_event(self.ended, LONG_POLL_SECONDS)
         finally:
             for task in tasks.values():
                 task.cancel()

@@ -14,12 +14,10 @@ import msgspec
 
 from ...bus.capture.record import Record
 from ...bus.server.interface import call_broker
-from ...components.dcm.plugins.declaration import contributions_of
 from ...components.dcm.plugins.inspector import run_on_daemon_thread
-from ...components.dcm.plugins.loading import shipped_components
 from ...components.diagnostics.doctor.probes import stopped_node_findings
 from ...components.diagnostics.support.node_report import NodeReport, describe_failure, read_node
-from ...components.diagnostics.support.settings import NODE_FILE, cluster_file_paths, redact_settings
+from ...components.diagnostics.support.settings import cluster_file_paths, node_file_paths, redact_settings
 from ...components.failover.interface import call_failover
 from ...components.interfaces.dcm import call_dcm
 from ...components.interfaces.plugins import SupportReport
@@ -268,7 +266,7 @@ class Collector:
         try:
             components = await dcm.contributions()
         except NoVerb:  # The daemon has not been restarted since the upgrade.
-            components = [contributions_of(component) for component in shipped_components()]
+            components = []
         return redact_settings(await dcm.cluster_dump(), cluster_file_paths(components), self._bundle.redactor)
 
     async def _component_settings(self, target: int | None) -> Any:
@@ -278,7 +276,7 @@ class Collector:
             raise Denied("the options of plugins need the admin role")
         settings = local.settings
         sections = {name: settings[name] for name in ("liveness", "controllers", "components") if name in settings}
-        return redact_settings(sections, NODE_FILE, self._bundle.redactor)
+        return redact_settings(sections, node_file_paths(), self._bundle.redactor)
 
     async def _query(self, path: str, node: int | None = None, **parameters: str) -> Any:
         """Return what a command prints with `-o json`."""

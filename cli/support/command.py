@@ -71,7 +71,7 @@ def command(file: str, node_file: Path | None, include_output: bool, include_app
 
 def _with_state_of(node_file: Path | None, options: Settings) -> Settings:
     """Use the state directory of a valid node file, unless one was given."""
-    from ...config import load_node
+    from ...config.node import load_node
 
     if node_file is None or not node_file.is_file() or options.state or os.environ.get("COVEY_STATE"):
         return options

@@ -78,7 +78,6 @@ class Processes:
         _remember(self._providers, service, process)
 
     def process_of(self, client: str) -> str:
-        """Return a client's process."""
         return self._processes.get(client, client)
 
     def provides(self, client: str) -> set[str]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ...config.node_labels import NodeLabels
+from ...config.timestamps import format_time
 from ..core.output import Stream, one_line, print_note
 from .open_requests import OpenRequests, latency_ms
 from .payload import Payloads
@@ -51,12 +52,10 @@ class Gap:
     counted: bool
 
     def data(self, labels: NodeLabels) -> dict[str, Any]:
-        """Return the gap as data."""
-        times = {"since": format_utc(self.since), "until": format_utc(self.until)}
+        times = {"since": format_time(self.since, "microseconds"), "until": format_time(self.until, "microseconds")}
         return {**vars(self), **times, **labels.field(self.node)}
 
     def text(self, labels: NodeLabels) -> str:
-        """Return the gap as text."""
         times = f"{format_clock(self.since)} to {format_clock(self.until)}"
         effect = "its messages follow late, and any losses are counted"
         if not self.counted:
@@ -90,7 +89,6 @@ class Summary:
         return {"summary": counts}
 
     def text(self) -> str:
-        """Return the summary as text."""
         hidden = f"+ {self.routine} routine (see --routine) " if self.routine else ""
         return (
             f"{self.passed} passed, {self.matched - self.unread} matched = {self.shown} shown {hidden}"
@@ -206,7 +204,7 @@ class View:
 
     def account_for(self, record: Record) -> tuple[dict[str, Any], str]:
         """Count a message; return it as data, with its payload as text if payloads are shown."""
-        at = format_utc(record.at)
+        at = format_time(record.at, "microseconds")
         line = {"at": at, **{name: getattr(record, name) for name in _FIELDS}}
         line |= self.labels.field(record.node)
         if record.lost:
@@ -236,13 +234,6 @@ class View:
         if self.error_hint and "error" in (line["kind"], line.get("answer")):
             self.stream.print_status(self.error_hint)
             self.error_hint = ""
-
-
-def format_utc(at: float) -> str:
-    """Format a timestamp as RFC 3339 in UTC."""
-    from datetime import UTC, datetime
-
-    return datetime.fromtimestamp(at, UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
 def format_clock(at: float) -> str:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from ...config.timestamps import format_time
 from ..tap.brokers import Histograms
 from ..tap.recordings import read_messages
 from .sampling import Reading, Sample, mark_changes, request_rates
@@ -132,7 +133,6 @@ class RecordingSampler:
         return value if isinstance(value, str) else None
 
     def _make_sample(self, at: float, histograms: Histograms, values: Mapping[str, Reading]) -> Sample:
-        from datetime import UTC, datetime
 
         from ...bus.capture.capture_file import STATE_TOPIC
 
@@ -140,7 +140,7 @@ class RecordingSampler:
         for key in [key for key, item in self._pending_requests.items() if item.at + item.budget < at]:
             self._latencies.record_unanswered(self._pending_requests.pop(key).topic, 1)
         return {
-            "at": datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+            "at": format_time(at),
             "cluster": state.node.cluster_name or None,
             "state": self._last_text("dcm.state", "state"),
             "registry": self._last_text("registry.phase", "phase"),

@@ -43,7 +43,6 @@ class LiveApi:
         self._taps = Slots("taps", MAX_TAPS)
 
     def routes(self) -> list[web.RouteDef]:
-        """Return the routes."""
         return [
             web.get("/healthz", self._health),
             web.get("/api", self._index),
@@ -140,7 +139,6 @@ class RecordingApi:
         self._readers = Slots("searches", MAX_TAPS)
 
     def routes(self) -> list[web.RouteDef]:
-        """Return the routes."""
         return [
             web.get("/healthz", self._health),
             web.get("/api", self._index),

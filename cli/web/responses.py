@@ -21,7 +21,6 @@ _STATUS_BY_EXIT_CODE = {2: 400, 3: 503, 4: 404, 5: 403, 6: 503, 7: 504, 8: 409, 
 
 
 def json_response(body: Any, status: int = 200) -> web.Response:
-    """Return a JSON response."""
     return web.Response(text=json.dumps(body), status=status, content_type="application/json")
 
 

@@ -34,7 +34,6 @@ def covey_component() -> covey.Component:
         features=("backups",),
         findings=FINDINGS,
         in_use=(SCHEDULES_PREFIX,),
-        public_settings=("backups",),
         sections=("covey.components.backups.section:BackupSection",),
         manual="../backups.md",
     )

@@ -11,6 +11,7 @@ import msgspec
 from pydantic import AfterValidator, BaseModel, Field
 
 from ...config.fields.quantities import format_seconds
+from ...config.fields.setting_marks import PUBLIC
 from ...config.loading.error_messages import validation_error
 from ...config.loading.findings import quoted
 from . import SCHEDULES_PREFIX
@@ -37,13 +38,13 @@ def _validate_directory(text: str) -> str:
 class ScheduleEntry(BaseModel, extra="forbid", frozen=True):
     """A schedule of registry backups."""
 
-    directory: Annotated[str, AfterValidator(_validate_directory)] = Field(
+    directory: Annotated[str, AfterValidator(_validate_directory), PUBLIC] = Field(
         description="Where each node writes its backups. It is created if necessary.", examples=["/var/backups/covey"]
     )
-    every: Annotated[covey.Duration, covey.between("1s", "366d")] = Field(
+    every: Annotated[covey.Duration, covey.between("1s", "366d"), PUBLIC] = Field(
         default=24 * 3600.0, description="Time between backups."
     )
-    keep: int = Field(default=14, ge=1, le=MAX_KEEP, description="Backups that each node keeps.")
+    keep: Annotated[int, PUBLIC] = Field(default=14, ge=1, le=MAX_KEEP, description="Backups that each node keeps.")
 
 
 class BackupSection(covey.Section):

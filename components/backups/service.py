@@ -28,14 +28,17 @@ class BackupService:
     async def follow_schedules(self) -> None:
         """Keep a writer running for each stored schedule, until cancelled."""
         running: dict[str, asyncio.Task[None]] = {}
+        schedules = covey.RegistryMirror[Schedule](SCHEDULES_PREFIX, Schedule)
         async with asyncio.TaskGroup() as tasks:
-            async for change in self._context.bus.registry.watch(SCHEDULES_PREFIX):
-                name = change.key.removeprefix(SCHEDULES_PREFIX)
-                if self._writers.pop(name, None):
-                    running.pop(name).cancel()
-                if change.type == "put":
-                    self._writers[name] = Writer(self._context, name, change.value_as(Schedule))
-                    running[name] = tasks.create_task(self._writers[name].run())
+            async for batch in self._context.bus.registry.watch(SCHEDULES_PREFIX).batches():
+                for name in schedules.apply(batch):
+                    schedule, writer = schedules.values.get(name), self._writers.get(name)
+                    if writer and writer.schedule != schedule:
+                        del self._writers[name]
+                        running.pop(name).cancel()
+                    if schedule and name not in self._writers:
+                        self._writers[name] = Writer(self._context, name, schedule)
+                        running[name] = tasks.create_task(self._writers[name].run())
 
     @covey.verb()
     async def ls(self) -> list[ScheduleReport]:

@@ -17,10 +17,10 @@ import covey
 
 from ...bus import wall_clock
 from ...bus.rpc.wakeups import Signal
+from ...bus.wall_clock import current_timestamp
 from ...errors import BackupDamaged, Busy, CoveyError
 from ..interfaces.registry import call_registry
 from ..registry import administration
-from ..resources.timestamps import current_timestamp
 from .files import Series, call_detached, check_directory
 from .interface import BackupFile, NodeReport, Schedule
 from .policy import backup_age, choose_writers, expired_files

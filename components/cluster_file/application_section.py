@@ -13,6 +13,7 @@ from pydantic import AfterValidator, BaseModel, Field
 from ...bus.messages import MAX_NAME_LENGTH, Role, topic_matches
 from ...bus.rpc.service import verb
 from ...bus.server.names import RESERVED_PREFIXES, SERVICE_NAME
+from ...config.fields.setting_marks import PUBLIC
 from ...config.host.local_users import uids_of
 from ...config.loading.error_messages import validation_error
 from ...config.loading.findings import quoted
@@ -102,17 +103,25 @@ def _list_field(description: str) -> Any:
 class ApplicationEntry(BaseModel, extra="forbid", frozen=True):
     """What the users of an application may do besides reading."""
 
-    users: tuple[_Text, ...] = Field(
+    users: Annotated[tuple[_Text, ...], PUBLIC] = Field(
         min_length=1,
         max_length=MAX_LIST_ITEMS,
         description="Users and groups, which each node looks up on its own host.",
         examples=[["shop"]],
     )
-    keys: tuple[_Prefix, ...] = _list_field("Prefixes of the keys that they may write, such as `/app/shop/`.")
-    locks: tuple[_Lock, ...] = _list_field("Locks that they may hold: names, or patterns such as `shop.*`.")
-    services: tuple[_Service, ...] = _list_field("Services that they may serve and call: names or patterns.")
-    calls: tuple[_Service, ...] = _list_field("Services that they may call but not serve: names or patterns.")
-    topics: tuple[_Pattern, ...] = _list_field("Topics that they may publish: names or patterns.")
+    keys: Annotated[tuple[_Prefix, ...], PUBLIC] = _list_field(
+        "Prefixes of the keys that they may write, such as `/app/shop/`."
+    )
+    locks: Annotated[tuple[_Lock, ...], PUBLIC] = _list_field(
+        "Locks that they may hold: names, or patterns such as `shop.*`."
+    )
+    services: Annotated[tuple[_Service, ...], PUBLIC] = _list_field(
+        "Services that they may serve and call: names or patterns."
+    )
+    calls: Annotated[tuple[_Service, ...], PUBLIC] = _list_field(
+        "Services that they may call but not serve: names or patterns."
+    )
+    topics: Annotated[tuple[_Pattern, ...], PUBLIC] = _list_field("Topics that they may publish: names or patterns.")
 
 
 class ApplicationSection(Section):
@@ -163,7 +172,7 @@ class ApplicationSection(Section):
 
     def _check_users(self, entries: dict[str, ApplicationEntry]) -> list[str]:
         """Warn of the users for whom an entry has no effect on this node. Blocks."""
-        privileged = {0, os.getuid(), *roles_by_uid(self._local_node.config)}
+        privileged = {0, os.getuid(), *roles_by_uid(self._local_node.settings.config)}
         warnings = []
         for name, entry in entries.items():
             for user in entry.users:

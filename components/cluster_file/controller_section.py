@@ -11,6 +11,7 @@ from ...bus.rpc.client import Client
 from ...config.loading.error_locator import Problem
 from ...config.loading.error_messages import suggestion_hint
 from ...config.loading.findings import Finding, quoted
+from ...config.suggestions import format_some
 from ...controllers.runtime.options import known_options
 from ...controllers.runtime.trial import SECTION, OptionProblem, read_section
 from ...errors import CoveyError, Refused
@@ -33,9 +34,6 @@ T = TypeVar("T")
 
 GUARD_KEY = GUARDS + SECTION
 
-MAX_NAMED_NODES = 5
-"""Nodes that one message names."""
-
 
 class ControllerSection:
     """The `Owner` of the controller settings that all nodes share."""
@@ -54,7 +52,7 @@ class ControllerSection:
             await revision_of(self._bus, GUARD_KEY),
             await read_stored(self._bus, CONTROLLERS_PREFIX),
         )
-        folder = self._local_node.settings["folder"]
+        folder = self._local_node.settings.sections["folder"]
         parsed = await asyncio.to_thread(
             lambda: read_section(file.text, file.name, folder, known_options(PluginManager()), stored.values)
         )
@@ -90,7 +88,7 @@ class ControllerSection:
         for node, warnings in (await self._call_online_nodes(wait)).items():
             for warning in warnings:
                 nodes_by_warning.setdefault(warning, []).append(node)
-        return [f"on {_format_names(nodes)}: {warning}" for warning, nodes in nodes_by_warning.items()]
+        return [f"on {format_some(nodes)}: {warning}" for warning, nodes in nodes_by_warning.items()]
 
     async def dump(self) -> dict[str, dict[str, Any]]:
         """Leave an empty section out, so that a node of an older release can apply the dump."""
@@ -167,7 +165,7 @@ class ControllerSection:
                 trials[name][node] = result
         names = [node.name for node in self._local_node.nodes.values()]
         if builtin and (silent := [node for node in names if not responses.get(node)]):
-            plan.warnings.append(f"the controller settings were not tried on {_format_names(silent)}: no response")
+            plan.warnings.append(f"the controller settings were not tried on {format_some(silent)}: no response")
         for name in sorted((entries.keys() - builtin.keys()) & set(self._plugins.controller_names())):
             own_name = self._local_node.require_replica().node.name
             trials[name][own_name] = await self._handlers.try_entry(name, entries[name], file)
@@ -238,7 +236,7 @@ def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings:
     disabled = [node for node, result in trials.items() if result.disabled]
     if unwanted := [node for node in disabled if not trials[node].opted_out]:
         warnings.append(
-            f"the controller {controller} is blocked, or disabled by the node file, on {_format_names(unwanted)}"
+            f"the controller {controller} is blocked, or disabled by the node file, on {format_some(unwanted)}"
         )
     nodes_by_problem: dict[OptionProblem, list[str]] = {}
     nodes_by_path: dict[tuple[str | int, ...], set[str]] = {}
@@ -252,7 +250,7 @@ def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings:
         # A problem without a path concerns no single option: the whole controller fails to start.
         ends_controller = not problem.path and any(trials[node].running for node in nodes)
         reason = problem.message if problem.path else f"the controller {controller} would not start: {problem.message}"
-        message = f"on {_format_names(nodes)}: {reason}"
+        message = f"on {format_some(nodes)}: {reason}"
         if problem.severity == "error" and (everywhere or ends_controller):
             path = (SECTION, controller, *(("options", *problem.path) if problem.path else ()))
             errors.append(Problem(path, "cluster.refused", message, problem.hint, at_key=True))
@@ -275,8 +273,3 @@ def _add_classes(trials: Mapping[str, NodeTrial], classes: dict[str, PlannedClas
             if reason := result.unreadable.get(description["name"]):
                 unreadable = unreadable or f"on {node}, {reason}"
             classes[description["name"]] = PlannedClass(fullest, (*known.nodes, node), keys, unreadable)
-
-
-def _format_names(nodes: list[str]) -> str:
-    more = len(nodes) - MAX_NAMED_NODES
-    return ", ".join(nodes[:MAX_NAMED_NODES]) + (f" and {more} more" if more > 0 else "")

@@ -116,11 +116,11 @@ class ControllerSettingsHandlers:
     @verb()
     def settings_status(self) -> SettingsStatus:
         """Return the cluster's section `controllers` as this node runs it, and how the node departs from it."""
-        entries = self._local_node.cluster_controllers
+        entries = self._local_node.settings.cluster_controllers
         return SettingsStatus(
             controllers=entries,
             pending="" if self._is_current() else self._obstacle or "the node is switching to them",
-            overrides=[".".join(keys) for keys in overrides(self._local_node.config, entries)],
+            overrides=[".".join(keys) for keys in overrides(self._local_node.settings.config, entries)],
             not_installed=sorted(entries.keys() - set(self._plugins.controller_names())),
         )
 
@@ -133,7 +133,7 @@ class ControllerSettingsHandlers:
     @verb(Role.COMPONENT)
     async def controllers_dependents(self, *, entries: ControllerEntries) -> list[Dependent]:
         """Return the failover services that run here with settings that this section `controllers` would change."""
-        changed = await self._reload.changed_controller_settings(self._local_node.config, entries)
+        changed = await self._reload.changed_controller_settings(self._local_node.settings.config, entries)
         try:
             return await call_failover(self._local_node.bus).dependents(settings=changed, controllers=[])
         except NoService:
@@ -144,11 +144,13 @@ class ControllerSettingsHandlers:
         """Wait until this node runs a version of the settings. Return warnings about the named controllers."""
         with suppress(TimeoutError):
             async with asyncio.timeout(SWITCH_WAIT_SECONDS):
-                while self._switching or digest_of(self._local_node.cluster_controllers) != digest:
+                while self._switching or digest_of(self._local_node.settings.cluster_controllers) != digest:
                     if self._obstacle and not self._is_current():
                         return [f"the controller settings will be applied later: {self._obstacle}"]
                     await self._daemon.wait_for_change()
-                configured = self._local_node.cluster_controllers.keys() - set(self._plugins.controller_names())
+                configured = self._local_node.settings.cluster_controllers.keys() - set(
+                    self._plugins.controller_names()
+                )
                 missing = [f"the controller {name} is not installed" for name in names if name in configured]
                 return [*missing, *await self._reload.controller_warnings(names), *self._restart_warnings]
         return ["the controllers do not run with the new settings yet; see `covey cluster drift`"]
@@ -164,21 +166,21 @@ class ControllerSettingsHandlers:
     async def controller_is_current(self, *, name: str) -> bool:
         """Return whether this node has finished switching a controller to the settings that the registry has now."""
         entry, _ = await read_value(self._local_node.bus, CONTROLLERS_PREFIX + name)
-        return not self._switching and entry == self._local_node.cluster_controllers.get(name)
+        return not self._switching and entry == self._local_node.settings.cluster_controllers.get(name)
 
     async def pending_reason(self) -> str:
         """Return why this node does not run the settings that the registry has now, or ""."""
         stored = (await read_stored(self._local_node.bus, CONTROLLERS_PREFIX)).values
-        if not self._switching and stored == self._local_node.cluster_controllers:
+        if not self._switching and stored == self._local_node.settings.cluster_controllers:
             return ""
         return self._obstacle or "the node is switching to them"
 
     async def try_entry(self, name: str, entry: dict[str, Any], file: ClusterFile | None = None) -> NodeTrial:
         """Try a controller's entry of the cluster's section. With `file`, validate it there with the options model."""
         local_node, daemon = self._local_node, self._daemon
-        own_entry = own_entries(local_node.config).get(name, {})
+        own_entry = own_entries(local_node.settings.config).get(name, {})
         settings = merge_settings(entry, own_entry)
-        runs = settings.get("enabled", True) and name not in local_node.blocked
+        runs = settings.get("enabled", True) and name not in local_node.settings.blocked
         # This is set only if the cluster wants the controller and this node prevents it from running.
         disabled = bool(entry) and entry.get("enabled", True) and not runs
         row = self._plugins.find_row(name, daemon.crashed, daemon.machine.running)
@@ -190,9 +192,9 @@ class ControllerSettingsHandlers:
         replica = local_node.require_replica()
         node = Node(replica.node.number, replica.node.name, replica.cluster.name, str(local_node.layout.state_dir))
         source = (file.text, file.name) if file and entry else ("", "")
-        request = TrialRequest(name, settings.get("options", {}), local_node.settings["folder"], node, *source)
+        request = TrialRequest(name, settings.get("options", {}), local_node.settings.sections["folder"], node, *source)
         # Third-party code is kept out of the DCM's process, unless the node runs everything in one.
-        in_process = self._plugins.is_shipped(name) or local_node.config.isolation == "inline"
+        in_process = self._plugins.is_shipped(name) or local_node.settings.config.isolation == "inline"
         try:
             trial = await (call_on_thread if in_process else call_in_new_process)(try_controller, request)
         except (CoveyError, OSError) as error:
@@ -211,7 +213,7 @@ class ControllerSettingsHandlers:
     async def _find_dependent_services(self) -> list[str]:
         """Return a warning for each failover service that runs here with settings that are about to change."""
         try:
-            services = await self.controllers_dependents(entries=self._local_node.newest_controllers)
+            services = await self.controllers_dependents(entries=self._local_node.settings.newest_controllers)
         except CoveyError as error:
             return [f"it is unknown whether a failover service needs a restart: {error.message}"]
         return [
@@ -221,4 +223,4 @@ class ControllerSettingsHandlers:
         ]
 
     def _is_current(self) -> bool:
-        return self._local_node.cluster_controllers == self._local_node.newest_controllers
+        return self._local_node.settings.cluster_controllers == self._local_node.settings.newest_controllers

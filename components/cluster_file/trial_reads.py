@@ -27,7 +27,7 @@ async def find_unreadable(local_node: LocalNode, request: TrialRequest, classes:
     """
     from ...controllers.runtime.standalone_resources import StandaloneResources
 
-    current = (local_node.settings["controllers"].get(request.controller) or {}).get("options") or {}
+    current = (local_node.settings.sections["controllers"].get(request.controller) or {}).get("options") or {}
     resources, node = StandaloneResources(), request.node
     identity = {"node": node.number, "node_name": node.name, "cluster_name": node.cluster, "state_dir": node.state}
     common = {"controller": request.controller, "folder": request.folder, "node": identity, "stored": {}}

@@ -11,12 +11,10 @@ from .definitions import NodeDefinition, NodeTable, ServerList
 
 
 def peer_endpoints(node: NodeDefinition) -> list[str]:
-    """Return a node's peer endpoints."""
     return [f"{endpoint}#{node.key}" if node.key else endpoint for endpoint in node.endpoints()]
 
 
 def join_endpoints(node: NodeDefinition) -> list[str]:
-    """Return a node's join endpoints."""
     return [join_endpoint(endpoint, node.key) for endpoint in node.endpoints()]
 
 

@@ -92,7 +92,7 @@ class NodeHandlers:
         # The local files are unusable, so there is nothing to compare.
         if local_node.problem:
             return Verdict(
-                local_node.original_id, None, None, None, "wait", local_node.problem, local_node.problem_code
+                local_node.host.original_id, None, None, None, "wait", local_node.problem, local_node.problem_code
             )
         if last := await asyncio.to_thread(self._daemon.last_verdict):
             return last
@@ -101,8 +101,8 @@ class NodeHandlers:
             if local_node.replica
             else None
         )
-        reason = local_node.original_id_problem or "not checked yet: this node has not joined since it started"
-        return join_check.check_identity(local_node.original_id, local, None, global_known=False, failure=reason)
+        reason = local_node.host.original_id_problem or "not checked yet: this node has not joined since it started"
+        return join_check.check_identity(local_node.host.original_id, local, None, global_known=False, failure=reason)
 
     @verb()
     async def node_boot_log(self, *, number: int | None = None) -> list[BootStep]:

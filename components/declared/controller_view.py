@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...bus.rpc.client import Client
+from ...bus.rpc.wakeups import wait_for_event
 from ...controllers.schema.classes import ClassDescription
 from ...controllers.schema.conformance import checked_key
 from ...controllers.schema.key_notation import ID_PATTERN, to_key_text
@@ -69,8 +70,7 @@ class ControllerView:
     async def listing(self, description: ClassDescription, known: str) -> AssignedResources:
         """Return the resources of a class, or only their version if it is `known`. Raises CoveyError."""
         cls = description.name
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._is_known.wait(), FIRST_LISTING_SECONDS)
+        await wait_for_event(self._is_known, FIRST_LISTING_SECONDS)
         if not self._is_known.is_set():
             self.too_early.add(cls)
             raise Retry("this node has not received the declarations yet")

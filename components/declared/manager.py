@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from ...bus.rpc.component_context import ComponentContext
+from ...bus.rpc.wakeups import wait_for_event
 from ...controllers.api.base import Node
 from ...controllers.schema.key_notation import UNIT_CLASS, to_key_text
 from ...controllers.schema.queries import Row
@@ -119,6 +120,8 @@ class DeclaredResources:
             self._distribute()
         items = [item async for item in self._find_orphans()]
         items += self._remover.differences()
+        for name, problem in self._mirror.undecodable.items():
+            items.append(DeclaredDifference(name, "", "", "invalid", [], problem, "upgrade this node"))
         if fresh:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(now + wait):
@@ -275,9 +278,7 @@ class DeclaredResources:
                 if not job.current:
                     task.cancel()
                     self._convergence.finish(0.0, job, "")
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(step.next_at if step.next_at < math.inf else None):
-                    await self._progressed.wait()
+            await wait_for_event(self._progressed, until=step.next_at if step.next_at < math.inf else None)
 
     async def _run_job(self, job: Job) -> None:
         local = self._context.local

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -13,6 +12,7 @@ from ...bus.rpc.client import Client
 from ..interfaces.hold import HOLD_KEY, REMOVALS_KEY
 from ..interfaces.registry import RegistryEntry, call_registry
 from ..registry.client import read_prefix
+from ..registry.mirror import RegistryMirror
 from ..registry.watch import RegistryBatch, RegistryWatch
 from ..resources.messages import APPLIED_PREFIX
 from ..resources.rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
@@ -20,8 +20,6 @@ from .assignment import Assignment, Outcome, Turn
 from .declaration import GUARD_KEY, PREFIX, Declaration
 from .rollout import Node, Progress, Report, Rollout
 from .rollout_store import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
-
-log = logging.getLogger(__name__)
 
 FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
 """The keys whose revisions show whether the copy is current."""
@@ -53,13 +51,15 @@ class DeclarationMirror:
         self.rollout_changed = asyncio.Event()
         """Wakes the `RolloutDriver`."""
         self._report: Report | None = None
-        self._rollout_changes: str | None = None
         self._definition_id = definition_id
         self._assigned = Node(definition_id, "")  # This node, with the name that it had at the last assignment.
         self._bus = bus
         self._node = node
         self._applied_key = f"{APPLIED_PREFIX}{node}/digests"
-        self._items: dict[str, RegistryEntry] = {}
+        self._declarations = RegistryMirror[Declaration](PREFIX, Declaration)
+        self._fencing = RegistryMirror[Any](FENCING_PREFIXES)
+        self._changes = RegistryMirror[str](CHANGES_KEY, str)
+        self._applied = RegistryMirror[Applied](self._applied_key, Applied)
         self.settled = False
         """Whether the copy is loaded, and its follower has handled the last change."""
         self._updated = asyncio.Event()
@@ -68,17 +68,23 @@ class DeclarationMirror:
     @property
     def held(self) -> bool:
         """Whether nothing may be changed until `covey cluster resume`. It is current after `catch_up`."""
-        return HOLD_KEY in self._items
+        return HOLD_KEY in self._fencing.values
 
     @property
     def removals(self) -> Any:
         """The pending removals, as they are stored."""
-        return self._items[REMOVALS_KEY].value if REMOVALS_KEY in self._items else {}
+        return self._fencing.values.get(REMOVALS_KEY, {})
 
     @property
     def failover_items(self) -> list[RegistryEntry]:
         """The definitions and states of the failover services."""
-        return [item for key, item in self._items.items() if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]
+        keys = [key for key in self._fencing.values if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]
+        return [RegistryEntry(key, self._fencing.values[key], self.revision(key)) for key in keys]
+
+    @property
+    def undecodable(self) -> dict[str, str]:
+        """Why this node cannot read some declarations, by name. It keeps enforcing their previous versions."""
+        return self._declarations.problems
 
     @property
     def current_report(self) -> Report | None:
@@ -97,7 +103,7 @@ class DeclarationMirror:
 
     def revision(self, key: str) -> int:
         """Return the revision of a key in `FENCING_PREFIXES`, or 0."""
-        return self._items[key].mod_revision if key in self._items else 0
+        return self._fencing.revisions.get(key, 0)
 
     def report(self, turn: Turn, outcome: Outcome) -> None:
         """Note how this node's turn went. It is stored as soon as the registry is available."""
@@ -114,20 +120,12 @@ class DeclarationMirror:
         is_first = True
         async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
             self.settled = False
-            if batch.is_listing:
-                self.declarations, self._items, self.applied = {}, {}, Applied()
-                self._rollout_changes = None
-            for change in batch.changes:
-                if change.key.startswith(PREFIX):
-                    self._update_declaration(change.key.removeprefix(PREFIX), change.value)
-                elif change.key == self._applied_key:
-                    self.applied = msgspec.convert(change.value or {}, Applied)
-                elif change.key == CHANGES_KEY:
-                    self._rollout_changes = change.value
-                elif change.type == "put":
-                    self._items[change.key] = RegistryEntry(change.key, change.value, change.revision)
-                else:
-                    self._items.pop(change.key, None)
+            self._declarations.apply(batch)
+            self.declarations = self._declarations.values
+            self._fencing.apply(batch)
+            self._changes.apply(batch)
+            if self._applied.apply(batch):
+                self.applied = self._applied.values.get("", Applied())
             if self._update_rollout(batch):
                 await on_change(is_first)
             is_first, self.settled = False, True
@@ -139,7 +137,7 @@ class DeclarationMirror:
         while True:
             updated = self._updated
             current = {item.key: item.mod_revision for item in await read_prefix(self._bus, FENCING_PREFIXES)}
-            if self.settled and current == {key: item.mod_revision for key, item in self._items.items()}:
+            if self.settled and current == self._fencing.revisions:
                 return
             await updated.wait()
 
@@ -154,19 +152,13 @@ class DeclarationMirror:
     def _update_rollout(self, batch: RegistryBatch) -> bool:
         """Return whether the batch may concern this node. The turns of other nodes do not."""
         self.rollout_changed.set()
-        entry = self._items.get(PROGRESS_KEY)
-        before, progress = self.rollout.progress_of(self._assigned), decode_progress(entry and entry.value)
+        before, progress = (
+            self.rollout.progress_of(self._assigned),
+            decode_progress(self._fencing.values.get(PROGRESS_KEY)),
+        )
         keys = {change.key for change in batch.changes}
         if batch.is_listing or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY)):
-            self.rollout = Rollout(self.declarations, decode_changes(self._rollout_changes), progress)
+            self.rollout = Rollout(self.declarations, decode_changes(self._changes.values.get("")), progress)
             return True
         self.rollout.set_progress(progress)
         return keys != {PROGRESS_KEY} or self.rollout.progress_of(self._assigned) != before
-
-    def _update_declaration(self, name: str, value: Any) -> None:
-        self.declarations.pop(name, None)
-        try:
-            if value is not None:
-                self.declarations[name] = msgspec.convert(value, Declaration)
-        except msgspec.ValidationError as error:  # A newer version may have written it.
-            log.warning("cannot decode the declared resource %s: %s", name, error)

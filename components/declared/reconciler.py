@@ -7,11 +7,14 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from ...bus.rpc.client import Client
 from ...bus.rpc.retry_delay import RetryDelay
+from ...bus.rpc.wakeups import wait_for_event
+from ...bus.wall_clock import current_timestamp
 from ...controllers.schema.classes import resource_path
 from ...controllers.schema.key_notation import names_resource
 from ...errors import BadAttribute, Busy, CoveyError, Failed
@@ -22,7 +25,6 @@ from ..resources.machine import ResourcesMachine
 from ..resources.messages import SERVICE, ChangeRequest, DiscoverClass
 from ..resources.rpc.change_router import audit
 from ..resources.rpc.failover_rules import managed_resources
-from ..resources.timestamps import current_timestamp
 from .convergence import Convergence
 from .declaration import Secrets
 from .journal import Journal
@@ -115,21 +117,14 @@ class ClassReconciler:
     async def run(self) -> None:
         """Plan after each relevant event, until cancelled."""
         retry = RetryDelay(*RETRY_SECONDS)
+        report = partial(log.info, "cannot apply the declared %s resources yet: %s", self._cls)
         while True:
-            self.wake.clear()
-            try:
-                next_at = await self._reconcile()
-            except CoveyError as error:
-                log.info("cannot apply the declared %s resources yet: %s", self._cls, error)
-                await retry.wait()
-                continue
-            retry.reset()
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(next_at):
-                    await self.wake.wait()
+            next_at = await retry.until_success(self._reconcile, report)
+            await wait_for_event(self.wake, until=next_at)
 
     async def _reconcile(self) -> float | None:
         """Do what is due, and return when to plan again."""
+        self.wake.clear()
         surroundings = self._surroundings
         observation = await surroundings.observe_with_secrets(self._cls, self.planner, record_units=True)
         work = self._convergence.plan(asyncio.get_running_loop().time(), self._cls, observation)

@@ -13,6 +13,7 @@ import msgspec
 
 from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext
+from ...bus.rpc.wakeups import wait_for_event
 from ...config.known_secrets import scrub
 from ...controllers.schema.classes import resource_id
 from ...controllers.schema.key_notation import names_resource
@@ -108,9 +109,7 @@ class Remover:
                 await self._store_progress()
             except CoveyError as error:
                 log.info("cannot carry out the pending removals yet: %s", error)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(1.0 if self.pending else None):
-                    await self.wake.wait()
+            await wait_for_event(self.wake, 1.0 if self.pending else None)
 
     async def _remove_due(self) -> None:
         now, pending = asyncio.get_running_loop().time(), list(self.pending.values())

@@ -10,7 +10,6 @@ import logging
 import math
 import secrets
 from collections.abc import Callable, Collection, Hashable, Mapping
-from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -18,6 +17,8 @@ from msgspec.structs import replace
 
 from ...bus.rpc.client import Client
 from ...bus.rpc.retry_delay import RetryDelay
+from ...bus.rpc.wakeups import wait_for_event
+from ...bus.wall_clock import current_timestamp
 from ...errors import Busy, CoveyError, Timeout
 from ..interfaces.health import Finding
 from ..interfaces.hold import HELD
@@ -25,11 +26,11 @@ from ..interfaces.registry import Comparison, Operation, call_registry
 from ..interfaces.resources import DeclaredDifference
 from ..interfaces.rollouts import FAILED_STATES, RolloutStatus
 from ..registry.client import read_prefix
+from ..registry.mirror import RegistryMirror
 from ..registry.watch import RegistryWatch
 from ..resources.messages import SERVICE
 from ..resources.model.class_table import VersionTable
 from ..resources.rpc.change_router import audit
-from ..resources.timestamps import current_timestamp
 from .declaration import GUARD_KEY, Declaration
 from .mirror import DeclarationMirror
 from .rollout import Node, Progress, Report, Rollout, RolloutState
@@ -161,14 +162,11 @@ class RolloutDriver:
             raise Timeout("this node has not received the current state of the rollout yet") from None
 
     async def _follow_entries(self) -> None:
-        async for batch in RegistryWatch(self._bus, (*MEMBER_PREFIXES, REPORTS_PREFIX)).batches():
-            if batch.is_listing:
-                self._entries = {}
-            for change in batch.changes:
-                if change.type == "put":
-                    self._entries[change.key] = change.value
-                else:
-                    self._entries.pop(change.key, None)
+        prefixes = (*MEMBER_PREFIXES, REPORTS_PREFIX)
+        entries = RegistryMirror[Any](prefixes)
+        async for batch in RegistryWatch(self._bus, prefixes).batches():
+            entries.apply(batch)
+            self._entries = entries.values
             self._mirror.rollout_changed.set()
 
     async def _drive(self) -> None:
@@ -183,9 +181,7 @@ class RolloutDriver:
                 await retry.wait()
                 continue
             retry.reset()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(TICK_SECONDS):
-                    await self._mirror.rollout_changed.wait()
+            await wait_for_event(self._mirror.rollout_changed, TICK_SECONDS)
 
     async def _store_report(self) -> None:
         """Comparing with the stored report also repairs it after a late write of an earlier one.

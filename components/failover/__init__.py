@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import covey
 
-FEATURES = {2: "failover.2", 3: "failover.3", 4: "failover.4"}
-"""The feature for each version of the registry values, whose fields an older node would drop or ignore."""
+from .model.messages import VERSION
 
 FINDINGS = {
     "doctor.failover_blocked": "A failover service could not be stopped, so no node starts it. Stop its resources on "
@@ -48,15 +47,9 @@ def covey_component() -> covey.Component:
         options="covey.components.failover.component.options:Options",
         stop_timeout=10.0,
         on_demand="/failover/",
-        features=tuple(FEATURES.values()),
+        features=tuple(f"failover.{version}" for version in range(2, VERSION + 1)),
         findings=FINDINGS,
         in_use=("/failover/services/", "/failover/state/", "/failover/devices/"),
-        public_settings=(
-            "failover.*.nodes,requires,stop_timeout,lease,monitor,failures,restarts,failure_window,fence_timeout",
-            "failover.*.resources.*.class,key",
-            "failover.*.fence.0",
-            "fencing.*.nodes,agent,level,after,timeout,monitor",
-        ),
         sections=(
             "covey.components.failover.component.section:FailoverSection",
             "covey.components.failover.component.device_section:FencingSection",

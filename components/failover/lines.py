@@ -24,7 +24,6 @@ class PeerHung(Exception):
 
 
 def encode_line(message: msgspec.Struct) -> bytes:
-    """Return the line for a message."""
     return msgspec.json.encode(message) + b"\n"
 
 

@@ -11,7 +11,6 @@ from .messages import CallVote, Event, Member, Tally, display_name
 
 
 def format_member(member: Member) -> GroupMember:
-    """Return a member."""
     return GroupMember(member.node, member.boot_id, member.client, member.joined)
 
 
@@ -26,13 +25,11 @@ def format_value(body: bytes) -> msgspec.Raw | None:
 
 
 def format_event(event: Event) -> PolledEvent:
-    """Return an event."""
     who = format_members(event.who)
     return PolledEvent(event.fast, event.kind, event.sequence, event.view, who, format_value(event.body))
 
 
 def format_call(call: CallVote) -> VoteCall:
-    """Return a call for votes."""
     return VoteCall(
         protocol=call.protocol,
         phase=call.phase,

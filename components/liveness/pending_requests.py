@@ -36,7 +36,6 @@ class PendingRequests:
         return any(waiter.kind is kind for waiter in self._waiters)
 
     def complete(self, kind: type, result: ViewReached) -> list[Reply]:
-        """Complete all requests of this kind."""
         completed = [waiter for waiter in self._waiters if waiter.kind is kind]
         self._waiters = [waiter for waiter in self._waiters if waiter.kind is not kind]
         return [Reply(waiter.request, result, waiter.cause) for waiter in completed]

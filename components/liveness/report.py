@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
+from ...config.timestamps import format_time
 from ..interfaces.liveness import CurrentView, LivenessStatus, ObservedPeer, PastView, ViewLeader, ViewMember
 from .failure_detector import FailureDetector
 from .topology import Networks
 from .views import ViewChain
-
-
-def format_time(at: float) -> str | None:
-    """Format a view's time as RFC 3339, or return None if it is unknown."""
-    return datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z") if at else None
 
 
 def format_view(chain: ViewChain) -> CurrentView | None:
@@ -21,7 +15,7 @@ def format_view(chain: ViewChain) -> CurrentView | None:
     if view is None:
         return None
     members = [ViewMember(member.number, member.boot_id, member.state, member.name) for member in view.members]
-    return CurrentView(list(view.id), members, view.hash, format_time(view.at))
+    return CurrentView(list(view.id), members, view.hash, format_time(view.at) if view.at else None)
 
 
 def format_views(chain: ViewChain, last: int) -> list[PastView]:
@@ -36,7 +30,7 @@ def format_views(chain: ViewChain, last: int) -> list[PastView]:
                 boot_ids=[m.boot_id for m in view.members],
                 joined=[m.number for m in joined],
                 left=[m.number for m in left],
-                at=format_time(view.at),
+                at=format_time(view.at) if view.at else None,
                 hash=view.hash,
                 names={str(m.number): m.name for m in (*left, *view.members) if m.name},
             )

@@ -6,7 +6,7 @@ import asyncio
 import builtins
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Literal, TypeVar
 
 import msgspec
@@ -51,6 +51,11 @@ class RegistryBatch(msgspec.Struct, frozen=True):
     changes: list[RegistryChange]
     revision: int
     is_listing: bool = False
+
+    @classmethod
+    def of_entries(cls, entries: Iterable[RegistryEntry], revision: int = 0) -> RegistryBatch:
+        """Return the result of a read as a listing."""
+        return cls([RegistryChange("put", each.key, each.value, each.mod_revision) for each in entries], revision, True)
 
 
 def to_prefix(prefix: str | Sequence[str]) -> Prefix:
@@ -184,9 +189,7 @@ class RegistryWatch(PollingIterator):
 
     async def _list(self) -> RegistryBatch:
         """Read all keys as of one revision."""
-        items, revision = await read_listing(self._registry(self._timeout), self._prefix)
-        puts = [RegistryChange("put", item.key, item.value, item.mod_revision) for item in items]
-        return RegistryBatch(puts, revision, is_listing=True)
+        return RegistryBatch.of_entries(*await read_listing(self._registry(self._timeout), self._prefix))
 
     async def _poll(self, revision: int, wait: float) -> RegistryBatch:
         """Wait up to `wait` seconds for changes after `revision`."""

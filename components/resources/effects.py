@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from ...bus.machine import Address, Effect, Message, Notify, Received, Send
 from ...bus.rpc.client import Client
 from ...bus.rpc.driver import Background, Driver, Steppable, perform_common
+from ...bus.wall_clock import current_timestamp
 from ...controllers.runtime.interface import ReportedAttributes, call_controller
 from ...errors import CoveyError, Malformed, NoService
 from ..interfaces.registry import Comparison, Operation, call_registry
@@ -33,7 +34,6 @@ from .messages import (
     Written,
 )
 from .settings import Settings
-from .timestamps import current_timestamp
 
 log = logging.getLogger(__name__)
 

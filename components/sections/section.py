@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, ClassVar, Literal
 
@@ -17,10 +17,13 @@ from ...config.cluster_file import Sections
 from ...config.declared_resources import DeclarationEntry
 from ...config.fields.field_types import ANY_HOST
 from ...config.fields.quantities import AS_WRITTEN
+from ...config.fields.setting_marks import needed_features
 from ...config.loading.error_locator import Problem
 from ...config.loading.findings import Finding
 from ...controllers.schema.key_notation import names_resource
+from ...errors import Refused
 from ..client.context import ComponentContext
+from ..client.features import require_feature
 from ..interfaces.cluster_file import Change, Effect, Origin
 from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, changes_in
 from .service import OwnerService, commit_settings, read_stored, revision_of
@@ -146,6 +149,14 @@ class Section:
         `draft.classes` has all classes that are known there, and `before` and `after` are empty.
         """
 
+    def needed_features(self, entry: Any) -> Iterator[tuple[str, str]]:
+        """Yield each feature that every node needs for an entry, and what needs it. By default, see `Setting`."""
+        return ((feature, f"`{setting}`") for feature, setting in needed_features(entry))
+
+    async def require_feature(self, bus: Client, feature: str, subject: str) -> None:
+        """Raise Refused unless every node has one of the `needed_features`."""
+        await require_feature(bus, feature, subject)
+
     def encode(self, entry: Any) -> Any:
         """Return the registry value of an entry. By default it is the entry as written, without default values."""
         return entry.model_dump(mode="json", by_alias=True, exclude_defaults=True, context=AS_WRITTEN)
@@ -216,6 +227,7 @@ class SectionOwner:
         after = stored.updated(desired, listed, file.prune)
         draft = SectionDraft(name, parsed.entries[name], dict(stored.values), dict(after))
         draft.classes, draft.role, draft._file = file.classes, file.role, file
+        await self._check_features(draft)
         await section.check(draft)
         plan = draft._plan
         if plan.describe(name, self._decode_all(stored.values), self._decode_all(after), listed):
@@ -237,6 +249,19 @@ class SectionOwner:
         if self._section.omit_if_empty and not stored.values:
             return {}
         return {self._section.name: self._decode_all(stored.values)}
+
+    async def _check_features(self, draft: SectionDraft) -> None:
+        """Refuse the changed entries that use a setting which some node does not know."""
+        users: dict[tuple[str, str], list[str]] = {}
+        for name in sorted(draft.entries.keys() & draft.changed):
+            for need in dict.fromkeys(self._section.needed_features(draft.entries[name])):
+                users.setdefault(need, []).append(name)
+        for (feature, subject), names in users.items():
+            try:
+                await self._section.require_feature(self._bus, feature, subject)
+            except Refused as error:
+                for name in names:
+                    draft.error((name,), error.message, error.hint)
 
     def _decode_all(self, values: dict[str, Any]) -> dict[str, Any]:
         return {name: self._section.decode(value) for name, value in values.items()}

@@ -17,7 +17,6 @@ ITEM = "item()"
 
 
 def constant(value: Any) -> Evaluate:
-    """Evaluate to a constant."""
     return lambda _: value
 
 
@@ -36,7 +35,6 @@ def parse_timestamp(text: str) -> datetime | None:
 
 
 def logical_not(operand: Evaluate) -> Evaluate:
-    """Logical not."""
 
     def evaluate(values: Values) -> bool | None:
         value = operand(values)

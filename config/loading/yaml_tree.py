@@ -108,7 +108,6 @@ def child_of(tree: Tree | None, part: str | int) -> Tree | None:
 
 
 def subtree(root: Tree, path: tuple[str | int, ...]) -> Tree | None:
-    """Return the subtree at a path, or None."""
     tree: Tree | None = root
     for part in path:
         tree = child_of(tree, part)

@@ -12,6 +12,7 @@ from functools import wraps
 from typing import Any, NamedTuple
 
 from ...bus.backoff import backoff
+from ...bus.rpc.wakeups import wait_for_event
 from ...bus.threads import thread_policy
 from ...config.known_secrets import scrub
 from ...errors import CoveyError
@@ -139,7 +140,5 @@ def takes_reporter(method: Callable[..., Any]) -> bool:
 
 
 async def _has_finished(call: Call, wait: float) -> bool:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(wait):
-            await call.finished.wait()
+    await wait_for_event(call.finished, wait)
     return call.finished.is_set()

@@ -113,7 +113,6 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     role: str = "operator"
 
     def argument(self, name: str) -> Field | None:
-        """Return the argument of that name."""
         return next((argument for argument in self.arguments if argument.name == name), None)
 
 
@@ -140,7 +139,6 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """`synchronous` or `asynchronous` if failover can run the resources as a primary with replicas."""
 
     def attribute(self, name: str) -> Attribute | None:
-        """Return the attribute of that name."""
         return next((attribute for attribute in self.attributes if attribute.name == name), None)
 
     def current_name(self, name: str) -> str:
@@ -148,7 +146,6 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
         return next((attribute.name for attribute in self.attributes if name in attribute.renamed_from), name)
 
     def action(self, name: str) -> Action | None:
-        """Return the action of that name."""
         return next((action for action in self.actions if action.name == name), None)
 
     @property

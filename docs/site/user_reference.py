@@ -19,8 +19,8 @@ from covey.cli.metrics.series import CLUSTER_METRICS, NODE_METRICS, Metric
 from covey.cli.registry.file_formats import Transaction
 from covey.cli.root import COMMANDS, root
 from covey.components.dcm.move.balance_file import BalanceFile
-from covey.config import node_schema
 from covey.config.conditions import ConditionsFile
+from covey.config.json_schema import node_schema
 from covey.controllers.builtin.exec.description import ExecFile
 from covey.controllers.kit.reference import render_reference
 from covey.controllers.runtime.options import known_options

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from covey.config import check_node
+from covey.config.node import check_node
 from covey.testing import Cluster, Node
 
 pytestmark = pytest.mark.cluster

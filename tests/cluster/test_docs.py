@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 from covey.cli.lab.scenario import load_scenario
-from covey.config import check_node
+from covey.config.node import check_node
 from covey.controllers.runtime.options import known_options
 from covey.controllers.schema.description import read_description
 from covey.plugins.manager import PluginManager

@@ -17,6 +17,7 @@ from covey.bus import wall_clock
 from covey.bus.messages import Role
 from covey.bus.rpc.driver import Background
 from covey.bus.rpc.service import Request
+from covey.bus.wall_clock import current_timestamp
 from covey.components.alerts.conditions.local_alerts import LocalAlerts
 from covey.components.alerts.conditions.payloads import build_payload, webhook_body
 from covey.components.alerts.conditions.webhook import post
@@ -26,7 +27,6 @@ from covey.components.alerts.rpc import condition_rpc
 from covey.components.client import features
 from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
-from covey.components.resources.timestamps import current_timestamp
 from covey.controllers.api.base import Node
 from covey.errors import Denied, InvalidFile, Refused
 from covey.testing import clock, cluster

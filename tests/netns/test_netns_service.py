@@ -40,7 +40,7 @@ UNITS = {
 PROGRAM = """
 import json, subprocess, sys
 from covey.bus.transport.keys import key_file_problem
-from covey.config import check_node
+from covey.config.node import check_node
 from covey.controllers.api.base import Failed, Resource
 from covey.controllers.runtime.options import create_controller
 from covey.controllers.builtin.service import Service

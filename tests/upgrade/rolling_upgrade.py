@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 from covey import errors
+from covey.bus.wall_clock import current_timestamp
 from covey.components.dcm.storage.store import write_document
-from covey.components.resources.timestamps import current_timestamp
 from covey.testing import PATIENCE, Node
 from support.failover.devices import Devices
 from support.failover.flags import Flags, has_guard

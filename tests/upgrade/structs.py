@@ -92,7 +92,7 @@ ENCODED = {
     "components.declared.rollout": "Change Report Progress",
     "components.resources.messages": "RequestVersions ClassVersions VersionsBroadcast ChangeRequest",
     "components.alerts.definitions": "Condition Response Record",
-    "components.resources.peers": "Undecided",
+    "components.alerts.messages": "Undecided",
     "components.alerts.rpc.condition_status": "Problem",
     "components.sections.plan": "ClusterFile Plan",
     "controllers.builtin.file.changes": "_Owed",

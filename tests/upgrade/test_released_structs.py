@@ -21,7 +21,11 @@ PACKAGES = sorted({(release, package_of(name)) for release, structs in RELEASED.
 SHARED_PACKAGES = ("components.interfaces",)
 """Where a component's struct may have moved to."""
 
-MOVED = {"components.sections": ("components.liveness",)}
+MOVED = {
+    "components.sections": ("components.liveness",),
+    "components.dcm": ("components.cluster_file", "components.diagnostics", "components.daemon", "components.sections"),
+    "components.resources": ("components.alerts", "components.declared"),
+}
 """The other packages that have structs of a released package."""
 
 NOW_STRUCTS = {"components.dcm.history.versions.Summary": {"changes dict", "changes str"}}

@@ -11,12 +11,12 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import msgspec
 
 from ....bus.rpc.client import Client
+from ....bus.wall_clock import current_timestamp
 from ....controllers.schema.classes import resource_id
 from ....errors import Refused
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...resources.model.health_classes import CLUSTER_SCOPE, HEALTH_CLASSES, NODE_HEALTH
-from ...resources.timestamps import current_timestamp
 from ..definitions import CLEARED_KEY, CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, Record, record_path
 from ..messages import ConditionsChanged
 

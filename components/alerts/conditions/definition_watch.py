@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -15,7 +14,8 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ....errors import CoveyError
 from ...interfaces.registry import call_registry, last_recovery_time
-from ...registry.watch import RegistryChange, RegistryWatch
+from ...registry.mirror import RegistryMirror
+from ...registry.watch import RegistryBatch, RegistryWatch
 from ..definitions import (
     CLEARED_KEY,
     CONDITIONS_PREFIX,
@@ -29,7 +29,8 @@ from ..definitions import (
 from ..messages import ConditionsChanged
 from ..silences import SILENCES_PREFIX, decode_silences
 
-log = logging.getLogger(__name__)
+UNDECODABLE_RESPONSE = Response(on="both")
+"""Stands in for a response that only a newer version understands. It has no action, so its attempts fail visibly."""
 
 POLL_SECONDS = 30.0
 """Long poll duration in seconds."""
@@ -43,18 +44,12 @@ RECENT_RECOVERY_SECONDS = 86_400.0
 
 async def watch_conditions(bus: Client, feed: Callable[[Any], None]) -> None:
     """Feed `ConditionsChanged` initially and after each change, until cancelled."""
-    stored: dict[str, RegistryChange] = {}
+    mirror = DefinitionMirror()
     prefixes, recovered_at = (CONDITIONS_PREFIX, RESPONSES_PREFIX, SILENCES_PREFIX, CLEARED_KEY), 0
     async for batch in RegistryWatch(bus, prefixes, poll=POLL_SECONDS, retry=RetryDelay(*RETRY_SECONDS)).batches():
         if batch.is_listing:  # A recovery makes every watch list its keys again.
-            stored.clear()
             recovered_at = await fetch_recovery_time(bus)
-        for change in batch.changes:
-            if change.type == "put":
-                stored[change.key] = change
-            else:
-                stored.pop(change.key, None)
-        definitions = decode_definitions({key: (change.value, change.revision) for key, change in stored.items()})
+        definitions = mirror.apply(batch)
         is_recent = wall_clock.now().timestamp() < recovered_at + RECENT_RECOVERY_SECONDS
         feed(msgspec.structs.replace(definitions, recovered_at=recovered_at if is_recent else 0))
 
@@ -68,33 +63,39 @@ async def fetch_recovery_time(bus: Client) -> int:
         await asyncio.sleep(RETRY_SECONDS[0])
 
 
-def decode_definitions(stored: Mapping[str, tuple[Any, int]]) -> ConditionsChanged:
-    """Decode registry values, each with its revision, and add the built-in conditions."""
-    node_down, _ = stored.get(CONDITIONS_PREFIX + NODE_DOWN, (None, 0))
-    conditions = {name: (condition, 0) for name, condition in built_in_conditions(node_down).items()}
-    responses, undecodable = {}, set()
-    for key, (value, revision) in sorted(stored.items()):
-        if (name := key.removeprefix(CONDITIONS_PREFIX)) != key:
-            try:
-                conditions[name] = (msgspec.convert(value, Condition), revision)
-            except msgspec.ValidationError as error:  # A newer version may have written it.
-                conditions.pop(name, None)
-                undecodable.add(name)
-                log.warning("cannot decode condition %s: %s", name, error)
-        elif (name := key.removeprefix(RESPONSES_PREFIX)) != key:
-            responses[name] = decode_response(value)
-    for name, (condition, revision) in conditions.items():
-        conditions[name] = (with_built_in_responses(name, condition, responses), revision)
-    silences = decode_silences(value for key, (value, _) in stored.items() if key.startswith(SILENCES_PREFIX))
-    _, cleared_revision = stored.get(CLEARED_KEY, (None, 0))
-    return ConditionsChanged(
-        conditions, responses, cleared_revision, tuple(silences), undecodable=frozenset(undecodable)
-    )
+class DefinitionMirror:
+    """A copy of the conditions, responses and silences."""
+
+    def __init__(self) -> None:
+        self._conditions = RegistryMirror[Condition](CONDITIONS_PREFIX, Condition)
+        self._responses = RegistryMirror[Response](RESPONSES_PREFIX, Response)
+        self._silences = RegistryMirror[Any](SILENCES_PREFIX)
+        self._clearing = RegistryMirror[Any](CLEARED_KEY)
+
+    def apply(self, batch: RegistryBatch) -> ConditionsChanged:
+        """Apply a batch, and return all definitions together with the built-in conditions."""
+        for mirror in (self._conditions, self._responses, self._silences, self._clearing):
+            mirror.apply(batch)
+        stored, undecodable = self._conditions, frozenset(self._conditions.problems)
+        responses = dict(
+            sorted((self._responses.values | dict.fromkeys(self._responses.problems, UNDECODABLE_RESPONSE)).items())
+        )
+        all_conditions = built_in_conditions(msgspec.to_builtins(stored.values.get(NODE_DOWN))) | dict(
+            sorted(stored.values.items())
+        )
+        conditions = {
+            name: (with_built_in_responses(name, condition, responses), stored.revisions.get(name, 0))
+            for name, condition in all_conditions.items()
+            if name not in undecodable
+        }
+        silences = tuple(decode_silences(self._silences.values.values()))
+        return ConditionsChanged(
+            conditions, responses, self._clearing.revisions.get("", 0), silences, undecodable=undecodable
+        )
 
 
 def decode_response(value: Any) -> Response:
-    """Decode a response. One that only a newer version understands has no action, so its attempts fail visibly."""
     try:
         return msgspec.convert(value, Response)
     except msgspec.ValidationError:
-        return Response(on="both")
+        return UNDECODABLE_RESPONSE

@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
+from ....config.timestamps import format_time
 from ....controllers.schema.queries import Row
 from ...interfaces.conditions import Evaluation
-from ...resources.timestamps import format_timestamp
 from ..definitions import UNRESOLVED, Status
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
 
@@ -78,7 +78,7 @@ class _Replay:
     def _record_state(self, state: Status | None) -> None:
         if state is not None and state != self.state:
             self.state = state
-            at = format_timestamp(datetime.fromtimestamp(self.at, UTC))
+            at = format_time(datetime.fromtimestamp(self.at, UTC))
             sample, values = self.last_sample, dict(self.evaluator.values)
             self.transitions.append(Evaluation(at=at, what=state, node=sample.node, key=sample.key, values=values))
 

@@ -15,12 +15,12 @@ import msgspec
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
+from ....bus.wall_clock import current_timestamp
 from ....config.atomic_files import write_atomic
 from ....errors import CoveyError
 from ...interfaces.registry import RegistryEntry
 from ...registry.client import read_prefix
 from ...resources.model.health_classes import NODE_HEALTH
-from ...resources.timestamps import current_timestamp
 from ..definitions import CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, UNRESOLVED, Condition, Record, Response
 from ..messages import ConditionsChanged
 from .abandoned_alerts import put_records

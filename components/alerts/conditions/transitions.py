@@ -318,7 +318,6 @@ class AlertTracker:
     def _evaluate(
         self, now: float, name: str, rule: Rule, resource: Resource, reading: Reading, is_new_sample: bool = True
     ) -> None:
-        """Evaluate a rule for a resource."""
         if resource.version != self._classes[resource.cls].description.version:
             # Values of another class version may have other units, so only the key can be trusted.
             reading = Reading(resource.key, reading.unreadable or None, reason=reading.reason)

@@ -7,11 +7,11 @@ import logging
 import math
 import secrets
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.driver import Background
+from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.api.base import Node
 from ....errors import CoveyError
 from ...interfaces.resources import LocalChanges
@@ -176,8 +176,7 @@ class HealthMonitor:
             failures = failures + 1 if table.listing.failure else 0
             delay = min(self._settings.backoff(failures), interval) if failures else interval
             read_at = self._clock()
-            with suppress(TimeoutError):
-                await asyncio.wait_for(outdated.wait(), delay)
+            await wait_for_event(outdated, delay)
             await asyncio.sleep(read_at + MIN_INTERVAL_SECONDS - self._clock())
 
     async def _follow_views(self) -> None:

@@ -16,6 +16,7 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.large_results import LargeResults
 from ....bus.rpc.service import Request, verb
+from ....bus.wall_clock import current_timestamp
 from ....config.expressions.predicate import FieldType
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription
@@ -45,7 +46,6 @@ from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ...resources.rpc.change_router import audit
 from ...resources.rpc.cluster_queries import ClusterQueries
 from ...resources.rpc.orphans import defined_nodes, delete_all
-from ...resources.timestamps import current_timestamp
 from ...sections.plan import Stored
 from ...sections.service import commit_settings, read_stored, revision_of
 from ..conditions.abandoned_alerts import end_alerts

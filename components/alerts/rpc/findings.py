@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from ....config.node_labels import NodeNames
+from ....config.suggestions import format_some
 from ....controllers.schema.catalog import FILE_CLASS
 from ....controllers.schema.key_notation import key_text
 from ....plugins.discovery import YIELDING, find_plugins
@@ -110,10 +111,8 @@ def _delivery_findings(report: ConditionReport, names: NodeNames) -> Iterator[Fi
 
 
 def _format_resources(records: Sequence[Record], names: NodeNames) -> str:
-    listed = ", ".join(
-        f"{record.cls} {key_text(record.key)} on node {names[record.node]}" for record in records[:MAX_NAMED_RESOURCES]
-    )
-    return listed + (f" and {len(records) - MAX_NAMED_RESOURCES} more" if len(records) > MAX_NAMED_RESOURCES else "")
+    listed = [f"{record.cls} {key_text(record.key)} on node {names[record.node]}" for record in records]
+    return format_some(listed, MAX_NAMED_RESOURCES)
 
 
 def _warning(code: str, nodes: Sequence[int], message: str, hint: str) -> Finding:

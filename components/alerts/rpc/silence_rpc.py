@@ -13,13 +13,14 @@ from ....bus import wall_clock
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.service import Request, verb
+from ....bus.wall_clock import current_timestamp
+from ....config.timestamps import format_time
 from ....errors import NotFound, Refused, UsageError
 from ...client.features import require_feature
 from ...interfaces.conditions import Silence
 from ...interfaces.registry import Comparison, Operation
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...resources.model.health_classes import FAILOVER_SERVICE
-from ...resources.timestamps import current_timestamp, format_timestamp
 from ..silences import SILENCES_FEATURE, SILENCES_PREFIX, active_silences
 
 MAX_SILENCES = 200
@@ -59,8 +60,8 @@ class SilenceHandlers:
             raise NotFound(f"there is no node {of_node}", "`covey node ls` lists them")
         await require_feature(self._bus, SILENCES_FEATURE, "a silence")
         now = wall_clock.now()
-        until = format_timestamp(now + timedelta(seconds=seconds))
-        silence = Silence(name, of_node, resource, reason, format_timestamp(now), until)
+        until = format_time(now + timedelta(seconds=seconds))
+        silence = Silence(name, of_node, resource, reason, format_time(now), until)
         others = [item for item in await read_prefix(self._bus, SILENCES_PREFIX) if item.key != key]
         expired = [item for item in others if not active_silences([item.value], silence.since)]
         if len(others) - len(expired) >= MAX_SILENCES:

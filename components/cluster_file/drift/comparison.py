@@ -9,6 +9,7 @@ from typing import Literal, TypeVar
 import msgspec
 
 from ....config.fields.quantities import format_seconds
+from ....config.suggestions import format_some
 
 Value = TypeVar("Value", bound=Hashable)
 
@@ -122,5 +123,4 @@ def compare_runtimes(running: str, installed: str) -> Iterator[Difference]:
 
 def enumerate_some(names: Iterable[str]) -> str:
     """Return the first names, and how many more there are."""
-    listed = list(names)
-    return ", ".join(listed[:MAX_NAMED]) + (f" and {len(listed) - MAX_NAMED} more" if len(listed) > MAX_NAMED else "")
+    return format_some(list(names), MAX_NAMED)

@@ -65,7 +65,7 @@ class LocalReporter:
             differences.append(Difference("secret", error.message, error.hint))
         return Report(
             __version__,
-            self._local_node.config.liveness.interval,
+            self._local_node.settings.config.liveness.interval,
             # A shipped plugin is covered by covey's own version, and a shadowed one is never loaded.
             {each.name: each.version for each in self._plugins.installed() if not (each.shipped or each.shadowed)},
             frozenset(hmac.digest(secret.encode(), b"covey drift 1" + nonce, "sha256") for secret in secrets),
@@ -80,7 +80,7 @@ class LocalReporter:
 
     async def _check_file(self) -> list[Difference]:
         """Compare the node file and the plugins on disk with what runs, by planning a reload without applying it."""
-        file = self._local_node.config.file
+        file = self._local_node.settings.config.file
         if file is None:
             return []
         differences = await asyncio.to_thread(lambda: list(self._check_key()))
@@ -108,7 +108,7 @@ class LocalReporter:
         local_node = self._local_node
         if not local_node.curve or local_node.replica is None:
             return
-        file = local_node.config.security.key.file
+        file = local_node.settings.config.security.key.file
         with suppress(CoveyError):
             if load_keys(file).public == local_node.key:
                 return

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.wall_clock import current_timestamp
 from ....errors import Busy, ChangedMeanwhile, CoveyError, NotFound
 from ...alerts.definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
 from ...dcm.compare_and_swap import submit_transaction
@@ -29,7 +30,6 @@ from ...dcm.settings import LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
 from ...interfaces.cluster_file import Change, Origin, VersionSummary
 from ...registry.client import read_prefix
 from ...registry.watch import RegistryBatch, RegistryWatch
-from ...resources.timestamps import current_timestamp
 from ...sections import versions
 from ...sections.plan import GUARDS
 from ...sections.versions import CONTENTS_PREFIX, HEAD_KEY, SUMMARIES_PREFIX, UNKNOWN_AUTHOR, Head, Operation, Settings

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 from msgspec.structs import asdict
 
+from ....config.suggestions import format_some
 from ....controllers.runtime.interface import ControllerMethods, RunningOperation, call_controller
 from ....errors import Busy, CoveyError
 from ...dcm.lifecycle.driver import Daemon
@@ -45,7 +46,6 @@ class ControllerProcesses:
         )
 
     async def running_actions(self, names: Iterable[str]) -> list[ControllerAction]:
-        """Return the actions that these controllers are running."""
         return _flatten_actions(await self._call_each(names, lambda controller: controller.running()))
 
     @asynccontextmanager
@@ -122,11 +122,8 @@ class ControllerProcesses:
 
 def describe_actions(actions: list[ControllerAction]) -> str:
     """Name some running actions in one line."""
-    names = [
-        f"{action.cls}.{action.action} {action.id}".rstrip() + f" ({action.seconds:.0f} s)" for action in actions[:3]
-    ]
-    more = f" and {len(actions) - 3} more" if len(actions) > 3 else ""
-    return f"the action{'s' * (len(actions) > 1)} {', '.join(names)}{more}"
+    names = [f"{action.cls}.{action.action} {action.id}".rstrip() + f" ({action.seconds:.0f} s)" for action in actions]
+    return f"the action{'s' * (len(actions) > 1)} {format_some(names, 3)}"
 
 
 def _flatten_actions(responses: Operations) -> list[ControllerAction]:

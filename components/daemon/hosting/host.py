@@ -74,7 +74,7 @@ class ComponentHost:
 
     def configure(self, restart: Iterable[str] = ()) -> None:
         """Apply the installed plugins, the node file and the blocks, and load the plugins in `restart` again."""
-        listed = self._local_node.settings["components"]
+        listed = self._local_node.settings.sections["components"]
         names = [candidate.name for candidate in self._plugins.components()]
         self.machine.configure(
             {name: PluginSettings(self._plugins.component_disabled_reason(name), name in listed) for name in names}
@@ -86,10 +86,10 @@ class ComponentHost:
     async def inspect(self, candidate: Candidate, settings: dict[str, Any] | None) -> Inspection:
         """Load a plugin and validate it with these settings, without starting it."""
         wrappers = () if candidate.shipped else self._plugins.declaration_wrappers()
-        request = InspectionRequest(candidate.name, settings, self._local_node.settings["folder"], wrappers)
+        request = InspectionRequest(candidate.name, settings, self._local_node.settings.sections["folder"], wrappers)
         try:
             # covey's own plugins are trusted, and an inline node runs every plugin in this process anyway.
-            if candidate.shipped or self._local_node.config.isolation == "inline":
+            if candidate.shipped or self._local_node.settings.config.isolation == "inline":
                 return await self._thread_inspector(request)
             async with self._inspectors:
                 return await inspect_in_new_process(request)
@@ -174,7 +174,9 @@ class ComponentHost:
         """Return the declaration and the options of a component that is starting. Raises NotFound."""
         for plugin, hosted in self.machine.plugins.items():
             if hosted is self.machine.active(name):
-                return hosted.declared, (self._local_node.settings["components"].get(plugin) or {}).get("options") or {}
+                return hosted.declared, (self._local_node.settings.sections["components"].get(plugin) or {}).get(
+                    "options"
+                ) or {}
         raise NotFound(f"the component {name!r} is not started")
 
     def started(self, name: str) -> None:
@@ -274,14 +276,14 @@ class ComponentHost:
                 candidate = next(
                     (component for component in self._plugins.components() if component.name == plugin), None
                 )
-                settings = self._local_node.settings["components"].get(plugin)
+                settings = self._local_node.settings.sections["components"].get(plugin)
                 inspection = await self.inspect(candidate, settings) if candidate else Inspection()
                 self.machine.inspected(self._now(), plugin, inspection)
             case Start(name):
                 self._raised.pop(name, None)
                 async with self._process_locks[name]:
                     try:
-                        await self._local_node.reserve_names([name])
+                        await self._local_node.broker.reserve_names([name])
                         await self._daemon.runs.begin(name, self._local_node.boot_id)
                     except (CoveyError, OSError) as error:
                         self.exited(name, 0, str(error))

@@ -68,8 +68,8 @@ class PluginHandlers:
     async def plugin_unblock(self, request: Request, *, name: str, force: bool = False) -> UnblockedPlugin:
         """Unblock a plugin. Returns its entry in `plugins`."""
         async with self._rpc.audited(request, "plugin_unblock", plugin=name):
-            if name not in self._local_node.blocked:
-                names = ", ".join(sorted(self._local_node.blocked))
+            if name not in self._local_node.settings.blocked:
+                names = ", ".join(sorted(self._local_node.settings.blocked))
                 raise NotFound(
                     f"{name!r} is not blocked", f"blocked on this node: {names}" if names else "nothing is blocked here"
                 )
@@ -80,9 +80,9 @@ class PluginHandlers:
     async def _change_blocked(self, name: str, blocked: BlockRecord | None, force: bool) -> None:
         """Store or remove a block, and restart the processes that it affects."""
         async with self.lock, self._controllers.drained(self._affected_controllers(name), force=force):
-            others = {key: value for key, value in self._local_node.blocked.items() if key != name}
+            others = {key: value for key, value in self._local_node.settings.blocked.items() if key != name}
             await self._local_node.save_blocked(others if blocked is None else {**others, name: blocked})
-            self._plugins.blocked = self._local_node.blocked
+            self._plugins.blocked = self._local_node.settings.blocked
             self._host.configure()
             if name in self._plugins.controller_names():
                 await self._controllers.restart_process(self._plugins.process_of(name))
@@ -126,14 +126,14 @@ class PluginHandlers:
         if level is None:
             return LogLevel(name, await self._call_log_level(name, None))
         async with self._rpc.audited(request, "plugin_log_level", plugin=name, level=level):
-            self._local_node.log_levels[name] = level
+            self._local_node.settings.log_levels[name] = level
             return LogLevel(name, await self._call_log_level(name, level))
 
     async def _call_log_level(self, name: str, level: Level | None) -> str:
         try:
             return await self._controllers.methods_of(name).log_level(level=level)
         except NoService:  # It gets the level when it starts.
-            return self._local_node.log_levels.get(name, "default")
+            return self._local_node.settings.log_levels.get(name, "default")
 
     async def _wait_for_row(self, name: str, state: str) -> PluginRow:
         """Return a controller's entry once the Resource Manager has reported its new state, or after a timeout."""
@@ -148,7 +148,7 @@ class PluginHandlers:
         self._plugins.require_manageable(name, "restarted")
         if self._daemon.machine.state not in JOINED_STATES:
             raise NotOnline(f"this node is {self._daemon.machine.state}, so no plugin is running")
-        if name in self._local_node.blocked:
+        if name in self._local_node.settings.blocked:
             raise Refused(f"{name} is blocked", f"run `covey plugin unblock {name}`")
         hosted = self._host.machine.plugins.get(name)
         if not (name in self._plugins.controller_names() and self._plugins.has_work(name)) and not (
@@ -160,7 +160,7 @@ class PluginHandlers:
         """Return why a restart cannot have loaded the plugin's new code, if that is so."""
         if self._plugins.is_shipped(name):
             return [f"{name} is part of covey; restart the node to load a new version"]
-        return [INLINE_CODE_WARNING] if self._local_node.config.isolation == "inline" else []
+        return [INLINE_CODE_WARNING] if self._local_node.settings.config.isolation == "inline" else []
 
     def _affected_controllers(self, name: str) -> list[str]:
         """Return the controllers that stop with this plugin, because they run in its process."""

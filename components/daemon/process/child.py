@@ -23,6 +23,7 @@ from typing import Any
 from ....bus import loop
 from ....bus.rpc.client import Client, connect, opened
 from ....bus.rpc.component_context import ComponentContext, Local
+from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.server.broker import BrokerSettings
 from ....bus.server.broker_service import run_broker
 from ....bus.transport.credentials_check import check_peer_credentials
@@ -251,24 +252,15 @@ def _entry_point(
 
 async def _fetch_local_config(bus: Client) -> Local:
     """Fetch the local configuration from the DCM, retrying until it responds."""
-    while True:
-        try:
-            return await call_dcm(bus).local()
-        except CoveyError:
-            # The DCM is being restarted.
-            await asyncio.sleep(0.02)
+    return await RetryDelay(0.04, 0.04).until_success(call_dcm(bus).local)
 
 
 async def _wait_for_other_run(bus: Client, name: str, boot_id: str) -> None:
     """Wait until the DCM wants this process to run under a boot id other than `boot_id`."""
     dcm = call_dcm(bus, timeout=POLL_SECONDS + POLL_GRACE_SECONDS / 2)
-    while True:
-        try:
-            if await dcm.life(component=name, boot_id=boot_id) != boot_id:
-                return
-        except CoveyError:
-            # The DCM is being restarted.
-            await asyncio.sleep(0.1)
+    wanted, retry = boot_id, RetryDelay(0.2, 0.2)  # A call fails while the DCM is being restarted.
+    while wanted == boot_id:
+        wanted = await retry.until_success(partial(dcm.life, component=name, boot_id=boot_id))
 
 
 def bus_endpoint_of(config: Any) -> str:

@@ -6,12 +6,12 @@ import asyncio
 import logging
 import signal
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from ....bus.loop import run
 from ....bus.rpc.client import connect
+from ....bus.rpc.wakeups import wait_for_event
 from ....bus.server.broker_service import run_broker
 from ....errors import CoveyError
 from ....plugins.manager import PluginManager
@@ -144,9 +144,7 @@ async def _notify_systemd(serving: asyncio.Event, shutdown: asyncio.Event) -> No
         interval = systemd_notify.watchdog_interval()
         if interval is not None:
             systemd_notify.notify("WATCHDOG=1")
-        with suppress(TimeoutError):
-            async with asyncio.timeout(interval):
-                await shutdown.wait()
+        await wait_for_event(shutdown, interval)
     systemd_notify.notify("STOPPING=1")
 
 

@@ -91,10 +91,12 @@ async def main(context: DcmContext) -> None:
     order = tuple(name for name in graphs.order if name != "dcm")
     daemon = Daemon(local_node, context.spawner, lifecycle_events.StartPlan(order, dict(graphs.offered_by)))
     definer = DefineDriver(local_node, daemon)
-    plugins = PluginList(context.plugins, local_node.settings["controllers"], local_node.settings["components"])
-    plugins.blocked = local_node.blocked
-    local_node.on_configured = lambda: plugins.configure(
-        local_node.settings["controllers"], local_node.settings["components"]
+    plugins = PluginList(
+        context.plugins, local_node.settings.sections["controllers"], local_node.settings.sections["components"]
+    )
+    plugins.blocked = local_node.settings.blocked
+    local_node.settings.on_configured = lambda: plugins.configure(
+        local_node.settings.sections["controllers"], local_node.settings.sections["components"]
     )
     daemon.hosted = host = ComponentHost(local_node, daemon, plugins, core)
     # Core components are never retired, and `processes` lists only the controllers that may still run.
@@ -260,6 +262,6 @@ def _load_and_clean_up(local_node: LocalNode) -> list[str]:
         local_node.load()
     if local_node.replica is not None:
         local_node.store.repair_spares(local_node.replica)
-        local_node.selection = local_node.scan_adapters()
-    local_node.read_original_id()
+        local_node.host.selection = local_node.host.scan_adapters(local_node.replica)
+    local_node.host.read_original_id()
     return erased

@@ -16,6 +16,7 @@ from ....bus.rpc.driver import Background
 from ....bus.rpc.large_results import LargeResults
 from ....bus.rpc.retry_delay import jittered
 from ....bus.rpc.service import verb
+from ....config.timestamps import format_time
 from ....controllers.api.base import Node
 from ....plugins import debugger
 from ...alerts.conditions.responses import Responder, log_transition
@@ -37,7 +38,6 @@ from ...resources.rpc.change_router import ChangeRouter
 from ...resources.rpc.cluster_queries import ClusterQueries
 from ...resources.rpc.resource_rpc import ResourceHandlers
 from ...resources.settings import Settings, settings_from_node_config
-from ...resources.timestamps import format_timestamp
 from ...sections.plan import SERVICE as SECTION_SERVICE
 from ...sections.service import OwnerService
 from .resources_boot import Boot
@@ -84,7 +84,7 @@ class ResourcesService(ResourceHandlers, ConditionHandlers, DeclaredHandlers):
 
 def _format_time(now: float) -> str:
     """Convert a time on the event loop's clock to an RFC 3339 timestamp."""
-    return format_timestamp(wall_clock.now() - timedelta(seconds=asyncio.get_running_loop().time() - now))
+    return format_time(wall_clock.now() - timedelta(seconds=asyncio.get_running_loop().time() - now))
 
 
 async def main(context: ComponentContext) -> None:

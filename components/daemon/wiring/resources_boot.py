@@ -11,6 +11,7 @@ import logging
 import random
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,6 +19,7 @@ import msgspec
 from ....bus.messages import CLIENT_TOPIC, GOODBYE
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.driver import Background
+from ....bus.rpc.retry_delay import RetryDelay
 from ....errors import CoveyError
 from ....plugins import debugger
 from ...alerts.conditions.definition_watch import watch_conditions
@@ -60,8 +62,8 @@ BLOCK_TOPIC = "dcm.controller"
 BUILTIN_CLASSES_CACHE_KEY = "shipped"
 """The key in `context.kept` that caches the built-in classes."""
 
-RETRY_SECONDS = 1.0
-"""Retry delay in seconds."""
+RETRY_SECONDS = (1.0, 2.0)
+"""Back-off in seconds."""
 
 ALWAYS_SWEEP_MAX_NODES = 16
 """Finding the resources of undefined nodes reads all resources. In a larger cluster, a node without a registry server
@@ -187,15 +189,10 @@ class Boot:
     async def _start_controllers(self) -> tuple[dict[str, list[str]], dict[str, str]]:
         """Return the controllers of each process that the DCM started, and why it did not start the other ones."""
         settings = self._context.local.settings
-        while True:
-            try:
-                result = await call_dcm(
-                    self._context.bus, timeout=CONTROLLERS_START_TIMEOUT_SECONDS
-                ).controllers_start()
-                break
-            except CoveyError as error:
-                log.warning("cannot start the controllers: %s", error)
-                await asyncio.sleep(RETRY_SECONDS)
+        start = call_dcm(self._context.bus, timeout=CONTROLLERS_START_TIMEOUT_SECONDS).controllers_start
+        result = await RetryDelay(*RETRY_SECONDS).until_success(
+            start, partial(log.warning, "cannot start the controllers: %s")
+        )
         builtin_names = await self._context.run_blocking(builtin_controller_names, settings)
         processes = {
             process: [process.removeprefix(DEDICATED_PROCESS_PREFIX)]
@@ -243,15 +240,16 @@ class Boot:
 
     async def _send_dcm_reports(self) -> None:
         """Report boot steps and controller states to the DCM in order, retrying each until it is acknowledged."""
+
+        async def send(kind: str, body: dict[str, Any]) -> None:
+            if kind == "boot_step":
+                await self._context.step(body["step"], body["event"], body["how"], heard=True)
+            else:
+                await call_dcm(self._context.bus).plugin_state(**body)
+
+        retry = RetryDelay(*RETRY_SECONDS)
         while True:
             kind, body = await self._dcm_reports.get()
-            while True:
-                try:
-                    if kind == "boot_step":
-                        await self._context.step(body["step"], body["event"], body["how"], heard=True)
-                    else:
-                        await call_dcm(self._context.bus).plugin_state(**body)
-                    break
-                except CoveyError as error:
-                    log.warning("cannot report %s to the DCM: %s", kind, error)
-                    await asyncio.sleep(RETRY_SECONDS)
+            await retry.until_success(
+                partial(send, kind, body), partial(log.warning, "cannot report %s to the DCM: %s", kind)
+            )

@@ -9,8 +9,8 @@ import asyncio
 import logging
 import os
 import random
-from contextlib import suppress
 
+from ....bus.rpc.wakeups import wait_for_event
 from ....config.cluster import ClusterSection, Server
 from ....errors import CoveyError, IdentityUnreadable, SecretFileError
 from ...interfaces.dcm import call_dcm
@@ -92,7 +92,8 @@ class Enroller:
                 continue
             # The datagrams use UDP on the join port's number, which is the peer port + 1.
             self._listener.listen(
-                [address.partition("/")[0] for address in self._local_node.selection.present], self._local_node.port + 1
+                [address.partition("/")[0] for address in self._local_node.host.selection.present],
+                self._local_node.port + 1,
             )
             for effect in self._machine.step(self._state.snapshot(section), input):
                 if isinstance(effect, machine.StepReached):
@@ -131,9 +132,7 @@ class Enroller:
         return machine.Finished()
 
     async def _sleep(self, seconds: float | None) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._wakeup.wait()
+        await wait_for_event(self._wakeup, seconds)
         self._wakeup.clear()
 
     # --- datagrams --------------------------------------------------------------------------------------------
@@ -189,9 +188,9 @@ class Enroller:
     async def _apply(self, action: machine.Apply) -> None:
         """Ask a member to define this node, and accept that define while the request is open."""
         local_node, contact = self._local_node, self._surveyor.contacts[action.status.instance]
-        original = await asyncio.to_thread(local_node.read_original_id)
+        original = await asyncio.to_thread(local_node.host.read_original_id)
         if original is None:
-            raise IdentityUnreadable(local_node.original_id_problem, "see `node: {identity: …}` in the node file")
+            raise IdentityUnreadable(local_node.host.original_id_problem, "see `node: {identity: …}` in the node file")
         hosts = self._state.local_host().ranked_addresses(contact.source)[: messages.MAX_ENDPOINTS]
         endpoints = tuple(endpoint(host, local_node.port) for host in hosts)
         status = action.status

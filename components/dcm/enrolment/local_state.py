@@ -52,7 +52,7 @@ class LocalState:
     @property
     def section(self) -> ClusterSection | None:
         """The `cluster:` section, which a reload can change."""
-        section: ClusterSection | None = getattr(self._local_node.config, "cluster", None)
+        section: ClusterSection | None = getattr(self._local_node.settings.config, "cluster", None)
         return section
 
     def load_secrets(self) -> tuple[str, ...]:
@@ -68,7 +68,7 @@ class LocalState:
             return ()
 
     def local_host(self) -> LocalHost:
-        return LocalHost(socket.gethostname(), tuple(self._local_node.selection.present), self._local_node.port)
+        return LocalHost(socket.gethostname(), tuple(self._local_node.host.selection.present), self._local_node.port)
 
     async def find_listed_nodes(self, section: ClusterSection) -> list[int | None]:
         """Return the number of the node at each of `servers`: 0 for none, and None if the name does not resolve."""

@@ -113,12 +113,12 @@ class Surveyor:
         """
         local_node = self._local_node
         try:
-            clusters = await run_detached(lambda: stored_clusters(local_node.settings.get("registry")))
+            clusters = await run_detached(lambda: stored_clusters(local_node.settings.sections.get("registry")))
         except CoveyError as error:
             return str(error), False
-        original = await asyncio.to_thread(local_node.read_original_id) if clusters else None
+        original = await asyncio.to_thread(local_node.host.read_original_id) if clusters else None
         for cluster in sorted(clusters, key=lambda cluster: not cluster.running):
-            served = was_served_by(cluster, original or "", local_node.key, local_node.endpoints())
+            served = was_served_by(cluster, original or "", local_node.key, local_node.host.endpoints())
             if cluster.id not in local_node.clusters.defined() and (
                 cluster.name == name or (served and not cluster.running)
             ):

@@ -25,31 +25,31 @@ class AdapterMonitor:
     def __init__(self, local_node: LocalNode, on_change: Callable[[Selection, Selection], None]) -> None:
         self._local_node = local_node
         self._on_change = on_change
-        self._adapters = local_node.config.node.adapters
+        self._adapters = local_node.settings.config.node.adapters
         # Without CURVE any host could connect, and a lab is not meant to be reached from outside.
-        self._loopback_only = not local_node.curve or local_node.settings["lab"]
+        self._loopback_only = not local_node.curve or local_node.settings.sections["lab"]
         self._problem = ""
 
     async def run(self) -> None:
         """Scan until cancelled. Nothing needs watching once all of a fixed list is bound."""
         local_node = self._local_node
-        _log_changes({}, local_node.selection)
+        _log_changes({}, local_node.host.selection)
         # The broker started earlier, and may have seen fewer addresses.
-        bound = await self._bind(local_node.selection)
-        while not (bound and is_fixed(self._adapters) and not local_node.selection.missing):
-            await asyncio.sleep(SCAN_INTERVALS_SECONDS[bound and not local_node.selection.missing])
+        bound = await self._bind(local_node.host.selection)
+        while not (bound and is_fixed(self._adapters) and not local_node.host.selection.missing):
+            await asyncio.sleep(SCAN_INTERVALS_SECONDS[bound and not local_node.host.selection.missing])
             try:
-                selection = await run_detached(local_node.scan_adapters)
+                selection = await run_detached(local_node.host.scan_adapters)
             except OSError as error:
                 self._warn_once(f"cannot list this host's addresses: {error}")
                 continue
-            old = local_node.selection
+            old = local_node.host.selection
             # A link or the name server is down, so keep the previous addresses.
             if not selection.present:
                 selection = old._replace(missing=selection.missing)
             if (selection != old or not bound) and (bound := await self._bind(selection)):
                 _log_changes(old.missing, selection)
-                local_node.selection = selection
+                local_node.host.selection = selection
                 self._on_change(old, selection)
         # The DCM shuts down when any of its tasks returns, so this one waits to be cancelled.
         await asyncio.Event().wait()

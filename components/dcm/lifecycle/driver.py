@@ -95,7 +95,7 @@ class Daemon:
         self.waits: dict[str, dict[str, int]] = {}
         # By process: the reason for its latest crash in this boot.
         self.crashed: dict[str, str] = {}
-        self.started_at = _utc_now()
+        self.started_at = wall_clock.current_timestamp()
         self.spawner = spawner
         self.runs = ComponentRuns(spawner)
         self.stop_extensions = self.runs.stop_extensions
@@ -147,11 +147,7 @@ class Daemon:
         waiting[function] = waiting.get(function, 0) + 1
         self.wake()
         try:
-            async with asyncio.timeout(wait):
-                while not self._is_ready(function):
-                    await self.wait_for_change()
-        except TimeoutError:
-            pass
+            await self._changed.until(lambda: self._is_ready(function), wait)
         finally:
             waiting[function] -= 1
             if not waiting[function]:
@@ -312,7 +308,7 @@ class Daemon:
         self.waits = {}
         self.crashed.clear()
         self.local_node.boot_log.begin(effect.boot_id, self.started_at)
-        await self.local_node.applications.adopt(None)
+        await self.local_node.broker.applications.adopt(None)
         await self.local_node.load_target()
         await self.local_node.report_repairs()
         await self.local_node.configure_broker()
@@ -385,7 +381,7 @@ class Daemon:
             "name": effect.name,
             "status": effect.status,
             "reason": effect.reason,
-            "at": _utc_now(),
+            "at": wall_clock.current_timestamp(),
             "boot_id": self.local_node.boot_id,
         }
         # The event can be published only once the supervisor has restarted the broker.
@@ -451,7 +447,7 @@ class Daemon:
     async def _read_global(self, _effect: lifecycle_events.ReadGlobal) -> lifecycle_events.Input:
         """Gather the inputs of the identity check: the original, local and global ids, and signs of a clone."""
         local_node = self.local_node
-        original = await asyncio.to_thread(local_node.read_original_id)
+        original = await asyncio.to_thread(local_node.host.read_original_id)
         cluster, node = local_node.require_replica().cluster, local_node.require_replica().node
         local = stored_identity(cluster.id, node)
         try:
@@ -461,7 +457,7 @@ class Daemon:
             if entry is None or entry.definition.definition_id != node.definition_id:
                 await self._require_tombstone(cluster.id, node.definition_id)
             elif self.machine.state == "checking":  # Later, the watcher may have a newer section.
-                await local_node.applications.adopt(config.applications)
+                await local_node.broker.applications.adopt(config.applications)
         except CoveyError as error:
             if isinstance(error, Timeout | Overloaded):
                 await self._slow_registry.wait()
@@ -480,7 +476,7 @@ class Daemon:
             original,
             local,
             stored_identity(config.cluster.id, entry.definition if entry else None),
-            failure=local_node.original_id_problem,
+            failure=local_node.host.original_id_problem,
             replacement=replacement,
             evidence=CloneEvidence(
                 clone_endpoint or None, f"{owner.name} ({owner.number})" if is_other_node and owner else None
@@ -515,7 +511,7 @@ class Daemon:
         if status is None and problems:
             failure, code = _explain_no_response(local_node.require_replica(), problems)
             return lifecycle_events.GlobalRead(
-                local_node.original_id,
+                local_node.host.original_id,
                 stored_identity(cluster.id, node),
                 None,
                 global_known=False,
@@ -530,11 +526,11 @@ class Daemon:
         if status is None or status.state not in ("gone", "unknown"):
             # A clone of the primary's disk takes itself for the primary and never reaches a registry.
             return await self._check_for_clone()
-        original = await asyncio.to_thread(local_node.read_original_id)
+        original = await asyncio.to_thread(local_node.host.read_original_id)
         if status.state == "gone":
             self._tombstone = status
             return lifecycle_events.GlobalRead(
-                original, stored_identity(cluster.id, node), None, failure=local_node.original_id_problem
+                original, stored_identity(cluster.id, node), None, failure=local_node.host.original_id_problem
             )
         # "unknown" is no proof of an undefine, so the check is made inconclusive and nothing is erased.
         failure = str(NotDefined(*NO_TOMBSTONE))
@@ -559,7 +555,7 @@ class Daemon:
         if not endpoint:
             return None
         identity = stored_identity(replica.cluster.id, replica.node)
-        original = await asyncio.to_thread(local_node.read_original_id)
+        original = await asyncio.to_thread(local_node.host.read_original_id)
         # The registry was not read. The local identity stands in for the global one, so that the check gets as far as
         # the evidence of the clone and refuses the join.
         return lifecycle_events.GlobalRead(original, identity, identity, evidence=CloneEvidence(endpoint))
@@ -574,7 +570,11 @@ class Daemon:
         if self._no_clone_cache and self._no_clone_cache[0] == subject and began < self._no_clone_cache[1]:
             return ""
         endpoint = await find_running_clone(
-            local_node.bus, local_node.require_replica().cluster.id, node, local_node.endpoints(), local_node.boot_id
+            local_node.bus,
+            local_node.require_replica().cluster.id,
+            node,
+            local_node.host.endpoints(),
+            local_node.boot_id,
         )
         self._no_clone_cache = None if endpoint else (subject, 2 * loop.time() - began)
         return endpoint
@@ -701,10 +701,6 @@ def _explain_no_response(replica: Replica, problems: dict[str, CoveyError]) -> t
         f"{silent}, and no node can confirm this node's definition: {endpoint.partition('#')[0]}: {problem.message}",
         "",
     )
-
-
-def _utc_now() -> str:
-    return wall_clock.now().isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 _InlineHandler = Callable[[Daemon, Any], Awaitable[None]]

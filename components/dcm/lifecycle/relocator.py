@@ -20,6 +20,7 @@ from ....bus.rpc.driver import Background
 from ....bus.rpc.interface import Interface
 from ....bus.rpc.retry_delay import jittered
 from ....bus.rpc.service import Request, verb
+from ....bus.rpc.wakeups import wait_for_event
 from ....config.host.adapter_selection import Selection
 from ....errors import CoveyError, Denied, IdentityClone, Malformed, NoVerb, Unreachable
 from ...interfaces.registry import call_registry
@@ -127,9 +128,7 @@ class Relocator:
                     except CoveyError as error:
                         log.debug("cannot apply address changes: %s", error)
                         delay = BUSY_TICK_SECONDS
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(delay):
-                            await self._wakeup.wait()
+                    await wait_for_event(self._wakeup, delay)
         finally:
             await self._background.close()
 
@@ -182,7 +181,7 @@ class Relocator:
         local_node, node = self._local_node, self._local_node.require_replica().node
         if not self._follow_host:
             return Location(node.number, node.definition_id, local_node.boot_id, node.addresses, node.port)
-        addresses = wanted_addresses(node.addresses, local_node.selection, self._appeared)
+        addresses = wanted_addresses(node.addresses, local_node.host.selection, self._appeared)
         return Location(node.number, node.definition_id, local_node.boot_id, addresses, local_node.port)
 
     def _reset_announcements(self) -> None:
@@ -294,7 +293,7 @@ class Relocator:
         A connection needs the peer's key in advance, so each likely node is tried in turn.
         """
         local_node, replica = self._local_node, self._local_node.require_replica()
-        if target in local_node.endpoints():
+        if target in local_node.host.endpoints():
             return True
         now = self._loop.time()
         reached = {number for number, until in self._announced_until.items() if now < until}
@@ -313,7 +312,7 @@ class Relocator:
         """Exchange locations with a node, and return whether it is at `target`."""
         local_node, own_location = self._local_node, self._own_location()
         node = local_node.nodes.get(number)
-        if node is None or target in local_node.endpoints():
+        if node is None or target in local_node.host.endpoints():
             return False
         keyed_target = f"{target}#{node.key}" if node.key else target
         relocator = _call_relocator(local_node.bus, node=keyed_target, timeout=3 * PEER_TIMEOUT_SECONDS)
@@ -392,7 +391,7 @@ class Relocator:
         # The announcement comes from the very boot that is in the view, so the node has moved and is no clone.
         if member and member.boot_id == location.boot_id:
             return
-        skipped = [*location.apply_to(node).endpoints(), *local_node.endpoints()]
+        skipped = [*location.apply_to(node).endpoints(), *local_node.host.endpoints()]
         timeout = PEER_TIMEOUT_SECONDS if member else OFFLINE_PROBE_TIMEOUT_SECONDS
         cluster_id = local_node.require_replica().cluster.id
         if clone_endpoint := await find_running_clone(

@@ -106,10 +106,10 @@ class Watcher:
         if entry is None or entry.definition.definition_id != node.definition_id:
             log.warning("the cluster no longer lists this node's definition; the next join will check it")
         elif self._daemon.machine.state in JOINED_STATES:
-            if config.controllers != self._local_node.newest_controllers:
-                self._local_node.newest_controllers = config.controllers
+            if config.controllers != self._local_node.settings.newest_controllers:
+                self._local_node.settings.newest_controllers = config.controllers
                 self._daemon.wake()
-            await self._local_node.applications.adopt(config.applications)
+            await self._local_node.broker.applications.adopt(config.applications)
             await self._local_node.refresh(config.updated_replica)
 
     async def catch_up(self) -> None:
@@ -163,7 +163,7 @@ class Watcher:
         while True:
             await asyncio.sleep(USER_LOOKUP_SECONDS)
             try:
-                await self._local_node.applications.configure_broker()
+                await self._local_node.broker.applications.configure_broker()
             except CoveyError as error:
                 log.debug("cannot send the permissions of applications to the broker: %s", error)
 

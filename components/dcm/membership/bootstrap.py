@@ -25,15 +25,15 @@ async def bootstrap(local_node: LocalNode, daemon: Daemon, name: str) -> Replica
     for cluster_id, known in local_node.clusters.defined().items():
         if known.name == name:
             raise AlreadyDefined(f"this node is already defined to a cluster named {name}: {cluster_id}")
-    original = await asyncio.to_thread(local_node.read_original_id)
+    original = await asyncio.to_thread(local_node.host.read_original_id)
     if original is None:
-        raise IdentityUnreadable(local_node.original_id_problem, "see `node: {identity: …}` in this node's YAML")
+        raise IdentityUnreadable(local_node.host.original_id_problem, "see `node: {identity: …}` in this node's YAML")
     # The data in etcd outlives a wiped server, which must not create its cluster a second time.
-    for stored in await asyncio.to_thread(stored_clusters, local_node.settings.get("registry")):
-        if stored.name == name and was_served_by(stored, original, local_node.key, local_node.endpoints()):
+    for stored in await asyncio.to_thread(stored_clusters, local_node.settings.sections.get("registry")):
+        if stored.name == name and was_served_by(stored, original, local_node.key, local_node.host.endpoints()):
             raise AlreadyDefined(describe(stored), advice(stored))
     node = NodeDefinition(
-        1, local_node.name, original, new_id(), local_node.addresses(), local_node.port, local_node.key
+        1, local_node.name, original, new_id(), local_node.host.addresses(), local_node.port, local_node.key
     )
     replica = Replica(ClusterDefinition(name, new_id()), node, ServerList((1,), 1), NodeTable({1: node}))
     local_node.clusters = await asyncio.to_thread(_write_new_cluster, local_node, replica)
@@ -49,7 +49,7 @@ def _write_new_cluster(local_node: LocalNode, replica: Replica) -> Clusters:
     try:
         create(
             local_node.layout.cluster(cluster.id).directory,
-            local_node.settings.get("registry"),
+            local_node.settings.sections.get("registry"),
             cluster_id=cluster.id,
             cluster_name=cluster.name,
             node=to_builtins(replica.node),

@@ -341,21 +341,21 @@ class DefineDriver:
         local_node = self._local_node
         # `Prepare` names the cluster itself, and `Commit` does so in its configuration.
         cluster = getattr(message, "cluster", None) or getattr(getattr(message, "replica", None), "cluster", None)
-        if local_node.original_id is None:
-            local_node.read_original_id()
+        if local_node.host.original_id is None:
+            local_node.host.read_original_id()
         definition = local_node.definition_in(cluster.id) if cluster else None
         current = cluster is not None and local_node.replica is not None and local_node.replica.cluster.id == cluster.id
         busy = self._daemon.machine.state not in ("undefined", "offline", "failed")
         prepared = local_node.prepared_message("")
         return define_participant.NodeFacts(
-            id=local_node.original_id,
+            id=local_node.host.original_id,
             name=prepared.name,
             addresses=prepared.addresses,
             port=prepared.port,
             key=prepared.key,
             definition=definition,
             online=current and busy,
-            id_problem=local_node.original_id_problem,
+            id_problem=local_node.host.original_id_problem,
         )
 
     def _feed(self, input: define_participant.Input | None = None) -> None:

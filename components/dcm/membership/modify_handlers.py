@@ -94,7 +94,7 @@ class ModifyHandlers:
         """
         replica = self._local_node.require_replica()
         others = ({*replica.nodes.nodes} if moved in replica.servers.all else {moved}) - {replica.node.number}
-        bus, endpoints = self._local_node.bus, self._local_node.endpoints()
+        bus, endpoints = self._local_node.bus, self._local_node.host.endpoints()
         calls = (
             call_dcm(bus, node=number, timeout=PEER_TIMEOUT_SECONDS).renew(endpoints=endpoints) for number in others
         )

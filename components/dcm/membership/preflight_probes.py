@@ -59,7 +59,6 @@ def clock_skew(clock: float, sent_at: float, received_at: float) -> float:
 async def probe_endpoint(
     bus: Client, node: int, target: str, request: Callable[[DcmMethods], Awaitable[object]]
 ) -> ProbeResult:
-    """Probe one endpoint of a node with a request."""
     # The public key after "#" is needed to connect, but is left out of the report, which must be small.
     endpoint = target.partition("#")[0]
     try:

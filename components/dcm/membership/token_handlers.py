@@ -12,6 +12,7 @@ from typing import Protocol
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
+from ....config.timestamps import format_time
 from ....errors import CoveyError, Denied, NodeOnline, Refused
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import CancelledTokens, DefinitionStatus, Erasure, ForgottenCluster, PreparedNode, TokenList
@@ -22,7 +23,7 @@ from ..node.cluster_queries import query_definition_status
 from ..node.lifecycle_events import IDLE_STATES
 from ..settings import PEER_TIMEOUT_SECONDS, TOKEN_LIFETIME_SECONDS
 from .define_driver import DefineDriver
-from .token_issuer import TokenIssuer, format_time
+from .token_issuer import TokenIssuer
 from .undefine import Undefiner
 
 log = logging.getLogger(__name__)
@@ -94,8 +95,8 @@ class TrustHandlers:
         async with self._rpc.audited(request, "node_prepare", ttl=ttl) as record:
             token = await self._tokens.issue(ttl)
             record["token"] = token.id
-        name, endpoints = self._local_node.name, self._local_node.endpoints()
-        return PreparedNode(token.text(), token.id, format_time(token.expires), token.key, name, endpoints)
+        name, endpoints = self._local_node.name, self._local_node.host.endpoints()
+        return PreparedNode(token.text(), token.id, format_time(token.expires, "seconds"), token.key, name, endpoints)
 
     @verb(Role.ADMIN)
     async def node_tokens(self) -> TokenList:

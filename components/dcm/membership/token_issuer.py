@@ -6,10 +6,10 @@ import asyncio
 import secrets
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime
 
 import msgspec
 
+from ....config.timestamps import format_time
 from ....errors import Busy, UsageError
 from ...interfaces.nodes import TokenStatus
 from ..definitions import Clusters, IssuedToken
@@ -74,16 +74,15 @@ class TokenIssuer:
             state: str = rejection_reason(tokens, token, now, self._local_node.key) or (
                 "in use" if token in reserved else "unused"
             )
-            rows.append(TokenStatus(token, state, format_time(issued.issued_at), format_time(issued.expires)))
+            rows.append(
+                TokenStatus(
+                    token, state, format_time(issued.issued_at, "seconds"), format_time(issued.expires, "seconds")
+                )
+            )
         return rows
 
     async def _change(self, update: Callable[[Clusters], Clusters]) -> None:
         self._local_node.clusters = await asyncio.to_thread(self._local_node.store.update_clusters, update)
-
-
-def format_time(timestamp: float) -> str:
-    """Format a Unix time as ISO 8601 in UTC."""
-    return datetime.fromtimestamp(timestamp, UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
 def _evict_oldest(tokens: dict[str, IssuedToken], now: float) -> dict[str, IssuedToken]:

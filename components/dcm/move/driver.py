@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
 
 import msgspec
 
 from ....bus.rpc.driver import settle
+from ....bus.rpc.wakeups import wait_for_event
 from ....errors import Busy, CoveyError, NotDefined, Refused
 from ...interfaces.nodes import DefinitionStatus, ErrorSummary, MoveProgress, MoveStep, MoveSummary
 from ...interfaces.registry import call_registry
@@ -106,9 +106,7 @@ class Mover:
 
     async def wait(self, until: float) -> None:
         self._news.clear()
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(until):
-                await self._news.wait()
+        await wait_for_event(self._news, until=until)
 
     def reach(self, step: str) -> None:
         self._steps.append((step, self.now()))

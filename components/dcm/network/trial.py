@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ....config.suggestions import format_some
 from ....errors import Refused
 from .routes import source_address
 from .topology import CORE_SERVICES, Networks
@@ -136,10 +137,10 @@ class Trial:
             phrases.append(
                 f"{self._names([origin])} cannot reach {self._names([target])} at {hosts} ({', '.join(names)})"
             )
-        return _shorten(phrases)
+        return format_some(phrases, MAX_NAMED)
 
     def _names(self, numbers: Iterable[int]) -> str:
-        return _shorten([self._new.nodes[number].name for number in numbers])
+        return format_some([self._new.nodes[number].name for number in numbers], MAX_NAMED)
 
 
 def _paths(networks: Networks, origin: int, target: int, service: str) -> frozenset[Path]:
@@ -148,7 +149,3 @@ def _paths(networks: Networks, origin: int, target: int, service: str) -> frozen
         for address in networks.addresses(target)
         if networks.priority(service, networks.network_of(address)) != 0
     )
-
-
-def _shorten(items: list[str]) -> str:
-    return ", ".join(items[:MAX_NAMED]) + (f" and {len(items) - MAX_NAMED} more" if len(items) > MAX_NAMED else "")

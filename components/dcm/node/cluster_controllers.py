@@ -34,9 +34,11 @@ ControllerEntries = dict[str, dict[str, Any]]
 
 def read_copy(layout: Layout, cluster_id: str) -> ControllerEntries:
     """Return the local copy of a cluster's section. Blocks."""
-    with suppress(CoveyError):
+    try:
         return read_document(layout.cluster(cluster_id).controllers_file, DOCUMENT_KIND, ControllerEntries) or {}
-    return {}
+    except CoveyError as error:
+        log.warning("ignoring the copy of the cluster's controller settings until the next join: %s", error.message)
+        return {}
 
 
 def write_copy(layout: Layout, cluster_id: str, entries: ControllerEntries) -> None:

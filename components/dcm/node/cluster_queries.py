@@ -22,12 +22,13 @@ from ...interfaces.hold import HOLD_KEY, Hold
 from ...interfaces.liveness import ViewMember, call_liveness
 from ...interfaces.nodes import DefinitionStatus
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
+from ...registry.mirror import RegistryMirror
 from ...registry.watch import RegistryBatch
 from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
 from ..endpoints import is_join_port, peer_endpoints
 from ..messages import DefineMessage, Resolve, Resolved
 from ..network.transactions import NETWORKS_PREFIX, SUBNETS_PREFIX, parse_table
-from ..node_transactions import NODES_PREFIX, REVOKED_PREFIX, NodeEntry, Transaction, parse_entry
+from ..node_transactions import NODES_PREFIX, REVOKED_PREFIX, NodeEntry, Transaction
 from ..settings import PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
 from .applications import APPLICATIONS_PREFIX, ApplicationEntries
 from .cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries
@@ -65,7 +66,6 @@ class GlobalConfig(msgspec.Struct, frozen=True):
         return next((entry for entry in self.entries if entry.definition.definition_id == definition_id), None)
 
     def node_with_id(self, id: str | None) -> NodeDefinition | None:
-        """Return the node that has this id."""
         return next((entry.definition for entry in self.entries if entry.definition.id == id), None)
 
     def updated_replica(self, old: Replica) -> Replica:
@@ -85,51 +85,35 @@ class GlobalMirror:
 
     def __init__(self, cluster_id: str, items: Iterable[RegistryEntry] = (), revision: int = 0) -> None:
         self.cluster_id = cluster_id
-        self.revision = revision
-        self._nodes: dict[str, NodeEntry] = {}
-        self._others: dict[str, RegistryEntry] = {}
-        for item in items:
-            self._put(item)
+        self.revision = 0
+        self._nodes = RegistryMirror[NodeDefinition](NODES_PREFIX, NodeDefinition)
+        self._others = RegistryMirror[Any](tuple(prefix for prefix in GLOBAL_PREFIXES if prefix != NODES_PREFIX))
+        self.apply(RegistryBatch.of_entries(items, revision))
 
     def apply(self, batch: RegistryBatch) -> None:
         """Apply a batch that starts at or before the next revision. A listing replaces everything."""
-        if batch.is_listing:
-            self.revision, self._nodes, self._others = 0, {}, {}
-        for change in batch.changes:
-            # A full read may have overtaken the watch, and an older change must not undo it.
-            if change.revision > self.revision:
-                self._nodes.pop(change.key, None)
-                self._others.pop(change.key, None)
-                if change.type == "put":
-                    self._put(RegistryEntry(change.key, change.value, change.revision))
-        self.revision = max(self.revision, batch.revision)
+        self._nodes.apply(batch)
+        self._others.apply(batch)
+        self.revision = batch.revision if batch.is_listing else max(self.revision, batch.revision)
 
     def config(self) -> GlobalConfig:
         """Return the configuration as of `revision`."""
-        others, revision = self._others, self.revision
+        self._nodes.require_decoded()
+        others, revision = self._others.values, self.revision
         with _malformed_on_error():
-            cluster = msgspec.convert(others["/cluster/definition"].value, ClusterDefinition)
-            entries = sorted(self._nodes.values(), key=attrgetter("definition.number"))
-            revocations = sorted(
-                (item.mod_revision, key) for key, item in others.items() if key.startswith(REVOKED_PREFIX)
-            )
+            cluster = msgspec.convert(others["/cluster/definition"], ClusterDefinition)
+            entries = [NodeEntry(node, self._nodes.revisions[name]) for name, node in self._nodes.values.items()]
+            entries.sort(key=attrgetter("definition.number"))
+            revocations = sorted((self._others.revisions[key], key) for key in others if key.startswith(REVOKED_PREFIX))
             # The broker holds a limited number of revoked keys, so the newest are chosen.
             revoked = tuple(key.removeprefix(REVOKED_PREFIX) for _, key in revocations[-MAX_REVOKED_KEYS:])
-            servers = parse_server_list(others["/cluster/servers"].value, revision)
-            networks = parse_table([msgspec.structs.asdict(others[key]) for key in sorted(others)], revision)
+            servers = parse_server_list(others["/cluster/servers"], revision)
+            networks = parse_table([{"key": key, "value": others[key]} for key in sorted(others)], revision)
             sections = self._section(CONTROLLERS_PREFIX), self._section(APPLICATIONS_PREFIX)
             return GlobalConfig(cluster, servers, tuple(entries), revision, networks, revoked, *sections)
 
     def _section(self, prefix: str) -> dict[str, dict[str, Any]]:
-        return {key.removeprefix(prefix): item.value for key, item in self._others.items() if key.startswith(prefix)}
-
-    def _put(self, item: RegistryEntry) -> None:
-        with _malformed_on_error():
-            entry = parse_entry(item.key, item.value, item.mod_revision)
-        if entry:
-            self._nodes[item.key] = entry
-        else:
-            self._others[item.key] = item
+        return {key.removeprefix(prefix): value for key, value in self._others.values.items() if key.startswith(prefix)}
 
 
 @contextmanager

@@ -13,12 +13,11 @@ from typing import Any
 
 from ....bus.messages import Role
 from ....bus.transport.keys import key_file_problem
-from ....config import check_node, load_node
 from ....config.cluster import ClusterSection
 from ....config.fields.quantities import AS_WRITTEN
 from ....config.host.local_users import uids_of
 from ....config.loading.findings import Finding, render_findings
-from ....config.node import AnyOptions, ComponentSettings, ControllerSettings, Roles
+from ....config.node import AnyOptions, ComponentSettings, ControllerSettings, Roles, check_node, load_node
 from ....controllers.runtime.options import check_referenced_files, known_options
 from ....errors import InvalidFile, PluginError
 from ....plugins.discovery import CORE

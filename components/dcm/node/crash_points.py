@@ -75,7 +75,7 @@ def reach_step(step: str, local_node: LocalNode, level: int = logging.INFO) -> N
     log.log(level, "%s", STEPS[step])
     if os.environ.get("COVEY_CRASH_AT") != step:
         return
-    if all(ipaddress.ip_interface(address).ip.is_loopback for address in local_node.addresses()):
+    if all(ipaddress.ip_interface(address).ip.is_loopback for address in local_node.host.addresses()):
         # The lock file holds the daemon's pid. Its children die with it, so the whole node crashes and not only the
         # DCM.
         os.kill(int(local_node.layout.lock.read_text()), signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""This node's settings, local cluster configuration and logs.
+"""This node's local copy of its cluster's configuration, and its logs.
 
 Changes go through `LocalNode`, which keeps memory, disk and the broker consistent.
 """
@@ -9,19 +9,16 @@ import asyncio
 import errno
 import logging
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from ....bus.messages import NodeInfo, Peer, SubnetRoute
+from ....bus.messages import NodeInfo
 from ....bus.rpc.client import Client
-from ....bus.server.interface import call_broker
 from ....bus.transport.keys import load_keys
-from ....config.host.adapter_selection import Selection
-from ....config.host.host_addresses import scan_addresses
 from ....errors import CoveyError, KeyChanged, LocalDamaged, NotDefined, from_wire
 from ....plugins.hookspecs import IdentitySource
 from ..definitions import (
@@ -32,10 +29,8 @@ from ..definitions import (
     NodeTable,
     Replica,
     ServerList,
-    endpoint,
     to_builtins,
 )
-from ..identity.sources import read_original_id
 from ..messages import Prepared
 from ..network.relocation import Location, Locations
 from ..network.routes import Routes, compute_routes, unaffected_peers
@@ -45,9 +40,10 @@ from ..storage.audit_log import AuditLog
 from ..storage.boot_log import BootLog
 from ..storage.layout import ClusterLayout, Layout
 from ..storage.store import Store
-from .applications import LocalApplications
-from .cluster_controllers import ControllerEntries, read_copy, with_cluster_controllers, write_copy
-from .config_file import flatten_settings, roles_by_uid
+from .broker_settings import BrokerSettings
+from .cluster_controllers import ControllerEntries, read_copy, write_copy
+from .local_host import LocalHost
+from .local_settings import LocalSettings
 from .node_changes import NodeChanges
 
 log = logging.getLogger(__name__)
@@ -60,12 +56,8 @@ def new_id() -> str:
     return uuid.uuid4().hex
 
 
-_BrokerSettings = tuple[NodeInfo, dict[str, SubnetRoute], tuple[str, ...]]
-"""This node's identity, its routes by subnetwork, and the revoked keys."""
-
-
 class LocalNode:
-    """The local state shared by all parts of the DCM."""
+    """The local state of the DCM. A class that needs only `settings`, `host` or `broker` is given just that part."""
 
     def __init__(self, config: Any, state_dir: Path, bus: Client, sources: dict[str, IdentitySource]) -> None:
         self.bus = bus
@@ -80,57 +72,30 @@ class LocalNode:
         self.moving = False
         """True from a move request until the move has been fully handled."""
         self.clusters = Clusters()
-        self.blocked: dict[str, BlockRecord] = {}
         self.replica: Replica | None = None
         self.problem = ""
         self.problem_code = ""
-        self.original_id: str | None = None
-        self.original_id_problem = ""
-        self.cluster_controllers: ControllerEntries = {}
-        """The cluster's `controllers` section, as this node runs it."""
-        self.newest_controllers: ControllerEntries = {}
-        """That section as the registry last reported it."""
-        self.applications = LocalApplications(bus)
-        self.log_levels: dict[str, str] = {}
-        """The levels that an operator has set since the DCM started, by controller."""
-        self.on_configured: Callable[[], None] = lambda: None
-        self.configure(config)
+        self.settings = LocalSettings(config)
+        self.host = LocalHost(config, self.layout.state_dir, sources)
+        self.broker = BrokerSettings(bus, self.settings)
         self.curve = str(config.security.mode) == "curve"
         self.key = load_keys(config.security.key.file).public if self.curve else ""
         """This node's public key in hex; empty in mode open."""
-        self._adapters = config.node.adapters
-        self.selection = self.scan_adapters()
-        """What `node.adapters` matches on this host; `AdapterMonitor` keeps it up to date."""
         self.locations = Locations()
-        self.sources = sources
-        self._identity = config.node.identity
-        # The settings and peers that the broker last confirmed, or None if they are unknown.
-        self._broker_state: tuple[_BrokerSettings, dict[int, Peer]] | None = None
-        self._latest_broker_call = object()  # identifies the latest call to the broker
         self._node_changes = NodeChanges(new_id())
-        self._reserved: set[str] = set()
         self._networks: Networks | None = None
         self._routes: tuple[Networks, int, Routes] | None = None
         self._refresh_lock = asyncio.Lock()
         self._unsaved: set[str] = set()  # parts of the local copy that could not be written to a full disk
         self._postponed = False  # whether the node table on disk lacks new nodes
 
-    def configure(self, config: Any) -> None:
-        """Apply the settings of the node file. `settings` and `flat_controllers` include those of the cluster."""
-        self.config = config
-        effective, is_model = with_cluster_controllers(config, self.cluster_controllers), hasattr(config, "model_dump")
-        self.flat_settings = flatten_settings(config) if is_model else {}
-        self.flat_controllers = flatten_settings(effective, "controllers") if is_model else {}
-        self.settings = _component_settings(effective)
-        self.on_configured()
-
     async def adopt_controllers(self, entries: ControllerEntries) -> None:
         """Take the cluster's controller settings at a join, before any controller runs."""
         await self.save_controllers(entries)
-        self.newest_controllers = entries
-        if entries != self.cluster_controllers:
-            self.cluster_controllers = entries
-            self.configure(self.config)
+        self.settings.newest_controllers = entries
+        if entries != self.settings.cluster_controllers:
+            self.settings.cluster_controllers = entries
+            self.settings.configure(self.settings.config)
 
     async def save_controllers(self, entries: ControllerEntries) -> None:
         """Update the local copy of the cluster's controller settings."""
@@ -145,38 +110,13 @@ class LocalNode:
         replica, problem, code = None, "", ""
         try:
             self.clusters = self.store.clusters()
-            self.blocked = self.store.blocked()
+            self.settings.blocked = self.store.blocked()
             target = self.clusters.target
             if target is not None and target in self.clusters.defined():
                 replica = self.replica_of(target)
         except CoveyError as error:
             problem, code = str(error), error.code
         self.replica, self.problem, self.problem_code = replica, problem, code
-
-    def read_original_id(self) -> str | None:
-        """Read this host's id from its identity source; return None on failure. Blocks."""
-        setting = self._identity
-        if not isinstance(setting, (str, dict)):
-            setting = setting.source if setting.value is None else {setting.source: setting.value}
-        try:
-            self.original_id = read_original_id(setting, self.layout.state_dir, self.sources)
-            self.original_id_problem = ""
-        except CoveyError as error:
-            self.original_id, self.original_id_problem = None, str(error)
-        return self.original_id
-
-    def scan_adapters(self) -> Selection:
-        """Look up what `node.adapters` matches on this host now. Blocks."""
-        replica = self.replica
-        return scan_addresses(self._adapters, replica.node.hosts() if replica else ())
-
-    def addresses(self) -> tuple[str, ...]:
-        """Return this node's addresses as ADDRESS/PREFIX, including configured ones that are absent now."""
-        return self.selection.declared
-
-    def endpoints(self) -> list[str]:
-        """Return `HOST:PORT` of each address at which this host listens for peers."""
-        return [endpoint(address, self.port) for address in self.selection.present]
 
     # --- the current cluster ----------------------------------------------------------------------------------
 
@@ -266,16 +206,10 @@ class LocalNode:
         replica = self.replica_of(cluster_id)
         return replica.node.number in replica.servers.running
 
-    def _effective_settings(self) -> dict[str, Any]:
-        """Return the node file's settings, with blocked controllers disabled, and the controllers' log levels."""
-        controllers = self.settings["controllers"]
-        disabled = {name: {**(controllers.get(name) or {}), "enabled": False} for name in self.blocked}
-        return {**self.settings, "controllers": {**controllers, **disabled}, "log_levels": self.log_levels}
-
     async def save_blocked(self, blocked: dict[str, BlockRecord]) -> None:
         """Persist the blocked plugins."""
         await asyncio.to_thread(self.store.save_blocked, blocked)
-        self.blocked = blocked
+        self.settings.blocked = blocked
 
     def local_config(self, since: str = "") -> dict[str, Any]:
         """Return the local configuration in the form that components receive.
@@ -291,7 +225,7 @@ class LocalNode:
             "cluster": None,
             "node": 0,
             "node_name": self.name,
-            "node_id": self.original_id or "",
+            "node_id": self.host.original_id or "",
             "definition_id": "",
             "boot_id": self.boot_id,
             "servers": [],
@@ -302,7 +236,7 @@ class LocalNode:
             "ways": {},
             "server_lists": {},
             "server_order": [],
-            "settings": self._effective_settings(),
+            "settings": self.settings.for_components(),
         }
         if replica is None:
             return defaults
@@ -345,7 +279,7 @@ class LocalNode:
 
     def prepared_message(self, transaction: str) -> Prepared:
         """Return the `Prepared` message that describes this node."""
-        return Prepared(transaction, self.original_id or "", self.name, self.addresses(), self.port, self.key)
+        return Prepared(transaction, self.host.original_id or "", self.name, self.host.addresses(), self.port, self.key)
 
     # --- changing ---------------------------------------------------------------------------------------------
 
@@ -446,7 +380,7 @@ class LocalNode:
             await self.configure_broker()
 
     async def configure_broker(self, force: bool = False) -> None:
-        """Send this node's identity and peers to the broker if they changed, or if `force` is set."""
+        """Send this node's identity and peers to the broker if they changed. `force` is for a restarted broker."""
         info = NodeInfo()
         routes = Routes({}, {})
         revoked: tuple[str, ...] = ()
@@ -456,38 +390,10 @@ class LocalNode:
             routes = self.routes
             revoked = self.replica.nodes.revoked
         if not self.boot_id:
-            await self.applications.adopt(None)
-        # `force` is for a broker that may have restarted, which also loses the permissions and the reserved names.
+            await self.broker.applications.adopt(None)
         if force:
-            await self.applications.configure_broker(force=True)
-            await self.configure_roles()
-            await self.reserve_names()
-        settings = (info, routes.paths, revoked)
-        peers, previous = routes.peers, self._broker_state
-        if (settings, peers) == previous and not force:
-            return
-        # Until the broker confirms, a concurrent call must send everything.
-        self._broker_state = None
-        call = self._latest_broker_call = object()
-        # `update_peers` can only add or change peers, but it avoids sending the whole table of a large cluster.
-        if previous is not None and previous[0] == settings and previous[1].keys() <= peers.keys() and not force:
-            changed = {number: peer for number, peer in peers.items() if previous[1].get(number) != peer}
-            await call_broker(self.bus).update_peers(peers=changed)
-        else:
-            await call_broker(self.bus).configure(info=info, peers=peers, ways=routes.paths, revoked=revoked)
-        # If a later call has begun meanwhile, the broker will end up with that one's values.
-        if self._latest_broker_call is call:
-            self._broker_state = (settings, peers)
-
-    async def reserve_names(self, names: Iterable[str] = ()) -> None:
-        """Reserve the names of plugin components on the bus, now and after a broker restart."""
-        self._reserved.update(names)
-        if self._reserved:
-            await call_broker(self.bus).reserve(names=sorted(self._reserved))
-
-    async def configure_roles(self) -> None:
-        """Send the roles of local users to the broker."""
-        await call_broker(self.bus).know_roles(roles=roles_by_uid(self.config))
+            await self.broker.resend_permissions()
+        await self.broker.send_peers(info, routes, revoked, force)
 
     async def audit(self, actor: str, action: str, outcome: str, /, uid: int | None = None, **details: Any) -> None:
         """Append an audit entry; write errors are only logged. `uid` is None for the DCM or an unknown user."""
@@ -527,24 +433,3 @@ def parse_server_list(value: Any, revision: int) -> ServerList:
     """Return the server list that the registry holds at /cluster/servers."""
     learners, stopped = tuple(value.get("learners", ())), tuple(value.get("stopped", ()))
     return ServerList(tuple(value["servers"]), value.get("primary"), revision, learners, stopped)
-
-
-def _component_settings(config: Any) -> dict[str, Any]:
-    """Return the sections of the YAML that components read, as plain data; durations are seconds."""
-    sections = {}
-    for name in ("liveness", "controllers", "components"):
-        section = getattr(config, name, None)
-        if isinstance(section, dict):
-            section = {key: _dump(value) for key, value in section.items()}
-        sections[name] = _dump(section) if section is not None else {}
-    if (registry := getattr(config, "registry", None)) is not None and registry.engine != "embedded":
-        sections["registry"] = _dump(registry)
-    sections["folder"] = str(getattr(config, "directory", ""))  # relative paths in options start here
-    key = getattr(config.security, "key", None)
-    sections["lab"] = bool(getattr(config, "lab", False))
-    sections["security"] = {"mode": str(config.security.mode), "key": str(key.file) if key else ""}
-    return sections
-
-
-def _dump(value: Any) -> Any:
-    return value.model_dump(mode="json") if hasattr(value, "model_dump") else msgspec.to_builtins(value)

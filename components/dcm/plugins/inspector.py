@@ -10,7 +10,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from pkgutil import resolve_name
@@ -115,11 +115,13 @@ def run_on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
     return result
 
 
-def _main() -> None:
+def answer_request(moved_modules: Mapping[str, str]) -> None:
+    """Call the function that the request on standard input names. An older DCM may name a module that has moved."""
     # End this process even if the DCM dies meanwhile.
     signal.alarm(int(2 * INSPECT_TIMEOUT_SECONDS))
     sys.path[:], target, data = msgspec.json.decode(sys.stdin.buffer.read())
-    function = resolve_name(target)
+    module, _, name = target.partition(":")
+    function = resolve_name(f"{moved_modules.get(module, module)}:{name}")
     request = msgspec.convert(data, get_type_hints(function)["request"])
     with os.fdopen(os.dup(1), "wb") as output:
         # Keep anything that the plugin prints out of the result.
@@ -128,4 +130,4 @@ def _main() -> None:
 
 
 if __name__ == "__main__":
-    _main()
+    answer_request({})

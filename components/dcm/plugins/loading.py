@@ -95,9 +95,11 @@ def read_declaration(plugin: str, wrappers: Collection[str] = ()) -> Inspection:
     if len(results) > 1:
         return Inspection(problem="declaration: an entry point can declare only one component")
     try:
-        return Inspection(_validate_declaration(results[0]) if results else None)
+        declaration = _validate_declaration(results[0]) if results else None
     except (TypeError, ValueError, msgspec.ValidationError) as error:
         return Inspection(problem=f"declaration: {error}")
+    # The DCM inspects covey's own components in its own process, which should not grow by their models.
+    return Inspection(_with_public_settings(declaration) if declaration and not status.shipped else declaration)
 
 
 def _validate_declaration(component: Component) -> Declaration:
@@ -121,6 +123,28 @@ def _validate_declaration(component: Component) -> Declaration:
     return declaration
 
 
+def public_section_paths(component: Component | Declaration) -> list[str]:
+    """Return the public settings in the models of a component's own sections. This imports them."""
+    from ....config.fields.setting_marks import public_paths
+
+    sections = [
+        section for section in map(resolve_name, component.sections) if _is_own_section(component, section.name)
+    ]
+    return [path for section in sections for path in public_paths(section.entry, f"{section.name}.*")]
+
+
+def _is_own_section(component: Component | Declaration, section: str) -> bool:
+    return FUNCTION + section in component.offers and section not in BUILT_IN_SECTIONS
+
+
+def _with_public_settings(declaration: Declaration) -> Declaration:
+    try:
+        paths = (*declaration.public_settings, *public_section_paths(declaration))
+    except Exception:  # The settings stay withheld. `covey cluster check` reports a section that cannot be loaded.
+        return declaration
+    return msgspec.structs.replace(declaration, public_settings=paths)
+
+
 def _validate_contributions(declaration: Declaration) -> None:
     """A component must not claim another's feature, or reveal another's settings."""
     name = declaration.name
@@ -134,9 +158,7 @@ def _validate_contributions(declaration: Declaration) -> None:
         if not prefix.startswith("/"):
             raise ValueError(f"in_use must list registry prefixes, which start with '/', not {prefix!r}")
     for path in declaration.public_settings:
-        section = path.partition(".")[0]
-        is_own = FUNCTION + section in declaration.offers and section not in BUILT_IN_SECTIONS
-        if not is_own or not _SETTING_PATTERN.fullmatch(path):
+        if not _is_own_section(declaration, path.partition(".")[0]) or not _SETTING_PATTERN.fullmatch(path):
             raise ValueError(f"the public setting {path!r} must be a path in a section that the component offers")
 
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from ....bus import models, wall_clock
+from ....bus.rpc.wakeups import wait_for_event
 from ....errors import CoveyError, Malformed
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
@@ -162,8 +163,7 @@ class AbsenceMonitor:
             self._outdated.clear()
             started_at = self._clock()
             if await self._refresh():
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._outdated.wait(), MAX_AGE_SECONDS)
+                await wait_for_event(self._outdated, MAX_AGE_SECONDS)
                 self._outdated.set()
             await asyncio.sleep(started_at + MIN_INTERVAL_SECONDS - self._clock())
 

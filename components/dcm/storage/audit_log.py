@@ -6,11 +6,11 @@ reordered lines. A line truncated by a crash stays in place; the next entry repo
 
 from __future__ import annotations
 
-import datetime
 import hashlib
 import json
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ....config.atomic_files import sync_directory
+from ....config.timestamps import format_time
 
 INITIAL_DIGEST = "0" * 32
 
@@ -50,10 +51,6 @@ def _parse_entry(line: bytes) -> dict[str, Any] | None:
     return entry if valid else None
 
 
-def _utc_now() -> str:
-    return datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
 class AuditLog:
     """A node's audit log. Blocking and thread-safe."""
 
@@ -63,7 +60,7 @@ class AuditLog:
         *,
         max_bytes: int = 4 * 1024 * 1024,
         rotated_files: int = 4,
-        clock: Callable[[], str] = _utc_now,
+        clock: Callable[[], str] = lambda: format_time(time.time()),
     ) -> None:
         self._path = path
         self._max_bytes = max_bytes

@@ -5,7 +5,6 @@ Records are written but not synced, so they survive a process crash. Each join s
 
 from __future__ import annotations
 
-import datetime
 import itertools
 import logging
 import os
@@ -16,6 +15,7 @@ from typing import Literal, NamedTuple, cast, get_args
 
 import msgspec
 
+from ....config.timestamps import format_time
 from ...interfaces.nodes import BootStep
 
 log = logging.getLogger(__name__)
@@ -90,15 +90,15 @@ def prerequisites(step: int) -> tuple[int, ...]:
     return tuple(sorted(before for before, after in STEP_ORDER if after == step))
 
 
-def _utc_now() -> str:
-    return datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
 class BootLog:
     """The log of the last boot of this node."""
 
     def __init__(
-        self, path: Path, *, monotonic: Callable[[], float] = time.monotonic, wall: Callable[[], str] = _utc_now
+        self,
+        path: Path,
+        *,
+        monotonic: Callable[[], float] = time.monotonic,
+        wall: Callable[[], str] = lambda: format_time(time.time()),
     ) -> None:
         self._path = path
         self._monotonic = monotonic
@@ -115,7 +115,6 @@ class BootLog:
         self.record(0, "os", event)
 
     def has_completed(self, step: int, component: str) -> bool:
-        """Return whether a component has completed this step of the boot."""
         return any((record.step, record.component, record.how) == (step, component, "done") for record in self._records)
 
     def record(self, step: int, component: str = "", event: str = "", how: str = "done") -> Record:

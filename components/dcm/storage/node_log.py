@@ -14,7 +14,6 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -22,6 +21,7 @@ import msgspec
 
 from ....bus.rpc.service import current_cause
 from ....config.known_secrets import scrub
+from ....config.timestamps import format_time
 from ....plugins import journal
 from ....plugins.log_handlers import TRACEBACK
 from ... import SERVICE_PACKAGES
@@ -84,7 +84,6 @@ class LogFile(logging.Handler):
             os.write(self._writable_fd(), msgspec.json.encode(self._to_entry(record)) + b"\n")
 
     def close(self) -> None:
-        """Close the file."""
         self.acquire()
         try:
             if self._fd >= 0:
@@ -95,9 +94,8 @@ class LogFile(logging.Handler):
         super().close()
 
     def _to_entry(self, record: logging.LogRecord) -> dict[str, str]:
-        at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
         entry = {
-            "at": at,
+            "at": format_time(record.created),
             # The process "node" is the supervisor or a whole inline node, so only the logger tells the component.
             "component": _component_name(record.name) if self._process == "node" else self._process,
             "level": record.levelname.lower(),

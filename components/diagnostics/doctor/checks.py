@@ -12,6 +12,7 @@ import msgspec
 
 from ....bus.server import open_files
 from ....bus.transport.traffic import host_of
+from ....config.suggestions import format_some
 from ...dcm.identity.join_check import REMEDIES
 from ...dcm.membership.preflight import (
     check_clock,
@@ -311,13 +312,12 @@ def _check_path_mtus(survey: Survey) -> Iterator[Finding]:
                 subnet = survey.subnets.get(path.target, "")
                 paths_by_mtu.setdefault((subnet, size, path.path_mtu), []).append(f"{path.source} to {path.target}")
     for (subnet, size, path_mtu), paths in sorted(paths_by_mtu.items()):
-        more = f" and {len(paths) - 4} more" if len(paths) > 4 else ""
         yield Finding(
             "doctor.path_mtu",
             "warning",
             None,
             f"the interface MTU towards the subnetwork {subnet} is {size}, but the path MTU is {path_mtu}: "
-            f"{', '.join(sorted(paths)[:4])}{more}",
+            f"{format_some(sorted(paths), 4)}",
             "raise the MTU of the switches, routers and tunnels on the path, or lower it on each node: "
             f"`ip link set dev ADAPTER mtu {path_mtu}`",
         )

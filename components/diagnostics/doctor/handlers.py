@@ -222,13 +222,13 @@ class DoctorHandlers:
     def _absent_addresses(self) -> dict[str, str]:
         """Explain each entry of `node.adapters` that matches nothing, and each detected address that has gone."""
         local_node = self._local_node
-        absent = dict(local_node.selection.missing)
+        absent = dict(local_node.host.selection.missing)
         if (
             local_node.replica is not None
             and not local_node.relocating
-            and not is_fixed(local_node.config.node.adapters)
+            and not is_fixed(local_node.settings.config.node.adapters)
         ):
-            hosts = {address.partition("/")[0] for address in local_node.selection.declared}
+            hosts = {address.partition("/")[0] for address in local_node.host.selection.declared}
             gone = [address for address in local_node.replica.node.addresses if address.partition("/")[0] not in hosts]
             absent |= {address: f"its defined address {address} is not available on this host" for address in gone}
         return absent
@@ -249,7 +249,7 @@ class DoctorHandlers:
                 for target in peer_endpoints(node)
             ]
         report = await preflight_probes.node_report(path_probes)
-        mtus = await asyncio.to_thread(probes.interface_mtus, local_node.addresses())
+        mtus = await asyncio.to_thread(probes.interface_mtus, local_node.host.addresses())
         linked, mtu_mismatches = await asyncio.gather(
             probes.find_linked_nodes(local_node.bus, report),
             asyncio.to_thread(probes.find_mtu_mismatches, self._reached_paths(report), mtus),
@@ -268,10 +268,10 @@ class DoctorHandlers:
             enrolment=self._rpc.waiting_for,
             other_clusters=tuple(self._rpc.other_clusters()),
             identity=verdict.code if verdict is not None else "",
-            addresses=local_node.addresses(),
+            addresses=local_node.host.addresses(),
             port=local_node.port,
             defined=tuple(replica.node.endpoints()) if replica else (),
-            listens=tuple(local_node.endpoints()),
+            listens=tuple(local_node.host.endpoints()),
             absent=self._absent_addresses(),
             moving=local_node.relocating,
             mtus=mtus,

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from ....config.host.systemd import show_unit
 from ...interfaces.health import Finding, Severity
 
 ORDERED_AFTER = ("network-online.target", "resource-agents-deps.target")
@@ -23,15 +23,13 @@ def check_own_unit(node: int | None, node_name: str) -> tuple[Finding, ...]:
     """Return the findings for the unit whose main process is this daemon, if there is one. Blocks."""
     try:
         cgroups = Path("/proc/self/cgroup").read_text().replace("\n", "/").split("/")
-        units = [name for name in cgroups if name.endswith(".service")]
-        # systemd sets this variable for a unit's processes. The last unit in the path is the innermost.
-        if not units or "INVOCATION_ID" not in os.environ:
-            return ()
-        command = ["systemctl", "show", "--property=Id,MainPID,KillMode,Delegate,After,ExecReload", "--", units[-1]]
-        output = subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL, timeout=SHOW_TIMEOUT_SECONDS)
-    except (OSError, subprocess.SubprocessError):
+    except OSError:
         return ()
-    properties = dict(line.partition("=")[::2] for line in output.splitlines())
+    units = [name for name in cgroups if name.endswith(".service")]
+    # systemd sets this variable for a unit's processes. The last unit in the path is the innermost.
+    if not units or "INVOCATION_ID" not in os.environ:
+        return ()
+    properties = show_unit(units[-1], "Id,MainPID,KillMode,Delegate,After,ExecReload", SHOW_TIMEOUT_SECONDS) or {}
     # The main process is the supervisor: the DCM's parent, or this process with `isolation: inline`.
     if properties.get("MainPID") not in (str(os.getpid()), str(os.getppid())):
         return ()  # The node was started from within an unrelated service.

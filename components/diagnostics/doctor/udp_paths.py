@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from ....bus.rpc.client import Client
 from ....bus.transport.traffic import host_of
+from ....config.suggestions import format_some
 from ....errors import CoveyError
 from ...interfaces.health import Finding
 from ...interfaces.liveness import call_liveness
@@ -55,7 +56,7 @@ def check_udp_paths(survey: Survey, paths: Iterable[Path]) -> Iterator[Finding]:
             senders.setdefault((target, address), []).append(online[source].name)
     for (target, address), names in sorted(senders.items()):
         node = online[target]
-        sources = ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
+        sources = format_some(names, 4)
         yield Finding(
             "doctor.udp",
             "error",

@@ -70,7 +70,7 @@ class LogHandlers:
 
         local_node, redactor = self._local_node, Redactor(output)
         redactor.allow(node.name for node in local_node.nodes.values())
-        config = local_node.config
+        config = local_node.settings.config
         report = await asyncio.to_thread(read_node, local_node.layout.state_dir, config.file, config, redactor)
         return SupportReport(report.files, report.missing)
 

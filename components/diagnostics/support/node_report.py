@@ -29,7 +29,7 @@ from ...dcm.storage.audit_log import AuditLog
 from ...dcm.storage.layout import Layout
 from ...dcm.storage.node_log import read_log
 from .redactor import Redactor
-from .settings import NODE_FILE, redact_settings
+from .settings import node_file_paths, redact_settings
 
 MAX_LOG_ENTRIES = 5000
 MAX_FILE_BYTES = 1024 * 1024
@@ -133,7 +133,7 @@ def _effective_settings(layout: Layout, file: Path | None, config: NodeConfig | 
     effective = with_cluster_controllers(config, cached_controllers(layout.state_dir))
     settings = effective.model_dump(mode="json", context=AS_WRITTEN)
     _withhold_secret_files(settings, config.directory, redactor)
-    shown = redact_settings(settings, NODE_FILE, redactor)
+    shown = redact_settings(settings, node_file_paths(), redactor)
     # A variable's value may be too short to be searched for, or appear in another form, such as an absolute path.
     for keys, value in leaf_settings(written):
         if names := _VARIABLE.findall(str(value)):

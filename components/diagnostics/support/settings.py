@@ -1,7 +1,7 @@
 """The settings that a support bundle shows. Of any other, it shows only the name.
 
-A path has one pattern per key or list index, and covers everything below it. A new setting is withheld until it is
-listed here or, for a plugin component, in its `public_settings`.
+A path has one pattern per key or list index, and covers everything below it. A new setting is withheld until its
+field is marked as a public `Setting`, or a plugin component lists it in its `public_settings`.
 """
 
 from __future__ import annotations
@@ -9,41 +9,48 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from ....config.fields.setting_marks import public_paths
 from ....config.known_secrets import REDACTED
+from ....config.node import ControllerSettings, NodeConfig
+from ...dcm.plugins.loading import public_section_paths, shipped_components
 from ...interfaces.cluster_file import Contributions
 from .redactor import Redactor
 
 Path = tuple[str, ...]
 
 
-def _paths(text: str) -> tuple[Path, ...]:
+def _paths(words: Iterable[str]) -> tuple[Path, ...]:
     """Parse paths such as `a.*.b,c`, which stands for `a.*.b` and `a.*.c`."""
-    split = (word.split(".") for word in text.split())
+    split = (word.split(".") for word in words)
     return tuple((*keys[:-1], last) for keys in split for last in keys[-1].split(","))
 
 
-_CONTROLLERS = "controllers.*.poll,discover,memory controllers.ocf.options.agents.*.agent,sensitive,check_level"
+def _controller_paths() -> list[str]:
+    from ....controllers.builtin.ocf.options import OcfOptions
 
-NODE_FILE = _paths(f"""
-    node.name,state_dir,adapters,port node.identity.source
-    security.mode,roles security.key.file
-    cluster.name,servers cluster.secret.file
-    registry.engine,endpoints,prefix,tls,user registry.password.file
-    isolation liveness {_CONTROLLERS}
-""")
+    return [*public_paths(ControllerSettings, "controllers.*"), *public_paths(OcfOptions, "controllers.ocf.options")]
 
-_CORE_SECTIONS = _paths(f"""
-    covey networks subnets conditions {_CONTROLLERS}
-    resources.*.class,nodes,drift applications.*.users,keys,locks,services,calls,topics
-    responses.*.event,log,on,days,hours,deadline,summary,repeat,retry_for,built_in_conditions responses.*.command.0
-    responses.*.webhook.content_type,escape,format,ca_file responses.*.webhook.url.file
-    responses.*.webhook.routing_key.file
-""")
+
+def node_file_paths() -> tuple[Path, ...]:
+    """Return the settings of the node file that are shown."""
+    return _paths([*public_paths(NodeConfig, ""), *_controller_paths()])
 
 
 def cluster_file_paths(components: Iterable[Contributions]) -> tuple[Path, ...]:
-    """Return the settings of the cluster file that are shown."""
-    return _CORE_SECTIONS + _paths(" ".join(path for each in components for path in each.public_settings))
+    """Return the settings of the cluster file that are shown. Nothing in the first four sections is secret."""
+    from ....config.conditions import ResponseSection
+    from ....config.declared_resources import DeclarationEntry
+    from ...cluster_file.application_section import ApplicationEntry
+
+    paths = ["covey", "networks", "subnets", "conditions", *_controller_paths()]
+    for section, entry in {
+        "responses": ResponseSection,
+        "resources": DeclarationEntry,
+        "applications": ApplicationEntry,
+    }.items():
+        paths += public_paths(entry, f"{section}.*")
+    paths += [path for component in shipped_components() for path in public_section_paths(component)]
+    return _paths([*paths, *(path for each in components for path in each.public_settings)])
 
 
 def redact_settings(value: Any, shown: Sequence[Path], redactor: Redactor, path: Path = ()) -> Any:

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import covey
 from msgspec.structs import replace
@@ -73,16 +74,7 @@ class Agent:
         """Act until the service is undefined or the node leaves, and the service has been handed over."""
         retry = covey.RetryDelay(*RETRY)
         try:
-            while True:
-                self.wake.clear()
-                try:
-                    if not await self._step():
-                        return
-                except covey.CoveyError as error:
-                    log.debug("%s: %s", self.name, error)
-                    await retry.wait()
-                    continue
-                retry.reset()
+            while await retry.until_success(self._step, partial(log.debug, "%s: %s", self.name)):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(1.0):
                         await self.wake.wait()
@@ -102,6 +94,7 @@ class Agent:
         shared.link.order(self.name, order, shared.plans.get(self.name))
 
     async def _step(self) -> bool:
+        self.wake.clear()
         shared, name, now = self._shared, self.name, covey.lease_clock()
         if self._lock is not None and not self._lock.held:
             log.warning("%s: the lock was lost, so the guard stops the service", name)

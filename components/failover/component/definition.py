@@ -19,6 +19,7 @@ MAX_LAG_BYTES = 2**40
 HOLD = 3.0
 """Seconds of a lease that must remain for renewing it, which is about what an election of the registry takes."""
 
+PUBLIC = covey.Setting(public=True)
 _DEFAULT = Definition(resources=())
 _Word = Annotated[str, Field(min_length=1, max_length=256)]
 
@@ -28,8 +29,8 @@ class _Model(BaseModel):
 
 
 class _Reference(_Model):
-    cls: _Word = Field(alias="class", description="Resource class.", examples=["Service"])
-    key: Annotated[covey.Verbatim, Field(min_length=1, max_length=1024)] = Field(
+    cls: Annotated[_Word, PUBLIC] = Field(alias="class", description="Resource class.", examples=["Service"])
+    key: Annotated[covey.Verbatim, Field(min_length=1, max_length=1024), PUBLIC] = Field(
         description="The resource's key, the same on all nodes.", examples=["nginx"]
     )
 
@@ -37,7 +38,9 @@ class _Reference(_Model):
 class RequirementEntry(_Reference):
     """A condition on a resource of the node."""
 
-    when: Annotated[str, Field(min_length=1)] = Field(description="Expression that must be true.", examples=["Up"])
+    when: Annotated[str, Field(min_length=1), PUBLIC] = Field(
+        description="Expression that must be true.", examples=["Up"]
+    )
 
 
 class ResourceEntry(_Reference):
@@ -46,7 +49,9 @@ class ResourceEntry(_Reference):
     start: _Word = Field(default="Start", description="The action that starts it.")
     stop: _Word = Field(default="Stop", description="The action that stops it, and succeeds if it is stopped.")
     running: str = Field(default="", description="Expression that is true while it runs.", examples=["'Count > 0'"])
-    check_only: bool = Field(default=False, description="Check it while the service runs, but never start or stop it.")
+    check_only: Annotated[bool, covey.Setting(since="failover.2")] = Field(
+        default=False, description="Check it while the service runs, but never start or stop it."
+    )
 
     def ref(self) -> ResourceRef:
         """Return the stored form."""
@@ -56,12 +61,12 @@ class ResourceEntry(_Reference):
 class ReplicatedEntry(_Reference):
     """A resource that has an instance on each of the service's nodes."""
 
-    copies: Annotated[int, Field(ge=1, le=MAX_COPIES)] | None = Field(
+    copies: Annotated[Annotated[int, Field(ge=1, le=MAX_COPIES)] | None, PUBLIC] = Field(
         default=None,
         description="Writes wait while fewer instances have them, including the primary. Default: 2, or 1 with two "
         "`nodes`. Only for a synchronous class.",
     )
-    max_lag: int = Field(
+    max_lag: Annotated[int, PUBLIC] = Field(
         default=_DEFAULT.max_lag,
         ge=0,
         le=MAX_LAG_BYTES,
@@ -72,42 +77,48 @@ class ReplicatedEntry(_Reference):
 class ServiceEntry(_Model):
     """A service, which runs on one node at a time."""
 
-    replicated: ReplicatedEntry | None = Field(
+    replicated: Annotated[ReplicatedEntry | None, covey.Setting(since="failover.3")] = Field(
         default=None, description="Runs as a replica on all `nodes`, and is promoted before the `resources` start."
     )
     resources: tuple[ResourceEntry, ...] = Field(
         default=(), min_length=1, max_length=MAX_RESOURCES, description="Started in this order and stopped in reverse."
     )
-    requires: tuple[RequirementEntry, ...] = Field(
+    requires: Annotated[tuple[RequirementEntry, ...], covey.Setting(since="failover.2")] = Field(
         default=(), max_length=MAX_REQUIREMENTS, description="A node may run the service only while all of these hold."
     )
-    nodes: tuple[covey.Verbatim, ...] = Field(
+    nodes: Annotated[tuple[covey.Verbatim, ...], PUBLIC] = Field(
         default=(), description="Node names by preference. Default: all that have the resources."
     )
-    stop_timeout: Annotated[covey.Duration, covey.between("1s", "1h")] = Field(
+    stop_timeout: Annotated[covey.Duration, covey.between("1s", "1h"), PUBLIC] = Field(
         default=_DEFAULT.stop_timeout, description="Time that stopping all resources can take."
     )
-    lease: Annotated[covey.Duration, covey.between("1s", "1d")] | None = Field(
+    lease: Annotated[Annotated[covey.Duration, covey.between("1s", "1d")] | None, PUBLIC] = Field(
         default=None, description="Time after which another node takes over from a silent one."
     )
-    monitor: Annotated[covey.Duration, covey.between("100ms", "1h")] = Field(
+    monitor: Annotated[covey.Duration, covey.between("100ms", "1h"), PUBLIC] = Field(
         default=_DEFAULT.monitor, description="Time between checks of the running resources."
     )
-    failures: Annotated[int, Field(ge=1, le=100)] | None = Field(
-        default=None,
-        description="Consecutive failed checks before a restart. Default: one if a resource has stopped, and otherwise "
-        "as many as fail in 10 s.",
+    failures: Annotated[Annotated[int, Field(ge=1, le=100)] | None, covey.Setting(public=True, since="failover.2")] = (
+        Field(
+            default=None,
+            description="Consecutive failed checks before a restart. Default: one if a resource has stopped, and "
+            "otherwise as many as fail in 10 s.",
+        )
     )
-    restarts: int = Field(default=_DEFAULT.restarts, ge=0, le=100, description="Restarts on a node before it moves.")
-    failure_window: Annotated[covey.Duration, covey.between("1s", "7d")] = Field(
+    restarts: Annotated[int, PUBLIC] = Field(
+        default=_DEFAULT.restarts, ge=0, le=100, description="Restarts on a node before it moves."
+    )
+    failure_window: Annotated[covey.Duration, covey.between("1s", "7d"), PUBLIC] = Field(
         default=_DEFAULT.failure_window, description="How long a failure counts."
     )
     failback: bool = Field(default=False, description="Move it back when a preferred node returns.")
-    kill: bool = Field(default=True, description="Kill its processes if a stop fails or would outlast the lease.")
-    fence: tuple[covey.Verbatim, ...] = Field(
+    kill: Annotated[bool, covey.Setting(since="failover.2")] = Field(
+        default=True, description="Kill its processes if a stop fails or would outlast the lease."
+    )
+    fence: Annotated[tuple[covey.Verbatim, ...], covey.Setting(public="0")] = Field(
         default=(), description="A program and its arguments that must succeed before a takeover. `{node}` is expanded."
     )
-    fence_timeout: Annotated[covey.Duration, covey.between("1s", "1h")] = Field(
+    fence_timeout: Annotated[covey.Duration, covey.between("1s", "1h"), PUBLIC] = Field(
         default=_DEFAULT.fence_timeout, description="Time after which the fence command is killed."
     )
 

@@ -15,6 +15,7 @@ from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import call_registry
 from ..interface import DeviceProblem, call_failover
 from ..model.messages import DEVICES, Device
+from .definition import PUBLIC
 from .fence import Metadata, node_parameters, read_metadata, read_secret
 from .inspection import INSPECT_TIMEOUT_SECONDS
 from .mirror import Mirror
@@ -41,25 +42,25 @@ class DeviceEntry(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
-    nodes: tuple[covey.Verbatim, ...] | dict[str, covey.Verbatim] = Field(
+    nodes: Annotated[tuple[covey.Verbatim, ...] | dict[str, covey.Verbatim], PUBLIC] = Field(
         description="The names of the nodes that it fences, or a mapping from those to their plugs."
     )
-    agent: str = Field(
+    agent: Annotated[str, PUBLIC] = Field(
         pattern=r"^(fence_[\w.-]+|/.+)$", description="A fence agent, or its absolute path.", examples=["fence_ipmilan"]
     )
     parameters: dict[str, covey.Verbatim | SecretReference] = Field(
         default={}, max_length=MAX_PARAMETERS, description="The agent's parameters. Write a secret as `{file: PATH}`."
     )
-    level: int = Field(
+    level: Annotated[int, PUBLIC] = Field(
         default=_DEFAULT.level, ge=1, le=9, description="Lower levels are tried first. All devices of one must succeed."
     )
-    after: Annotated[covey.Duration, covey.between("0s", "1h")] | None = Field(
+    after: Annotated[Annotated[covey.Duration, covey.between("0s", "1h")] | None, PUBLIC] = Field(
         default=None, description="Time from a node's removal from the view. Default: until its leases expire."
     )
-    timeout: Annotated[covey.Duration, covey.between("1s", "1h")] = Field(
+    timeout: Annotated[covey.Duration, covey.between("1s", "1h"), PUBLIC] = Field(
         default=_DEFAULT.timeout, description="Time after which the agent is killed."
     )
-    monitor: Annotated[covey.Duration, covey.between("1s", "1d")] = Field(
+    monitor: Annotated[covey.Duration, covey.between("1s", "1d"), PUBLIC] = Field(
         default=_DEFAULT.monitor, description="Time between checks from each node that would use the device."
     )
 

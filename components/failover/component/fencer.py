@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 import covey
@@ -17,7 +18,7 @@ from ...interfaces.registry import call_registry
 from ..model.fencing import Attempt, FenceCommand, FenceMachine, Level, Method, Target, settle
 from ..model.messages import CHECKING, FENCING, LOCKS, MEMBERS, Device
 from .fence import Metadata, read_metadata, run_agent, run_fence_command
-from .history import append_event, new_event
+from .history import new_event, record_event
 from .mirror import RETRY, Mirror
 
 log = logging.getLogger(__name__)
@@ -116,14 +117,9 @@ class Fencer:
             attempts: dict[str, asyncio.Task[None]] = {}
             while True:
                 await self.wait_for_change(POLL_SECONDS if self._mirror.devices else None)
-                try:
-                    absent = await self._find_absent()
-                except covey.CoveyError as error:
-                    log.debug("cannot read the view: %s", error)
-                    await retry.wait()
-                    continue
-                retry.reset()
-                for node in absent:
+                for node in await retry.until_success(
+                    self._find_absent, partial(log.debug, "cannot read the view: %s")
+                ):
                     if node not in attempts or attempts[node].done():
                         attempts[node] = tasks.create_task(self._for_absence(node))
 
@@ -335,5 +331,4 @@ class Fencer:
             detail += f", {'found off' if attempt.refusal else 'turned off'} by {' and '.join(devices)}"
         log.warning("fenced %s", detail)
         for name in sorted(released):
-            with suppress(covey.CoveyError):  # The fencing has taken effect.
-                await append_event(self._bus, name, new_event(self._context.local.node_name, "fenced", detail))
+            await record_event(self._bus, name, new_event(self._context.local.node_name, "fenced", detail))

@@ -77,6 +77,14 @@ async def append_event(bus: covey.Connection, service: str, event: Event) -> Non
             return
 
 
+async def record_event(bus: covey.Connection, service: str, event: Event) -> None:
+    """Add an event for something that has already happened, so that a failure is only logged."""
+    try:
+        await append_event(bus, service, event)
+    except covey.CoveyError as error:
+        log.warning("the history of %s lacks the event '%s: %s': %s", service, event.event, event.detail, error)
+
+
 def new_event(node: str, event: str, detail: str) -> Event:
     """Return an event that happens now."""
     return Event(round(covey.now().timestamp(), 3), node, event, detail[:MAX_DETAIL_LENGTH])

@@ -8,6 +8,7 @@ import logging
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 
 import covey
 import msgspec
@@ -157,15 +158,10 @@ class Manager:
         refresh_at, retry = 0.0, covey.RetryDelay(*RETRY)
         while True:
             now = covey.lease_clock()
-            try:
-                if await self._planner.update(everything=now >= refresh_at):
-                    self.changed()
-            except covey.CoveyError as error:
-                log.debug("cannot plan: %s", error)
-                await retry.wait()
-                continue
+            update = partial(self._planner.update, everything=now >= refresh_at)
+            if await retry.until_success(update, partial(log.debug, "cannot plan: %s")):
+                self.changed()
             refresh_at = now + REFRESH if now >= refresh_at else refresh_at
-            retry.reset()
             await self._wait("plans", RETRY[0] if self._planner.waits else REFRESH)
 
     # --- reports ----------------------------------------------------------------------------------------------

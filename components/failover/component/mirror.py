@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any
 
 import covey
 import msgspec
@@ -13,7 +14,6 @@ from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, NodeStatus, main_address
 from ...interfaces.hold import HOLD_KEY, ROSTERS_KEY
 from ...interfaces.registry import Comparison, Operation, call_registry
-from .. import FEATURES
 from ..model.fencing import Target
 from ..model.messages import (
     DEVICES,
@@ -34,7 +34,6 @@ from ..model.placement import Situation
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 WATCH = 20.0
 """Seconds per long poll while no service is defined."""
@@ -60,6 +59,12 @@ class Mirror:
     """
 
     def __init__(self, bus: covey.Connection) -> None:
+        self._definitions = covey.RegistryMirror[Definition](SERVICES, Definition)
+        self._states = covey.RegistryMirror[State](STATES, State)
+        self._devices = covey.RegistryMirror[Device](DEVICES, Device)
+        self._members = covey.RegistryMirror[Member](MEMBERS, Member)
+        self._standby = covey.RegistryMirror[dict[str, Any]](STANDBY, dict)
+        self._markers = covey.RegistryMirror[Any]((HOLD_KEY, ROSTERS_KEY))
         self.definitions: dict[str, Definition] = {}
         self.states: dict[str, State] = {}
         self.devices: dict[str, Device] = {}
@@ -73,7 +78,6 @@ class Mirror:
         self._addresses: dict[str, str] = {}
         self._hold_revision = 0
         self.generation = 0
-        self._revisions: dict[str, int] = {}
         self._users: dict[tuple[str, str], list[str]] | None = None  # an index of `states`, built on demand
         self._bus = bus
 
@@ -81,9 +85,7 @@ class Mirror:
         """Read everything, linearizably."""
         listed = await self._bus.registry.ls([PREFIX, HOLD_KEY, ROSTERS_KEY])
         holders = await self._holders() if listed else {}
-        self._clear()
-        for entry in listed:
-            self._set(entry.key, entry.value, entry.mod_revision)
+        self._apply(covey.RegistryBatch.of_entries(listed))
         self.holders = holders
         return self
 
@@ -122,14 +124,13 @@ class Mirror:
         watch = self._bus.registry.watch(prefixes, poll=WATCH, timeout=2.0, retry=covey.RetryDelay(*RETRY))
         async for batch in watch.batches():
             if any(not change.key.startswith(PREFIX) for change in batch.changes):
-                self.holders = await self._holders_with_retries()
+                report = partial(log.debug, "cannot read the locks: %s")
+                self.holders = await covey.RetryDelay(*RETRY).until_success(self._holders, report)
             elif batch.is_listing:
                 self.holders = {}
-            if batch.is_listing:
-                self._clear()
-            for change in batch.changes:
-                self._set(change.key, change.value, change.revision)
-            watch.poll = BUSY_WATCH if self._revisions else WATCH
+            self._apply(batch)
+            is_used = any((self.definitions, self.states, self.members, self.standby, self.devices))
+            watch.poll = BUSY_WATCH if is_used else WATCH
             changed()
 
     def situation(self, name: str, awaited: tuple[str, ...] = ()) -> Situation:
@@ -208,7 +209,10 @@ class Mirror:
 
     def unchanged(self, name: str) -> list[dict[str, Any]]:
         """Return the comparisons that hold while a service's definition and state are as they are here."""
-        return [{"key": key, "mod_revision": self._revisions.get(key, 0)} for key in (SERVICES + name, STATES + name)]
+        return [
+            {"key": SERVICES + name, "mod_revision": self._definitions.revisions.get(name, 0)},
+            {"key": STATES + name, "mod_revision": self._states.revisions.get(name, 0)},
+        ]
 
     async def write(self, name: str, state: State, compare: Sequence[dict[str, Any]]) -> bool:
         """Replace a service's state if the comparisons hold. That of an undefined one is deleted once it can be."""
@@ -227,47 +231,23 @@ class Mirror:
         """Raise Refused unless every node that may take part in failover understands a version of the values."""
         # A member reports the version of its guard, which may have outlived an upgrade of the daemon.
         known = {node: member.version >= version for node, member in self.members.items()}
-        await covey.require_feature(self._bus, FEATURES[version], subject, component="failover", known=known)
-
-    def _clear(self) -> None:
-        self.definitions, self.states, self.members, self.standby, self._revisions = {}, {}, {}, {}, {}
-        self.devices, self.fenceable = {}, frozenset()
-        self._users = None
-        self._hold_revision = self.generation = 0
-
-    async def _holders_with_retries(self) -> dict[str, covey.LockHolder]:
-        retry = covey.RetryDelay(*RETRY)
-        while True:
-            try:
-                return await self._holders()
-            except covey.CoveyError as error:
-                log.debug("cannot read the locks: %s", error)
-                await retry.wait()
+        await covey.require_feature(self._bus, f"failover.{version}", subject, component="failover", known=known)
 
     async def _holders(self) -> dict[str, covey.LockHolder]:
         return {holder.name.removeprefix(LOCKS): holder for holder in await self._bus.locks(LOCKS)}
 
-    def _set(self, key: str, value: Any, revision: int) -> None:
-        if key == HOLD_KEY:
-            self._hold_revision = 0 if value is None else revision
-        if key == ROSTERS_KEY:
-            self.generation = 0 if value is None else revision
-        if key.startswith(STATES):
-            self._users = None
-        self._store(SERVICES, self.definitions, Definition, key, value, revision)
-        self._store(STATES, self.states, State, key, value, revision)
-        self._store(MEMBERS, self.members, Member, key, value, revision)
-        self._store(STANDBY, self.standby, dict, key, value, revision)
-        if key.startswith(DEVICES):
-            self._store(DEVICES, self.devices, Device, key, value, revision)
-            self.fenceable = frozenset(node for device in self.devices.values() for node in device.nodes)
-
-    def _store(self, prefix: str, table: dict[str, T], kind: type[T], key: str, value: Any, revision: int) -> None:
-        if not key.startswith(prefix):
-            return
-        if value is None:
-            table.pop(key.removeprefix(prefix), None)
-            self._revisions.pop(key, None)
-        else:
-            table[key.removeprefix(prefix)] = msgspec.convert(value, kind)
-            self._revisions[key] = revision
+    def _apply(self, batch: covey.RegistryBatch) -> None:
+        """Raises Malformed, because acting on an outdated state could give a service a second owner."""
+        for mirror in (self._definitions, self._states, self._devices, self._members, self._standby, self._markers):
+            if mirror.apply(batch) and mirror is self._states:
+                self._users = None
+            mirror.require_decoded()
+        self.definitions, self.states, self.devices = (
+            self._definitions.values,
+            self._states.values,
+            self._devices.values,
+        )
+        self.members, self.standby = self._members.values, self._standby.values
+        self.fenceable = frozenset(node for device in self.devices.values() for node in device.nodes)
+        self._hold_revision = self._markers.revisions.get(HOLD_KEY, 0)
+        self.generation = self._markers.revisions.get(ROSTERS_KEY, 0)

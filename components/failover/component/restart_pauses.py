@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import covey
 
@@ -73,20 +74,18 @@ class RestartPauses:
         """Resume services when they are due, until cancelled."""
         retry = covey.RetryDelay(*RETRY)
         while True:
-            self._wake.clear()
-            try:
-                async with self._changing:
-                    remaining = self._resume_at - covey.lease_clock()
-                    if remaining <= 0:
-                        await self._resume()
-            except covey.CoveyError as error:
-                log.debug("cannot resume the services: %s", error)
-                await retry.wait()
-                continue
-            retry.reset()
+            remaining = await retry.until_success(self._resume_if_due, partial(log.debug, "cannot resume services: %s"))
             with suppress(TimeoutError):
                 async with asyncio.timeout(remaining if remaining > 0 else None):
                     await self._wake.wait()
+
+    async def _resume_if_due(self) -> float:
+        """Return the seconds that remain until then."""
+        self._wake.clear()
+        async with self._changing:
+            if (remaining := self._resume_at - covey.lease_clock()) <= 0:
+                await self._resume()
+        return remaining
 
     async def _resume(self) -> None:
         mirror, node = self._mirror, self._context.local.node_name

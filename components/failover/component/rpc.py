@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -37,11 +38,13 @@ from .device_checks import DeviceChecks, device_findings
 from .device_section import inspect_devices
 from .fencer import Fencer
 from .hazards import collect_hazards, inspect_host, inspect_settings, inspect_units
-from .history import append_event, new_event, read_history
+from .history import new_event, read_history, record_event
 from .mirror import Mirror
 from .requirements import suggest_requirement
 from .restart_pauses import RestartPauses, check_restartable, is_owner_ready
 from .section import FailoverSection
+
+log = logging.getLogger(__name__)
 
 POLL = 0.05
 """Seconds between reads while a call waits for its effect."""
@@ -570,8 +573,7 @@ class FailoverService:
 
     async def _record(self, request: covey.Request, name: str, command: str, argument: str) -> None:
         detail = f"{command} {argument}".strip() + f", by uid {request.uid}"
-        with suppress(covey.CoveyError):  # The change is made.
-            await append_event(self._bus, name, new_event(self._context.local.node_name, "command", detail))
+        await record_event(self._bus, name, new_event(self._context.local.node_name, "command", detail))
 
     async def _record_failed_fencing(self, request: covey.Request, mirror: Mirror, node: str, problem: str) -> None:
         """Write to the audit log, and to the history of the services that may be active on the node."""
@@ -579,14 +581,15 @@ class FailoverService:
         detail = f"fencing {node}, by uid {request.uid}, failed: {problem}"
         for name, state in sorted(mirror.states.items()):
             if node in state.blocked or _is_active_on(mirror.situation(name), node):
-                with suppress(covey.CoveyError):  # The caller is told of the failure.
-                    await append_event(self._bus, name, new_event(self._context.local.node_name, "failed", detail))
+                await record_event(self._bus, name, new_event(self._context.local.node_name, "failed", detail))
 
     async def _audit(self, request: covey.Request, what: str, outcome: str = "done", **about: Any) -> None:
-        with suppress(covey.CoveyError):  # the change is made
+        try:
             await call_dcm(self._bus).audit(
                 who=request.source, uid=request.uid, what=f"failover_{what}", outcome=outcome, about=about
             )
+        except covey.CoveyError as error:  # The change has been made.
+            log.warning("the audit log lacks `failover %s` by uid %d: %s", what, request.uid, error)
 
 
 def _format_time(seconds: float) -> str:

@@ -12,7 +12,7 @@ import msgspec
 from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources
 from ..interface import Inspection, describe_loss
-from ..model.messages import HISTORY, SERVICES, STATES, Definition, Hazard, ResourceRef
+from ..model.messages import HISTORY, OTHER_UNIT_SUFFIXES, SERVICES, STATES, Definition, Hazard, ResourceRef
 from ..model.resources import is_agent, is_unit, state_attribute
 from ..model.settings import compare_settings
 from .definition import MAX_SERVICES, ServiceEntry, fits, shortest_lease, stored, written
@@ -25,12 +25,6 @@ from .mirror import UNDEFINED, Mirror
 from .requirements import suggest_requirement
 
 Path = Sequence[str | int]
-
-VERSIONED_SETTINGS = {
-    2: "`requires`, `failures`, `kill` or `check_only`",
-    3: "a socket, mount or timer unit, or `replicated`",
-}
-"""What each version has added to a definition."""
 
 
 class FailoverSection(covey.Section):
@@ -50,6 +44,16 @@ class FailoverSection(covey.Section):
 
     def decode(self, value: Any) -> Any:
         return written(value)
+
+    def needed_features(self, entry: ServiceEntry) -> Iterator[tuple[str, str]]:
+        yield from super().needed_features(entry)
+        definition = entry.definition()
+        units = [ref.key for ref in definition.resources + definition.watched if is_unit(ref)]
+        if any(unit.endswith(OTHER_UNIT_SUFFIXES) for unit in units):
+            yield "failover.3", "a socket, mount or timer unit"
+
+    async def require_feature(self, bus: covey.Client, feature: str, subject: str) -> None:
+        await (await Mirror(self._bus).load()).require_version(int(feature.removeprefix("failover.")), subject)
 
     async def check(self, draft: covey.SectionDraft) -> None:
         """Check the changed services. Unchanged ones pass, so that a dump applies while a class is unavailable."""
@@ -75,7 +79,6 @@ class FailoverSection(covey.Section):
             draft.warn("the services were not checked on the nodes, which needs the role admin")
         else:
             inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
-        await _check_versions(draft, mirror, {name: definitions[name].version for name in changed})
         fenceable = {node for device in (await draft.entries_of(FencingSection)).values() for node in device.nodes}
         for name in changed:
             definition = definitions[name]
@@ -212,16 +215,6 @@ def _announce_effects(draft: covey.SectionDraft, mirror: Mirror) -> None:
             draft.effect(name, each.node, each.action, certain=each.certain, note=each.note, to=each.to)
         for comparison in mirror.unchanged(name):
             draft.effects_require(**comparison)
-
-
-async def _check_versions(draft: covey.SectionDraft, mirror: Mirror, versions: dict[str, int]) -> None:
-    """Refuse the services that need a newer version than a node has that may take part in failover."""
-    for version in sorted(VERSIONED_SETTINGS.keys() & versions.values()):
-        try:
-            await mirror.require_version(version, VERSIONED_SETTINGS[version])
-        except covey.Refused as error:
-            for name in (name for name, needed in versions.items() if needed == version):
-                draft.error((name,), error.message, error.hint)
 
 
 def _unsettled(mirror: Mirror, name: str, ref: ResourceRef) -> str:

@@ -37,7 +37,10 @@ CHECKING = "check:"
 """After `LOCKS` and before a device's name: the lock under which that device is checked."""
 
 VERSION = 4
-"""The version of the registry values and of the guard's protocol. Each only adds fields, which older ones drop."""
+"""The version of the registry values and of the guard's protocol. Each only adds fields, which older ones drop.
+
+A node advertises the feature `failover.N` for each version N that it understands.
+"""
 
 DRIFT = 0.01
 """The share of a lease that is set aside for clock drift."""
@@ -113,14 +116,6 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     def min_copies(self) -> int:
         """How many instances must have a write before it is acknowledged. The survivor of two can still commit."""
         return self.copies or (1 if len(self.nodes) in (1, 2) else 2)
-
-    @property
-    def version(self) -> int:
-        """The oldest version that understands all of the settings."""
-        units = [ref.key for ref in self.resources + self.watched if ref.cls == "Service"]
-        if self.replicated or any(unit.endswith(OTHER_UNIT_SUFFIXES) for unit in units):
-            return 3
-        return 2 if self.checks or self.requires or self.failures is not None or not self.kill else 1
 
     @property
     def watched(self) -> tuple[ResourceRef, ...]:

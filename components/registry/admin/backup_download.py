@@ -64,7 +64,6 @@ class BackupDownload:
         return self._data[start : start + self._chunk_bytes]
 
     def discard(self) -> None:
-        """Discard the backup."""
         if self._timer:
             self._timer.cancel()
         self._token, self._data, self._timer = "", b"", None

@@ -132,7 +132,6 @@ class Session:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def end(self, reason: Exception) -> None:
-        """End the session."""
         if not self._ended.done():
             self._ended.set_result(reason)
 

@@ -18,7 +18,6 @@ from ..state.store import Store
 
 
 def quorum_size(servers: Configuration) -> int:
-    """Return the quorum size."""
     return len(servers.voters) // 2 + 1
 
 

@@ -18,7 +18,6 @@ class Announcer:
         self._pollers: dict[int, float] = {}
 
     def record_poll(self, node: int, now: float) -> None:
-        """Record a poll."""
         if node in self._pollers or len(self._pollers) < self._max_pollers:
             self._pollers[node] = now
 

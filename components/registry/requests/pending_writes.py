@@ -142,7 +142,6 @@ class PendingWrites:
         assert self.count == len(writes), "INV-32: wrong pending write totals"
 
     def request_ids(self) -> list[str]:
-        """Return the pending request ids."""
         return list(self._by_id)
 
 

@@ -38,7 +38,6 @@ class Watchers:
         return len(self.waiting) >= self._limit
 
     def add(self, watch: PendingWatch) -> None:
-        """Add a watch."""
         # Most of the heap belongs to watches that were answered early.
         if len(self._deadlines) > 2 * len(self.waiting) + 64:
             self._deadlines = sorted((pending.deadline, pending.request_number) for pending in self.waiting.values())

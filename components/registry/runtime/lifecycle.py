@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from ....bus.messages import CLIENT_TOPIC
 from ....bus.rpc.component_context import ComponentContext
+from ....bus.rpc.retry_delay import RetryDelay
 from ....config.atomic_files import sync_directory
 from ....config.node_labels import NodeNames
 from ....errors import CoveyError
@@ -80,7 +82,6 @@ class ReplicaLifecycle:
             await self._router.local_engine.resign()
 
     async def close(self) -> None:
-        """Close the replica."""
         engine = self._router.local_engine
         if engine is not None:
             self._router.local_engine = None
@@ -176,14 +177,10 @@ class ReplicaLifecycle:
                     await self._join_group()
 
     async def _join_group(self) -> None:
-        while True:
-            await self._context.need("groups")
-            try:
-                await call_groups(self._context.bus).join(group=GROUP)
-                return
-            except CoveyError as error:
-                log.info("the group %s cannot be joined yet: %s", GROUP, error)
-                await asyncio.sleep(JOIN_RETRY_SECONDS)
+        await self._context.need("groups")
+        join = partial(call_groups(self._context.bus).join, group=GROUP)
+        report = partial(log.info, "the group %s cannot be joined yet: %s", GROUP)
+        await RetryDelay(JOIN_RETRY_SECONDS, JOIN_RETRY_SECONDS).until_success(join, report)
 
 
 def archive_replica(directory: Path) -> None:

@@ -116,7 +116,6 @@ def encode_commit_hint(index: int) -> bytes:
 
 
 def digest_of(record: Encoded) -> bytes:
-    """Return the digest of an encoded record."""
     return record[-DIGEST_BYTES:]
 
 

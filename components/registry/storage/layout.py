@@ -37,7 +37,6 @@ def registry_directory(cluster_directory: Path) -> Path:
 
 
 def snapshot_path(directory: Path, index: int) -> Path:
-    """Return the path of the snapshot at `index`."""
     return directory / f"snapshot-{index:020d}"
 
 
@@ -89,12 +88,10 @@ def create_staging(directory: Path) -> Path:
 
 
 def remove_staging(directory: Path) -> None:
-    """Remove the staging directory."""
     shutil.rmtree(_staging_path(directory), ignore_errors=True)
 
 
 def quarantine_path(directory: Path) -> Path:
-    """Return the quarantine directory for `directory`."""
     return directory.with_name(directory.name + QUARANTINE_SUFFIX)
 
 

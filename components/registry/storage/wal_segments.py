@@ -117,7 +117,6 @@ class Scan(msgspec.Struct):
 
 
 def segment_path(directory: Path, serial: int) -> Path:
-    """Return the path of the segment with this serial."""
     return directory / f"log-{serial:020d}"
 
 
@@ -211,7 +210,6 @@ class _SegmentReader:
         self._last_digest = b""  # Empty until the first segment is read.
 
     def read_segment(self, serial: int, is_last: bool) -> None:
-        """Read all of a segment."""
         result, path = self._result, segment_path(self._folder, serial)
         data = path.read_bytes()
         synced_bytes = self._mark.offset if self._mark.segment == serial else 0

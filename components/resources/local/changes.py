@@ -75,7 +75,6 @@ class PendingChange(msgspec.Struct):
 
     @property
     def resource_id(self) -> str:
-        """The id of the resource."""
         return self.path.rpartition("/")[2]
 
     def apply_event(self, event: str) -> None:

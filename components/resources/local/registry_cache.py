@@ -167,7 +167,6 @@ class StoredResources:
         ]
 
     def apply_committed(self, transaction: Transaction, revision: int) -> None:
-        """Apply a transaction that committed at `revision`."""
         for path, value in transaction.puts:
             self._remove(path)
             self._add(path, value, revision)

@@ -159,7 +159,6 @@ class ControllerSupervisor:
         return self._table.failure_of(resource) if self.undiscovered else self.reason
 
     def status(self) -> ControllerSummary:
-        """Return the controller's status."""
         return ControllerSummary(
             name=self.name,
             state="failed" if self._task_failure else self.state,
@@ -350,7 +349,6 @@ class ControllerSupervisor:
         self.reason = self.reason or reading.warning
 
     def handle_call_failure(self, now: float, message: CallFailed) -> None:
-        """Handle a failed call."""
         process_down = message.code in PROCESS_DOWN_CODES
         call = self.call or self.overdue_call
         if call is not None and message.id == call.id and message.code == Timeout.code:

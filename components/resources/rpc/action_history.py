@@ -8,13 +8,13 @@ from collections.abc import Iterable
 import msgspec
 
 from ....bus.rpc.wakeups import Signal
+from ....bus.wall_clock import current_timestamp
 from ....config.known_secrets import REDACTED
 from ....controllers.schema.queries import Progress
 from ....controllers.schema.sensitive_values import redact_value
 from ....errors import Cancelled, CoveyError, Timeout
 from ...interfaces.resources import ActionOutcome, ActionRun, ProgressReport, RunError
 from ..messages import ChangeRequest, ChangeState
-from ..timestamps import current_timestamp
 
 MAX_FINISHED_RUNS = 200
 """Finished actions kept per node."""

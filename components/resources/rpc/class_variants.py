@@ -54,7 +54,6 @@ class ClassVariants:
         self._cache: dict[str, dict[str, ClassDescription]] = {}
 
     def nodes(self, cls: str) -> list[int]:
-        """Return the nodes that have a class."""
         return sorted(node for nodes in self.table.variants().get(cls, {}).values() for node in nodes)
 
     async def wait_for_reports(self) -> None:

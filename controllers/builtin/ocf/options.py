@@ -10,6 +10,7 @@ from pydantic import AfterValidator, Field
 
 from ....config.fields.field_types import ResolvedPath
 from ....config.fields.quantities import Duration, between
+from ....config.fields.setting_marks import PUBLIC
 from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
 from ....config.loading.verbatim import Verbatim
@@ -40,7 +41,7 @@ class ParameterFile(Settings):
 class AgentOptions(Settings):
     """One resource: its agent and the agent's parameters."""
 
-    agent: Annotated[str, AfterValidator(_validate_agent_name)] = Field(
+    agent: Annotated[str, AfterValidator(_validate_agent_name), PUBLIC] = Field(
         description="ocf:PROVIDER:TYPE, the program TYPE in resource.d/PROVIDER.", examples=["ocf:heartbeat:Dummy"]
     )
     parameters: dict[str, Verbatim | ParameterFile] = Field(
@@ -54,7 +55,7 @@ class AgentOptions(Settings):
         "100ms to 1d. Default: what the agent advises.",
         examples=[{"start": "2m"}],
     )
-    check_level: int = Field(
+    check_level: Annotated[int, PUBLIC] = Field(
         default=0,
         ge=0,
         le=100,
@@ -62,7 +63,7 @@ class AgentOptions(Settings):
         "know 10 and 20. Default 0.",
         examples=[20],
     )
-    sensitive: tuple[str, ...] = Field(
+    sensitive: Annotated[tuple[str, ...], PUBLIC] = Field(
         default=(),
         description="Parameters to hide, besides those that are named like secrets. They are hidden in all of the "
         "agent's resources on this node. Default: none.",

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from covey.bus.transport.keys import load_keys
 from covey.components.dcm.join_token import Token
-from covey.config import check_node, load_node
 from covey.config.cluster import default_node_name
+from covey.config.node import check_node, load_node
 from support.status import node_definition
 
 TOKEN = Token("0123456789abcdef", b"s" * 16, "a" * 64, 1_800_003_600).text()

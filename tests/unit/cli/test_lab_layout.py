@@ -10,7 +10,7 @@ import pytest
 import yaml
 from covey.bus.transport.keys import load_keys
 from covey.cli.lab import commands, layout, ports
-from covey.config import check_node, load_node
+from covey.config.node import check_node, load_node
 from covey.errors import InvalidFile, LabFailed, NoLab, Refused, UsageError
 
 

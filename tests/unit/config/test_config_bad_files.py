@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 from covey import errors
-from covey.config import check_node, load_node
 from covey.config.loading.finding_codes import FINDINGS
 from covey.config.loading.findings import Finding, render_findings
 from covey.config.loading.fixes import apply_fixes
 from covey.config.loading.loader import apply_safe_fixes
+from covey.config.node import check_node, load_node
 
 BAD_FILES = sorted((Path(__file__).parent / "bad").glob("*.yaml"))
 CONTROLLERS = {"host", "filesystem", "adapter", "exec"}

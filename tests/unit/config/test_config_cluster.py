@@ -12,8 +12,10 @@ import pytest
 import yaml
 from covey.bus.transport.keys import key_file_problem
 from covey.components.dcm.storage.layout import Layout
-from covey.config import check_node, cluster_secret, load_node, node_schema
+from covey.config import cluster_secret
 from covey.config.cluster import Server, parse_server
+from covey.config.json_schema import node_schema
+from covey.config.node import check_node, load_node
 from covey.errors import KeyExists, SecretFileError, WeakSecret
 
 FILE = "cluster:\n  name: prod\n  servers: [db1, db2:7500, db3]\n  secret: {file: cluster.secret}\n"

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from covey.config import check_node, load_node
 from covey.config.loading.findings import Finding
 from covey.config.loading.loader import apply_safe_fixes
 from covey.config.loading.origins import origin_of, origins
+from covey.config.node import check_node, load_node
 from covey.errors import InvalidFile
 
 NODE = "node:\n  name: n1\n  adapters: [127.1.0.1/16]\nsecurity: {mode: open}\ncontrollers:\n  host: {poll: 5s}"

@@ -9,9 +9,10 @@ from typing import Any
 
 import jsonschema
 import pytest
-from covey.config import check_node, node_schema
+from covey.config.json_schema import node_schema
 from covey.config.loading.findings import Source
 from covey.config.loading.yaml_tree import parse, plain
+from covey.config.node import check_node
 
 HERE = Path(__file__).parent
 CONTROLLERS = {"host", "filesystem", "adapter", "exec"}

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 from covey import errors
-from covey.config import check_node, load_node
 from covey.config.fields.names import name_problem
-from covey.config.node import Identity, NodeConfig, NodeSection, Security
+from covey.config.node import Identity, NodeConfig, NodeSection, Security, check_node, load_node
 
 CONTROLLERS = {"host", "filesystem", "adapter"}
 SOURCES = {"machine-id", "dmi", "generated", "file", "command", "value", "card"}

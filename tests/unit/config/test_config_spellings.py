@@ -12,10 +12,10 @@ import pytest
 from covey.bus.transport import keys
 from covey.cli.config.host_checks import check_host
 from covey.cli.core.options import DURATION
-from covey.config import check_node, load_node
 from covey.config.fields.quantities import Duration, Size
 from covey.config.loading.loader import apply_safe_fixes, read_bytes
 from covey.config.loading.yaml_tree import LIMITS
+from covey.config.node import check_node, load_node
 from covey.controllers.schema.description import read_description
 from pydantic import BaseModel
 

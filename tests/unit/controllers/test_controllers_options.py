@@ -11,8 +11,8 @@ import pytest
 import yaml
 from covey.bus.messages import Role
 from covey.bus.rpc.service import Request
-from covey.config import check_node, node_schema
-from covey.config.node import AnyOptions
+from covey.config.json_schema import node_schema
+from covey.config.node import AnyOptions, check_node
 from covey.controllers.api.base import Controller, Found, Node, Resource, action
 from covey.controllers.runtime.binding import add_described_classes, bind
 from covey.controllers.runtime.executor import Executor

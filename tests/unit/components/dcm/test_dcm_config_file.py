@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from covey.components.dcm.node.config_file import changed_settings, flatten_settings, load_node_file
-from covey.config import load_node
+from covey.config.node import load_node
 from covey.errors import InvalidFile
 from covey.plugins.manager import PluginManager
 

@@ -1,0 +1,53 @@
+"""What this node knows about its host: the host's id, and the addresses at which it listens."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from ....config.host.adapter_selection import Selection
+from ....config.host.host_addresses import scan_addresses
+from ....errors import CoveyError
+from ....plugins.hookspecs import IdentitySource
+from ..definitions import (
+    Replica,
+    endpoint,
+)
+from ..identity.sources import read_original_id
+
+
+class LocalHost:
+    """The host's id and addresses, as they were last read."""
+
+    def __init__(self, config: Any, state_dir: Path, sources: dict[str, IdentitySource]) -> None:
+        self.sources = sources
+        self.original_id: str | None = None
+        self.original_id_problem = ""
+        self._node_section = config.node
+        self._state_dir = state_dir
+        self.selection = self.scan_adapters(None)
+        """What `node.adapters` matches on this host; `AdapterMonitor` keeps it up to date."""
+
+    def read_original_id(self) -> str | None:
+        """Read this host's id from its identity source; return None on failure. Blocks."""
+        setting = self._node_section.identity
+        if not isinstance(setting, (str, dict)):
+            setting = setting.source if setting.value is None else {setting.source: setting.value}
+        try:
+            self.original_id = read_original_id(setting, self._state_dir, self.sources)
+            self.original_id_problem = ""
+        except CoveyError as error:
+            self.original_id, self.original_id_problem = None, str(error)
+        return self.original_id
+
+    def scan_adapters(self, replica: Replica | None) -> Selection:
+        """Look up what `node.adapters` matches on this host now. Blocks."""
+        return scan_addresses(self._node_section.adapters, replica.node.hosts() if replica else ())
+
+    def addresses(self) -> tuple[str, ...]:
+        """Return this node's addresses as ADDRESS/PREFIX, including configured ones that are absent now."""
+        return self.selection.declared
+
+    def endpoints(self) -> list[str]:
+        """Return `HOST:PORT` of each address at which this host listens for peers."""
+        return [endpoint(address, int(self._node_section.port)) for address in self.selection.present]
