@@ -133,7 +133,7 @@ def _complete(name: str, entry: Any) -> Any:
         return {"severity": built_in["severity"]} | entry if keeps_severity else entry
     inherited = {key: f"{value:g}s" if key == "for" else value for key, value in built_in.items()}
     if entry.get("event", built_in["event"]) != built_in["event"]:
-        inherited.pop("rearm", None)  # It could hold together with another event, and the alert would flap.
+        inherited.pop("rearm", None)  # The built-in `rearm` could be true together with the new event, and flap.
     if "samples" in entry:
         inherited.pop("for", None)
     return inherited | entry

@@ -10,12 +10,13 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, Self
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from ..errors import SecretFileError
 from .cluster_secret import read_secrets
 from .fields.field_types import Name, ResolvedPath, resolve_path
 from .fields.setting_marks import PUBLIC
+from .fields.strict_model import StrictModel
 from .file_modes import source_of
 from .loading.error_locator import Problem
 from .loading.error_messages import as_yaml, validation_error
@@ -79,10 +80,8 @@ def _reject_cluster_id(name: str) -> str:
     return name
 
 
-class SecretFile(BaseModel):
+class SecretFile(StrictModel):
     """Location of the cluster's shared secret."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     @model_validator(mode="before")
     @classmethod
@@ -98,10 +97,8 @@ class SecretFile(BaseModel):
     )
 
 
-class ClusterSection(BaseModel):
+class ClusterSection(StrictModel):
     """The cluster that this node bootstraps or enrols in."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     name: Annotated[Name, AfterValidator(_reject_cluster_id), PUBLIC] = Field(
         description="Cluster name, with the same rules as a node name. No default.", examples=["prod"]
@@ -164,9 +161,8 @@ def generated_key_path(data: Mapping[str, Any]) -> str:
 def _state_path(data: Mapping[str, Any], name: str) -> str:
     node = data.get("node")
     state_dir = node.get("state_dir") if isinstance(node, dict) else None
-    usable = (
-        isinstance(state_dir, str) and state_dir and "\0" not in state_dir
-    )  # Otherwise state_dir has its own finding.
+    # An invalid state_dir has its own finding, so the default takes its place here.
+    usable = isinstance(state_dir, str) and state_dir and "\0" not in state_dir
     return os.path.join(os.curdir, str(state_dir) if usable else DEFAULT_STATE_DIR, name)  # noqa: PTH118
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, model_validator
 
 from ..errors import BadExpression, InvalidFile
 from .built_in_conditions import misspelled_built_in, with_built_in_settings
@@ -15,6 +15,7 @@ from .expressions.predicate import FieldType, compile_predicate
 from .fields.field_types import Days, Hours, Name
 from .fields.quantities import Duration, between
 from .fields.setting_marks import PUBLIC, Setting
+from .fields.strict_model import StrictModel
 from .loading.error_locator import Problem
 from .loading.error_messages import suggestion_hint, validation_error
 from .loading.findings import Finding, quoted, render_findings
@@ -50,11 +51,7 @@ def _expand_url(value: Any) -> Any:
     return {"url": value} if isinstance(value, str) else value
 
 
-class _Section(BaseModel):
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-
-class ConditionSection(_Section):
+class ConditionSection(StrictModel):
     """A condition, evaluated on every node that has the class. A built-in one needs only the settings to change."""
 
     cls: str = Field(
@@ -74,7 +71,7 @@ class ConditionSection(_Section):
     summary: str = Field(default="", description="One-line description.")
 
 
-class ResponseSection(_Section):
+class ResponseSection(StrictModel):
     """A response: run a command, call a webhook, publish an event or write a log line."""
 
     command: Annotated[Annotated[tuple[Verbatim, ...], Field(min_length=1)] | None, Setting(public="0")] = Field(
@@ -127,10 +124,8 @@ class ResponseSection(_Section):
             message = "'repeat' applies to unresolved alerts, which `on: rearmed` excludes"
             raise validation_error("bad_value", message, "write on: both", at=("repeat",), at_key=True)
         if self.webhook and self.webhook.format == "alertmanager" and not (self.repeat and self.on == "both"):
-            message, hint = (
-                "Alertmanager needs reminders and resolutions",
-                "add `repeat: 1m` and `on: both` to the response",
-            )
+            message = "Alertmanager needs reminders and resolutions"
+            hint = "add `repeat: 1m` and `on: both` to the response"
             raise validation_error("bad_value", message, hint, at=("webhook", "format"))
         if self.webhook and self.webhook.format == "pagerduty" and self.on != "both":
             message = "PagerDuty needs resolutions, or its incidents stay open"
@@ -146,7 +141,7 @@ class FileWithConditions(BaseModel, ConditionalDefaults):
         return with_built_in_settings(data)
 
 
-class ConditionsFile(_Section, FileWithConditions):
+class ConditionsFile(StrictModel, FileWithConditions):
     """A file of conditions and responses."""
 
     covey: Literal[1] = Field(description="Version of this format.", examples=[1])

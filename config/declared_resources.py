@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, TypeAdapter, WithJsonSchema, field_validator
+from pydantic import BeforeValidator, Field, TypeAdapter, WithJsonSchema, field_validator
 
 from .fields.field_types import Name
 from .fields.quantities import DURATION_PATTERN, Duration, between
 from .fields.setting_marks import PUBLIC, Setting
+from .fields.strict_model import StrictModel
 from .loading.error_messages import validation_error
 
 ALL_NODES_HINT = "omit 'nodes' to declare the resource on every node that has the class"
@@ -22,10 +23,8 @@ def _check_timeout(value: Any) -> Any:
     return value
 
 
-class TriggerEntry(BaseModel):
+class TriggerEntry(StrictModel):
     """An action that a node runs after it has changed the declared resource."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     cls: Annotated[str, PUBLIC] = Field(
         alias="class", description="Class of the resource that has the action.", examples=["Service"]
@@ -35,10 +34,8 @@ class TriggerEntry(BaseModel):
     arguments: dict[str, Any] = Field(default={}, description="The action's arguments.")
 
 
-class RolloutEntry(BaseModel):
+class RolloutEntry(StrictModel):
     """How a change of the declaration reaches the nodes."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     at_once: Annotated[Annotated[int, Field(ge=1)] | Literal["all"] | None, PUBLIC] = Field(
         default=None, description="How many nodes change at a time. Default: one first, and then all the others."
@@ -63,10 +60,8 @@ class RolloutEntry(BaseModel):
         return words
 
 
-class DeclarationEntry(BaseModel):
+class DeclarationEntry(StrictModel):
     """A resource that should exist, with its wanted values."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     cls: Annotated[str, PUBLIC] = Field(alias="class", description="Resource class.", examples=["Note"])
     nodes: Annotated[list[Name] | None, PUBLIC] = Field(

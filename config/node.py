@@ -195,10 +195,8 @@ class Security(Settings):
     def _require_key_for_curve(self) -> Self:
         if self.mode == "curve" and self.key is None:
             hint = "write key: {file: NAME.key} (see `covey node init`)\nor mode: open, for loopback only"
-            text, repair = (
-                "'security' has no 'key', and mode: curve needs one",
-                Repair("key: {file: n1.key}", how="add"),
-            )
+            text = "'security' has no 'key', and mode: curve needs one"
+            repair = Repair("key: {file: n1.key}", how="add")
             raise validation_error("config.missing", text, hint, at_key=True, repair=repair)
         return self
 

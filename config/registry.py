@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from .fields.field_types import ResolvedPath, resolve_path
 from .fields.setting_marks import PUBLIC
+from .fields.strict_model import StrictModel
 from .file_modes import read_obstacle, source_of
 from .install_hints import install_hint, requirements_of
 from .loading.error_locator import Problem
@@ -55,11 +56,7 @@ def _validate_prefix(text: str) -> str:
     return text
 
 
-class _Section(BaseModel):
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-
-class Tls(_Section):
+class Tls(StrictModel):
     """PEM files for https endpoints. They are read again after a failed connection."""
 
     ca: ResolvedPath | None = Field(
@@ -81,7 +78,7 @@ class Tls(_Section):
         return self
 
 
-class PasswordFile(_Section):
+class PasswordFile(StrictModel):
     """Location of the etcd user's password."""
 
     @model_validator(mode="before")
@@ -96,7 +93,7 @@ class PasswordFile(_Section):
     )
 
 
-class RegistrySection(_Section):
+class RegistrySection(StrictModel):
     """Where the registry is stored. Only registry servers use this section."""
 
     engine: Annotated[Literal["embedded", "etcd"], PUBLIC] = Field(

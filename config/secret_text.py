@@ -15,20 +15,20 @@ _PRIVATE_KEY = re.compile(rf"{PRIVATE_KEY_START}.*?(?:-----END [A-Z0-9 ]*PRIVATE
 
 _CREDENTIAL = re.compile(rf"://[^/@:\s]*:[^/@\s]+@|\bpassword *= *\S|{PRIVATE_KEY_START}", re.IGNORECASE)
 
-_FENCE_SECRET_NAME = re.compile(
+_SECRET_NAME = re.compile(
     r"(.*[_-])?(pass(word|wd|phrase)?|secret|(secret|api|private|auth)[_-]?key|token|community|kg)", re.IGNORECASE
 )
 
 
 def is_literal_secret(parameter: str, value: object) -> bool:
     """Return whether a setting is a secret that is written out, judged by its name and its text."""
-    return isinstance(value, str) and bool(_FENCE_SECRET_NAME.fullmatch(parameter) or has_credential(value))
+    return isinstance(value, str) and bool(_SECRET_NAME.fullmatch(parameter) or has_credential(value))
 
 
 def shows_secret(line: str) -> bool:
     """Return whether a line of YAML has a private key, or a literal value of something like a password."""
     names = re.findall(r"""([\w-]+)["']?: +[^\s{\[]""", line[:MAX_INSPECTED_CHARACTERS])
-    return re.search(PRIVATE_KEY_START, line) is not None or any(map(_FENCE_SECRET_NAME.fullmatch, names))
+    return re.search(PRIVATE_KEY_START, line) is not None or any(map(_SECRET_NAME.fullmatch, names))
 
 
 def has_credential(text: str) -> bool:

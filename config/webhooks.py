@@ -8,11 +8,12 @@ from collections.abc import Mapping
 from typing import Annotated, Any, Literal, Self
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema, model_validator
 
 from .body_templates import FIELDS, FORM, JSON, PLACEHOLDER, template_text
 from .fields.field_types import SECRET_FILE_HINT, is_file_reference
 from .fields.setting_marks import PUBLIC, Setting
+from .fields.strict_model import StrictModel
 from .loading.error_messages import suggestion_hint, validation_error
 from .loading.findings import quoted
 from .loading.verbatim import KeepText
@@ -174,10 +175,8 @@ def _keys_without_values(value: Any) -> list[str]:
 _TextOrFile = Annotated[Any, KeepText(), BeforeValidator(_validate_text_or_file), _TEXT_OR_FILE_SCHEMA]
 
 
-class WebhookSection(BaseModel):
+class WebhookSection(StrictModel):
     """An HTTP POST request."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     url: Annotated[_TextOrFile, AfterValidator(_validate_url), Setting(public="file")] = Field(
         default=None,

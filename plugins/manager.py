@@ -64,7 +64,6 @@ class _Plugin:
 
     @property
     def root(self) -> PluginRoot:
-        """The plugin's source location."""
         return find_plugin_root(self.candidate.value.partition(":")[0])
 
 
@@ -96,7 +95,6 @@ vars(_SPECS).update({name: spec for name, spec in vars(hookspecs).items() if nam
 
 @cache
 def _result_type(hook_name: str) -> Any:
-    """Return the type that a hook's results have."""
     return typing.get_type_hints(getattr(hookspecs, hook_name)).get("return")
 
 
@@ -286,7 +284,6 @@ class PluginManager:
 
     @contextmanager
     def _catching_failure(self, plugin: _Plugin, hook_name: str) -> Iterator[None]:
-        """Turn an exception into the failure of a plugin."""
         try:
             yield
         except KeyboardInterrupt:
@@ -294,11 +291,8 @@ class PluginManager:
         except _InvalidPlugin as error:
             self._fail(plugin, str(error), "")
         except BaseException as error:
-            self._fail(
-                plugin,
-                format_failure(f"hook {hook_name}", error, plugin.root),
-                format_traceback_tail(error, plugin.root),
-            )
+            reason = format_failure(f"hook {hook_name}", error, plugin.root)
+            self._fail(plugin, reason, format_traceback_tail(error, plugin.root))
 
     # --- status ---------------------------------------------------------------------------------------------
 

@@ -226,11 +226,8 @@ def identity_fields(raw: Any, info: ValidationInfo) -> dict[str, Any]:
         raise validation_error("wrong_type", "'identity' must be one source", "write NAME, or {NAME: VALUE}")
     sources = (info.context or {}).get("identity_sources")
     if sources is not None and name not in sources:
-        message, hint, repair = (
-            f"there is no identity source {quoted(name)}",
-            suggestion_hint(name, sources),
-            closest_repair(name, sources),
-        )
+        message = f"there is no identity source {quoted(name)}"
+        hint, repair = suggestion_hint(name, sources), closest_repair(name, sources)
         raise validation_error("unknown_source", message, hint, at=at, at_key=bool(at), repair=repair)
     argument = BUILT_IN_SOURCES.get(name)
     hint, repair = f"write {{{name}: {argument}}}", Repair(argument or "" if at else f"{{{name}: {argument}}}")

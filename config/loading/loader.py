@@ -1,9 +1,9 @@
 """Load a YAML file into a pydantic model (strict mode), reporting all errors with their source positions.
 
-A validator reports a custom error by raising `refusal(...)`. Its context contains `file` and `folder`. For cross-field
-rules, pass `check(data, context)`. It receives the plain data even if validation failed, and yields a `Problem` for
-each error, a `Part` for each subtree that has its own model, a `VerbatimAt` for each value that must keep its text, and
-an `Expected` for each value whose type the model leaves open.
+A validator reports a custom error by raising `validation_error(...)`. Its context contains `file` and `folder`. For
+cross-field rules, pass `check(data, context)`. It receives the plain data even if validation failed, and yields a
+`Problem` for each error, a `Part` for each subtree that has its own model, a `VerbatimAt` for each value that must keep
+its text, and an `Expected` for each value whose type the model leaves open.
 """
 
 from __future__ import annotations
@@ -224,7 +224,9 @@ def _fix_file(file: FilePath, fixes: list[Fix]) -> list[Fix]:
     bom, encoding = encoding_of(data)
     text, applied = apply_fixes(data.removeprefix(bom).decode(encoding), _without_collisions(fixes))
     if applied:
-        _replace_file(file, bom + text.encode(encoding))
+        status = file.stat()
+        owner = status.st_uid, status.st_gid
+        write_atomic(file, bom + text.encode(encoding), mode=status.st_mode & 0o7777, owner=owner)
     return applied
 
 
@@ -234,9 +236,3 @@ def _without_collisions(fixes: list[Fix]) -> list[Fix]:
     for fix in fixes:
         originals.setdefault(fix.new, set()).add(fix.old)
     return [fix for fix in fixes if not fix.new or len(originals[fix.new]) == 1]
-
-
-def _replace_file(file: FilePath, data: bytes) -> None:
-    """Replace a file atomically, preserving its mode and owner."""
-    status = file.stat()
-    write_atomic(file, data, mode=status.st_mode & 0o7777, owner=(status.st_uid, status.st_gid))

@@ -126,7 +126,7 @@ def run_command(
     deadline = time.monotonic() + timeout
     control = progress.current.get()
     cancellable = control is not None and not control.noticed
-    with _registered_with_watchdog() as name:
+    with _watchdog.watching() as name:
         try:
             process = subprocess.Popen(
                 command,
@@ -168,19 +168,21 @@ class _Watchdog:
         self._shell: subprocess.Popen[bytes] | None = None
         self._pipe = -1
 
-    def register(self, name: str) -> None:
-        """Register a command before it starts. Raises Failed if the shell cannot start."""
+    @contextmanager
+    def watching(self) -> Iterator[str]:
+        """Yield a name for a command. Any process with that name in its environment is killed if this process dies."""
+        name = secrets.token_hex(8)
         with self._lock:
             if self._shell is None or self._shell.poll() is not None:
                 self._start()
             self._runs.add(name)
             self._notify("+", name)
-
-    def unregister(self, name: str) -> None:
-        """Unregister a finished command. Its children keep running."""
-        with self._lock:
-            self._runs.discard(name)
-            self._notify("-", name)
+        try:
+            yield name
+        finally:
+            with self._lock:
+                self._runs.discard(name)
+                self._notify("-", name)
 
     def stop_if_idle(self) -> None:
         """End the shell unless it has commands to kill. Python warns of a child that is still running at exit."""
@@ -220,17 +222,6 @@ class _Watchdog:
 
 _watchdog = _Watchdog()
 atexit.register(_watchdog.stop_if_idle)
-
-
-@contextmanager
-def _registered_with_watchdog() -> Iterator[str]:
-    """Yield a name for a command. Any process with that name in its environment is killed if this process dies."""
-    name = secrets.token_hex(8)
-    _watchdog.register(name)
-    try:
-        yield name
-    finally:
-        _watchdog.unregister(name)
 
 
 class _RunningCommand:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import warnings
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -37,7 +37,7 @@ ABSENT_KEY_VALUES = {"string": "no-such-resource", "binary": "AAAA", "timestamp"
 ABSENT_KEY_NUMBERS = {"int32": 2**31 - 1, "uint32": 2**32 - 1, "int64": 2**63 - 1, "uint64": 2**64 - 1}
 
 Inputs = Mapping[str, Mapping[str, Any]]
-Check = Callable[["Contract"], Awaitable[None]]
+Check = Callable[["Contract"], Coroutine[Any, Any, None]]
 
 
 class Skipped(Exception):
@@ -83,12 +83,9 @@ class Contract:
     def keep(self, test: ContractTest) -> None:
         """Run one test. Raises AssertionError or Skipped."""
         try:
-            run_in_real_time(self._run_check(test))
+            run_in_real_time(test.check(self))
         except CoveyError as error:
             raise AssertionError(format_covey_error(error)) from error
-
-    async def _run_check(self, test: ContractTest) -> None:
-        await test.check(self)
 
     def open_harness(self) -> Any:
         """Return a context manager for a fresh controller instance."""
@@ -117,17 +114,15 @@ def contract_of(
 def _tests_for_class(cls: ClassDescription, bound: BoundController) -> Iterator[ContractTest]:
     name = cls.name
     if is_dynamic(cls):
-        yield ContractTest(f"{name}-read", lambda contract: _check_read(contract, cls))
-        yield ContractTest(
-            f"{name}-read-what-is-not-there", lambda contract: _check_read_of_absent_resource(contract, cls)
-        )
-        yield ContractTest(f"{name}-read-at-once", lambda contract: _check_concurrent_reads(contract, cls))
+        yield ContractTest(f"{name}-read", partial(_check_read, cls=cls))
+        yield ContractTest(f"{name}-read-what-is-not-there", partial(_check_read_of_absent_resource, cls=cls))
+        yield ContractTest(f"{name}-read-at-once", partial(_check_concurrent_reads, cls=cls))
     if bound.controller.define is not Controller.define and any(
         attribute.required or attribute.writable for attribute in cls.attributes
     ):
-        yield ContractTest(f"{name}-define", lambda contract: _check_define(contract, cls))
+        yield ContractTest(f"{name}-define", partial(_check_define, cls=cls))
     for action in cls.actions:
-        yield ContractTest(f"{name}-{action.name}", _make_action_check(cls, action))
+        yield ContractTest(f"{name}-{action.name}", partial(_check_action, cls=cls, action=action))
 
 
 # --- checks without side effects ------------------------------------------------------------------------------
@@ -191,12 +186,10 @@ async def _check_read_of_absent_resource(contract: Contract, cls: ClassDescripti
     key = {name: _absent_key_value(attribute) for name in cls.key if (attribute := cls.attribute(name))}
     async with contract.open_harness() as harness:
         try:
-            await harness.call("read", cls=cls.name, key=key)
+            await _allow_refusal(harness.call("read", cls=cls.name, key=key))
         except (PluginError, Timeout) as error:
             hint = "raise covey.Failed for a missing resource: it can disappear at any time"
             raise AssertionError(f"{format_covey_error(error)}\n{hint}") from error
-        except CoveyError:
-            pass
 
 
 async def _check_concurrent_reads(contract: Contract, cls: ClassDescription) -> None:
@@ -227,23 +220,20 @@ async def _read_when_free(harness: Harness, resource: Mapping[str, Any]) -> None
 # --- checks with side effects ---------------------------------------------------------------------------------
 
 
-def _make_action_check(cls: ClassDescription, action: Action) -> Check:
-    async def check(contract: Contract) -> None:
-        """An action returns what it declares and can be repeated, because a request may be delivered twice."""
-        action_name = f"{cls.name}.{action.name}"
-        if action_name not in contract.actions:
-            raise Skipped(f'may have side effects: enable it with actions={{"{action_name}": {{}}}}')
-        try:
-            async with contract.open_harness() as harness, _resources_or_skip(contract, harness, cls) as resources:
-                target = {"cls": cls.name, "key": resources[0]["key"], "name": action.name}
-                for _ in range(2):
-                    await harness.call("action", **target, arguments=dict(contract.actions[action_name]))
-                assert_no_problems(contract.controller, harness.problems)
-        except Skipped as reason:
-            warnings.warn(f"the action {action_name} was requested but not run: {reason}", stacklevel=1)
-            raise
-
-    return check
+async def _check_action(contract: Contract, cls: ClassDescription, action: Action) -> None:
+    """An action returns what it declares and can be repeated, because a request may be delivered twice."""
+    action_name = f"{cls.name}.{action.name}"
+    if action_name not in contract.actions:
+        raise Skipped(f'may have side effects: enable it with actions={{"{action_name}": {{}}}}')
+    try:
+        async with contract.open_harness() as harness, _resources_or_skip(contract, harness, cls) as resources:
+            target = {"cls": cls.name, "key": resources[0]["key"], "name": action.name}
+            for _ in range(2):
+                await harness.call("action", **target, arguments=dict(contract.actions[action_name]))
+            assert_no_problems(contract.controller, harness.problems)
+    except Skipped as reason:
+        warnings.warn(f"the action {action_name} was requested but not run: {reason}", stacklevel=1)
+        raise
 
 
 async def _check_define(contract: Contract, cls: ClassDescription) -> None:

@@ -30,12 +30,6 @@ from .source_analysis import (
 )
 from .typed_files import is_generated, stale_types
 
-MISSING_METHOD_WARNINGS = {
-    "set": "attribute {} is writable but set() is not implemented",
-    "define": "attribute {} is required but define() is not implemented",
-}
-"""The warning for each optional method that is missing."""
-
 
 @dataclass
 class LocatedDescription:
@@ -100,7 +94,7 @@ def check_entry(package: Package, code: Code, entry: Entry, files: dict[Path, Lo
         files[path] = read_located_description(path)
     described = files[path]
     if not package.ships(path):
-        module = ".".join(path.parent.relative_to(_import_root(package, path)).parts)
+        module = package.dotted_name(path)
         text = f"{symbol.text} is not installed with the package, so no node will find it"
         hint = f'write in pyproject.toml, under [tool.setuptools.package-data]: {module} = ["*.yaml"]'
         yield symbol.finding("missing_data", text, hint)
@@ -134,22 +128,17 @@ def bad_entry_point_finding(package: Package, code: Code, entry: Entry) -> Findi
 def _check_actions(described: LocatedDescription, controller: ControllerCode) -> Iterator[Finding]:
     assert described.description is not None
     classes = {description.name: description for description in described.description.classes}
-    methods = {
-        (action_method.class_name.text, action_method.action.text) for action_method in controller.action_methods
-    }
+    methods = {(method.class_name.text, method.action.text) for method in controller.action_methods}
     for action_method in controller.action_methods:
-        cls = classes.get(action_method.class_name.text)
-        action = cls.action(action_method.action.text) if cls else None
+        class_name, action_name = action_method.class_name.text, action_method.action.text
+        cls = classes.get(class_name)
+        action = cls.action(action_name) if cls else None
         if cls is None:
-            text = f"the description declares no class '{action_method.class_name.text}'"
-            yield action_method.class_name.finding(
-                "unknown_class", text, suggestion_hint(action_method.class_name.text, classes)
-            )
+            text = f"the description declares no class '{class_name}'"
+            yield action_method.class_name.finding("unknown_class", text, suggestion_hint(class_name, classes))
         elif action is None:
-            text = f"{cls.name} declares no action '{action_method.action.text}'"
-            hint = suggestion_hint(
-                action_method.action.text, [declared.name for declared in cls.actions]
-            ) or _declare_hint(action_method.action.text)
+            text = f"{cls.name} declares no action '{action_name}'"
+            hint = suggestion_hint(action_name, [each.name for each in cls.actions]) or _declare_hint(action_name)
             yield action_method.action.finding("undeclared_action", text, hint)
         else:
             yield from _check_arguments(action_method, cls, action)
@@ -189,7 +178,6 @@ def _check_arguments(action_method: ActionMethod, cls: ClassDescription, action:
 
 
 def _check_methods(described: LocatedDescription, controller: ControllerCode) -> Iterator[Finding]:
-    """Report missing methods that the declared attributes need."""
     assert described.description is not None
     if controller.has_external_base:
         return
@@ -203,7 +191,7 @@ def _check_methods(described: LocatedDescription, controller: ControllerCode) ->
             name = next((attribute.name for attribute in cls.attributes if getattr(attribute, flag)), "")
             if name and method not in controller.methods:
                 key_path = ("classes", cls.name, "attributes", name, flag)
-                text = f"{cls.name}: {MISSING_METHOD_WARNINGS[method].format(name)}"
+                text = f"{cls.name}: attribute {name} is {flag} but {method}() is not implemented"
                 hint = f"write {method}(self, resource, values)"
                 yield described.finding(key_path, "missing_method", text, hint, "warning")
 
@@ -279,9 +267,3 @@ def _undeclared_finding(symbol: Symbol, subject: str, classes: Iterable[ClassDes
 
 def _declare_hint(name: str) -> str:
     return f"declare '{name}' in the description, or remove it here"
-
-
-def _import_root(package: Package, path: Path) -> Path:
-    return next(
-        (root for root in package.roots if path.is_relative_to(root) and root != path.parent), package.directory
-    )

@@ -99,9 +99,8 @@ async def open_harness(
             bound = add_described_classes(
                 bound, await executor.call(instance.describe, deadline=CREATE_TIMEOUT_SECONDS)
             )
-        service = ControllerService(
-            bound.name, lambda: 1, root=root, bound=bound, controller=instance, executor=executor
-        )
+        service = ControllerService(bound.name, lambda: 1, root=root)
+        service.attach(bound, instance, executor)
         try:
             await service.profile()
             yield Harness(bound, service, executor)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
 from pathlib import Path
@@ -16,6 +16,7 @@ from typing import Any
 from ...config.loading.findings import Finding, Position, Source
 from ...config.suggestions import closest_match
 from ..api.base import GROUP
+from ..schema.field_reader import as_list, as_mapping
 
 PROJECT_FILE = "pyproject.toml"
 NEW_PACKAGE_HINT = "create a package with `covey plugin new controller NAME --class CLASS`"
@@ -61,8 +62,13 @@ class Package:
     @property
     def has_other_dependencies(self) -> bool:
         """Whether the package has dependencies other than covey."""
-        requirements = _as_list(_get_table(self.project, "project").get("dependencies"))
+        requirements = as_list(_get_table(self.project, "project").get("dependencies"))
         return any(not _COVEY_REQUIREMENT.match(str(item)) for item in requirements)
+
+    def dotted_name(self, path: Path) -> str:
+        """Return the name of the Python package that contains a data file."""
+        root = next((root for root in self.roots if path.is_relative_to(root) and root != path.parent), self.directory)
+        return ".".join(path.parent.relative_to(root).parts)
 
     def ships(self, path: Path) -> bool:
         """Whether the setuptools configuration includes a data file in the package."""
@@ -70,13 +76,11 @@ class Package:
         backend = _get_table(self.project, "build-system").get("build-backend", "setuptools.build_meta")
         if not str(backend).startswith("setuptools") or (self.directory / "MANIFEST.in").is_file():
             return True  # Other back ends include all files, and a manifest has its own rules.
-        root = next((root for root in self.roots if path.is_relative_to(root) and root != path.parent), self.directory)
-        package = ".".join(path.parent.relative_to(root).parts)
         patterns = _get_table(tool, "package-data")
         return any(
             fnmatch(path.name, str(pattern))
-            for owner in (package, "*", "")
-            for pattern in _as_list(patterns.get(owner))
+            for owner in (self.dotted_name(path), "*", "")
+            for pattern in as_list(patterns.get(owner))
         )
 
 
@@ -118,7 +122,7 @@ def read_package(directory: Path) -> tuple[Package | None, list[Finding]]:
         findings.append(_no_entry_point_finding(source, groups))
     source_directories = [
         directory / str(item)
-        for item in _as_list(_get_table(project, "tool", "setuptools", "packages", "find").get("where"))
+        for item in as_list(_get_table(project, "tool", "setuptools", "packages", "find").get("where"))
     ]
     roots = tuple(dict.fromkeys([*source_directories, directory / "src", directory]))
     title = str(_get_table(project, "project").get("name", directory.resolve().name))
@@ -137,7 +141,7 @@ def _no_entry_point_finding(source: Source, groups: Mapping[str, Any]) -> Findin
 
 
 def _check_dependencies(source: Source, project: Mapping[str, Any]) -> Iterator[Finding]:
-    requirements = _as_list(_get_table(project, "project").get("dependencies"))
+    requirements = as_list(_get_table(project, "project").get("dependencies"))
     if not any(_COVEY_REQUIREMENT.match(str(item)) for item in requirements):
         position = _find_key_position(source, "dependencies", "project")
         text = "the package does not depend on covey, so it can be installed without it"
@@ -157,10 +161,5 @@ def _find_key_position(source: Source, word: str, table: str = "") -> Position:
 
 def _get_table(data: Mapping[str, Any], *path: str) -> Mapping[str, Any]:
     for step in path:
-        value = data.get(step)
-        data = value if isinstance(value, Mapping) else {}
+        data = as_mapping(data.get(step))
     return data
-
-
-def _as_list(value: Any) -> Iterable[Any]:
-    return value if isinstance(value, list) else ()

@@ -82,7 +82,7 @@ def _attribute_rows(cls: ClassDescription, attribute: Attribute) -> Iterator[tup
 
 
 def _flags(field: Field) -> list[str]:
-    default = [f"default {_as_code(_display_value(field.default, field))}"] if field.has_default else []
+    default = [f"default `{_display_value(field.default, field)}`"] if field.has_default else []
     return ["sensitive"] * field.sensitive + ["counter"] * field.counter + default
 
 
@@ -104,7 +104,7 @@ def _action_row(action: Action) -> tuple[str, ...]:
 def _format_fields(fields: Iterable[Field]) -> str:
     texts = []
     for name, part in (pair for field in fields for pair in ((field.name, field), *_iter_parts(field.name, field))):
-        default = f" = {_as_code(_display_value(part.default, part))}" if part.has_default else ""
+        default = f" = `{_display_value(part.default, part)}`" if part.has_default else ""
         summary = f": {part.summary.rstrip('.')}" if part.summary else ""
         texts.append(f"`{name}` ({_format_type(part)}{default}){summary}")
     return "; ".join(texts)
@@ -140,10 +140,6 @@ def _render_table(headings: tuple[str, ...], rows: Iterable[tuple[str, ...]]) ->
 
 def _format_names(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
-
-
-def _as_code(text: str) -> str:
-    return f"`{text}`"
 
 
 def _display_value(value: Any, field: Field) -> str:

@@ -6,7 +6,7 @@ import ast
 import keyword
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from string import Template
 
@@ -80,10 +80,8 @@ def _check_names(name: str, cls: str) -> None:
         text = f"invalid class name {cls!r}: use letters, digits and _, start with a capital, avoid Python keywords"
         raise UsageError(text, f"write {suggestion}" if suggestion not in ("", cls) else "for example GpuDevice")
     builtin = [load_builtin_description(path) for path in sorted(Path(__file__).parents[1].glob("builtin/*/*.yaml"))]
-    taken = {description.controller: "a controller" for description in builtin} | {
-        "exec": "a controller",
-        "ocf": "a controller",
-    }
+    taken = {description.controller: "a controller" for description in builtin}
+    taken |= dict.fromkeys(("exec", "ocf"), "a controller")
     taken |= {
         builtin_class.name: f"a class of the controller {description.controller}"
         for description in builtin
@@ -147,9 +145,7 @@ def _plan_additional_controller(package: Package, name: str, cls: str) -> Plan:
     new_files = _fill_templates(package.directory, files, values)
     lines = [*package.source.lines]
     lines.insert(last.position.line, new_files.entry)
-    return Plan(
-        new_files.directory, {**new_files.files, package.directory / PROJECT_FILE: "\n".join(lines)}, new_files.entry
-    )
+    return replace(new_files, files={**new_files.files, package.directory / PROJECT_FILE: "\n".join(lines)})
 
 
 def _plan_additional_class(package: Package, entry: Entry, cls: str) -> Plan:

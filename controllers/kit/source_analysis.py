@@ -52,7 +52,7 @@ class Module:
             name for node in ast.walk(self.tree) if isinstance(node, ast.Import | ast.ImportFrom) for name in node.names
         ]
         definitions = [node.name for node in self.tree.body if isinstance(node, ast.ClassDef | Function)]
-        return [*definitions, *((aliase.asname or aliase.name).partition(".")[0] for aliase in aliases)]
+        return [*definitions, *((alias.asname or alias.name).partition(".")[0] for alias in aliases)]
 
     def position(self, node: Node) -> Position:
         """Return a node's position, with columns in characters."""
@@ -145,12 +145,12 @@ class Code:
     def controller(self, entry: Entry) -> ControllerCode | None:
         """Return the class that an entry point refers to, or None."""
         module = self.module(entry.module)
-        definition = self.find(module, entry.attribute) if module else None
-        return (
-            ControllerCode(self, definition[0], definition[1])
-            if definition and isinstance(definition[1], ast.ClassDef)
-            else None
-        )
+        definition = self.find_class(module, entry.attribute) if module else None
+        return ControllerCode(self, *definition) if definition else None
+
+    def find_class(self, module: Module, name: str) -> tuple[Module, ast.ClassDef] | None:
+        definition = self.find(module, name)
+        return (definition[0], definition[1]) if definition and isinstance(definition[1], ast.ClassDef) else None
 
     def find(self, module: Module, name: str, depth: int = 0) -> tuple[Module, ast.ClassDef | Function] | None:
         """Resolve a class or function name, following imports within the package."""
@@ -236,11 +236,7 @@ class ControllerCode:
             for decorator in method.node.decorator_list:
                 if isinstance(decorator, ast.Call) and last_name(decorator.func) == "action":
                     arguments = [*decorator.args, *(keyword.value for keyword in decorator.keywords)]
-                    texts = [
-                        Symbol(_string_literal(argument), method.module, argument)
-                        for argument in arguments
-                        if _string_literal(argument)
-                    ]
+                    texts = [text for argument in arguments if (text := _string_literal(method.module, argument))]
                     if len(texts) == len(arguments) == 2:
                         result.append(ActionMethod(texts[0], texts[1], method))
         return result
@@ -262,8 +258,7 @@ class ControllerCode:
                 yield from self._iter_bases(*definition, depth + 1)
 
     def _resolve_base(self, module: Module, node: ast.ClassDef, base: ast.expr) -> tuple[Module, ast.ClassDef] | None:
-        definition = self._code.find(module, base.id) if isinstance(base, ast.Name) and base.id != node.name else None
-        return (definition[0], definition[1]) if definition and isinstance(definition[1], ast.ClassDef) else None
+        return self._code.find_class(module, base.id) if isinstance(base, ast.Name) and base.id != node.name else None
 
 
 def found_calls(code: Code, module: Module) -> Iterator[FoundCall]:
@@ -275,9 +270,8 @@ def found_calls(code: Code, module: Module) -> Iterator[FoundCall]:
             elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "found":
                 owner = last_name(node.func.value)
                 if owner.endswith(RESOURCE_SUFFIX):
-                    yield _parse_found_call(
-                        code, method, node, Symbol(owner.removesuffix(RESOURCE_SUFFIX), method.module, node)
-                    )
+                    class_name = Symbol(owner.removesuffix(RESOURCE_SUFFIX), method.module, node)
+                    yield _parse_found_call(code, method, node, class_name)
 
 
 def pushed_calls(code: Code, module: Module) -> Iterator[FoundCall]:
@@ -321,10 +315,7 @@ def _iter_functions(code: Code, module: Module) -> Iterator[Method]:
 
 
 def _class_name(method: Method, call: ast.Call) -> Symbol | None:
-    first = call.args[0] if call.args else None
-    return (
-        Symbol(_string_literal(first), method.module, first) if first is not None and _string_literal(first) else None
-    )
+    return _string_literal(method.module, call.args[0]) if call.args else None
 
 
 def _parse_found_call(code: Code, method: Method, call: ast.Call, class_name: Symbol | None) -> FoundCall:
@@ -349,7 +340,6 @@ def _returned_names(code: Code, method: Method, depth: int) -> ReportedNames:
 
 
 def _names_in_mapping(code: Code, method: Method, value: ast.expr, depth: int) -> ReportedNames:
-    """Return the keys of an expression that should be a mapping."""
     if depth > MAX_DEPTH:
         return ReportedNames(complete=False)
     names = ReportedNames()
@@ -394,11 +384,8 @@ def _names_in_dict_call(
 
 
 def _name_of_key(method: Method, key: ast.expr) -> ReportedNames:
-    return (
-        ReportedNames([Symbol(_string_literal(key), method.module, key)])
-        if _string_literal(key)
-        else ReportedNames(complete=False)
-    )
+    name = _string_literal(method.module, key)
+    return ReportedNames([name]) if name else ReportedNames(complete=False)
 
 
 def _names_in_variable(code: Code, method: Method, name: str, depth: int) -> ReportedNames:
@@ -447,9 +434,10 @@ def last_name(node: ast.expr) -> str:
     return node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
 
 
-def _string_literal(node: ast.expr | None) -> str:
-    """Return the value of a string literal, or "" for any other node."""
-    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else ""
+def _string_literal(module: Module, node: ast.expr) -> Symbol | None:
+    if isinstance(node, ast.Constant) and isinstance(node.value, str) and node.value:
+        return Symbol(node.value, module, node)
+    return None
 
 
 def _absolute_module_name(module: Module, node: ast.ImportFrom) -> str:

@@ -63,7 +63,7 @@ class Dependencies:
             raise Failed(f"cannot read the declarations of {class_name}", hint)
         version, resources = self._declared.get(class_name, ("", []))
         try:
-            listing = self._query(
+            listing = self._query_from_thread(
                 f"the declarations of {class_name}",
                 lambda queries: queries.declared_local(cls=class_name, known=version),
                 REFRESH_TIMEOUT_SECONDS,
@@ -87,11 +87,11 @@ class Dependencies:
 
     def members(self) -> list[Member]:
         """Implement `Node.members`."""
-        return list(self._members or self._query("the cluster's nodes", self._read_members))
+        return list(self._members or self._query_from_thread("the cluster's nodes", self._read_members))
 
     def content(self, reference: str) -> bytes:
         """Implement `Node.content`."""
-        return self._query("a content", lambda queries: queries.content(reference=reference))
+        return self._query_from_thread("a content", lambda queries: queries.content(reference=reference))
 
     def close(self) -> None:
         """Stop following the members."""
@@ -116,7 +116,7 @@ class Dependencies:
                 finally:
                     self._members = None
 
-    def _query(
+    def _query_from_thread(
         self, subject: str, call: Callable[[ResourceQueries], Awaitable[T]], timeout: float = READ_TIMEOUT_SECONDS
     ) -> T:
         async def query() -> T:

@@ -24,6 +24,7 @@ from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any
 
+from ...bus.rpc.wakeups import wait_for_event
 from ...bus.threads import thread_policy
 from ...errors import Cancelled, CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
 from ...plugins import debugger, log_handlers
@@ -106,9 +107,8 @@ class Executor:
         while (earlier := self._exclusive.get(subject)) is not None:
             if _is_overdue(earlier):
                 raise self._blocked_error(f"{earlier.method}: timed out and has not returned yet", earlier)
-            with suppress(TimeoutError), thread_policy.get().waiting():
-                async with asyncio.timeout_at(earlier.deadline):
-                    await earlier.finished.wait()
+            with thread_policy.get().waiting():
+                await wait_for_event(earlier.finished, until=earlier.deadline)
         return await self._call(subject, method, lambda: method(*arguments), deadline)
 
     async def _call(
@@ -169,8 +169,7 @@ class Executor:
             return
         self._loop = None
         self._jobs.append(None)
-        with suppress(RuntimeError):  # The thread has already closed the loop.
-            loop.call_soon_threadsafe(loop.stop)
+        call_on_loop(loop, loop.stop)
         thread.join(timeout=0.5)
 
     # --- starting calls -----------------------------------------------------------------------------------------
@@ -259,7 +258,7 @@ class Executor:
             tasks[0].add_done_callback(lambda _: self._finish(caller_loop, call))
 
         loop.call_soon_threadsafe(begin)
-        return call, lambda: _cancel_tasks(loop, tasks)
+        return call, lambda: call_on_loop(loop, lambda: [task.cancel() for task in tasks])
 
     def _finish(self, caller_loop: asyncio.AbstractEventLoop, call: Call) -> None:
         def mark_finished() -> None:
@@ -269,10 +268,7 @@ class Executor:
 
         self._on_loop_thread.pop(id(call), None)
         log_handlers.restore()
-        try:
-            caller_loop.call_soon_threadsafe(mark_finished)
-        except RuntimeError:
-            pass  # The caller's event loop is closed.
+        call_on_loop(caller_loop, mark_finished)
 
     def _ensure_loop(self) -> asyncio.AbstractEventLoop:
         if self._loop is None:
@@ -409,9 +405,10 @@ def _run_loop_and_jobs(loop: asyncio.AbstractEventLoop, jobs: deque[Callable[[],
         loop.close()
 
 
-def _cancel_tasks(loop: asyncio.AbstractEventLoop, tasks: list[asyncio.Task[None]]) -> None:
-    with suppress(RuntimeError):  # The loop is closed, which cancelled its tasks.
-        loop.call_soon_threadsafe(lambda: [task.cancel() for task in tasks])
+def call_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *arguments: Any) -> None:
+    """Schedule a call from any thread, unless the loop is closed."""
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(function, *arguments)
 
 
 def _frame_of_thread(thread: threading.Thread | None) -> FrameType | None:

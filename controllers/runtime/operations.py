@@ -15,12 +15,13 @@ from contextlib import contextmanager, suppress
 from functools import wraps
 from typing import Any
 
+from ...bus.rpc.wakeups import wait_for_event
 from ...bus.threads import thread_policy
 from ...errors import Cancelled, CoveyError, Retry
 from ..api.base import Resource
 from ..api.progress import Control, current
 from ..schema.queries import Progress
-from .executor import Executor
+from .executor import Executor, call_on_loop
 from .interface import RunningOperation
 
 log = logging.getLogger(__name__)
@@ -83,7 +84,7 @@ class _Operation:
                 self.reason = reason
                 self.control.requested.set()
                 if self._task is not None:
-                    _call_on_loop(self._task.get_loop(), self._task.cancel)
+                    call_on_loop(self._task.get_loop(), self._task.cancel)
 
     def abandon(self) -> None:
         """Note that the executor's call has ended. The executor cancels a coroutine itself."""
@@ -103,7 +104,7 @@ class _Operation:
     def _report(self, message: str, fraction: float | None) -> None:
         with self._lock:
             if not self._reports:
-                _call_on_loop(self._loop, self.reported.set)
+                call_on_loop(self._loop, self.reported.set)
             self._reports.append(Progress(message, fraction))
 
     @contextmanager
@@ -121,7 +122,7 @@ class _Operation:
             self.control.noticed = True
         finally:
             current.reset(token)
-            _call_on_loop(self._loop, self.finished.set)
+            call_on_loop(self._loop, self.finished.set)
 
 
 _held_by_controller: dict[tuple[str, str], dict[tuple[str, str], _Operation]] = {}
@@ -152,7 +153,7 @@ class Operations:
     ) -> Any:
         """Call `method(resource, *arguments)`. `run` identifies an action for progress and cancellation.
 
-        Raises Retry if the resource is still held or the controller is about to stop, Cancelled, or as `caller.call`.
+        Raises Retry if the resource is still held or the controller is about to stop, Cancelled, or as `Executor.call`.
         """
         operation = await self._acquire(name, run, resource)
         relay = asyncio.ensure_future(self._relay_progress(operation))
@@ -219,19 +220,15 @@ class Operations:
         return [operation for operation in self._held.values() if not operation.abandoned]
 
     def _forget_finished(self) -> None:
-        for resource_key in [
-            resource_key
-            for resource_key, operation in self._held.items()
-            if operation.abandoned and operation.finished.is_set()
-        ]:
-            del self._held[resource_key]
+        for resource_key, operation in list(self._held.items()):
+            if operation.abandoned and operation.finished.is_set():
+                del self._held[resource_key]
 
     async def _acquire(self, name: str, run: str, resource: Resource) -> _Operation:
         resource_key = (resource.class_name, resource.id)
         if resource_key in self._held:
-            with suppress(TimeoutError), thread_policy.get().waiting():
-                async with asyncio.timeout(RELEASE_TIMEOUT_SECONDS):
-                    await self._held[resource_key].finished.wait()
+            with thread_policy.get().waiting():
+                await wait_for_event(self._held[resource_key].finished, RELEASE_TIMEOUT_SECONDS)
         now = asyncio.get_running_loop().time()
         if (holder := self._held.get(resource_key)) is not None and not holder.finished.is_set():
             state = "timed out but is still running" if holder.abandoned else "is still running"
@@ -263,8 +260,3 @@ async def _wait_for_responses(operations: Collection[_Operation], wait: float) -
     """Wait until the operations' requests have their responses, so that stopping the service loses none."""
     if handlers := [operation.handler for operation in operations if operation.handler is not None]:
         await asyncio.wait(handlers, timeout=wait)
-
-
-def _call_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
-    with suppress(RuntimeError):  # The loop is closed.
-        loop.call_soon_threadsafe(function)

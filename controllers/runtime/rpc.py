@@ -81,7 +81,7 @@ MAX_FINDINGS = 100
 
 
 class ControllerService:
-    """The RPC methods of one controller. If loading failed, `bound` is None and `reason` explains why."""
+    """The RPC methods of one controller. If it could not be loaded, `reason` explains why."""
 
     def __init__(
         self,
@@ -89,16 +89,10 @@ class ControllerService:
         node: Callable[[], int],
         *,
         root: PluginRoot | None = None,
-        bound: BoundController | None = None,
-        controller: Controller | None = None,
-        executor: Executor | None = None,
-        reason: str = "",
-        detail: str = "",
         operations: Operations | None = None,
     ) -> None:
         self.name = name
-        self.reason = reason
-        self.detail = detail
+        self.reason = self.detail = ""
         self.operations = operations or Operations(name)
         self.loggers: tuple[str, ...] = ()
         """The loggers that only this controller uses."""
@@ -114,8 +108,6 @@ class ControllerService:
         self._discovery_lock = asyncio.Lock()
         self._discover_deadline: float | None = None
         self._pages: Iterator[DiscoveryPage] = iter(())
-        if bound is not None and controller is not None and executor is not None:
-            self.attach(bound, controller, executor)
 
     def attach(
         self,
@@ -261,8 +253,8 @@ class ControllerService:
         Here and in the methods that change a resource, `stored` holds the persistent values that the Resource Manager
         knows. It is ignored unless a component sends it. Below the role admin, only discovered keys can be read.
         """
-        bound, controller, executor = self._require_loaded()
-        description = self._find_class(bound, cls)
+        _, controller, executor = self._require_loaded()
+        description = self._find_class(cls)
         # A controller runs as the daemon's user, and may take a key for a path or put it in a command.
         if request.role < Role.ADMIN and not self._inventory.has_found(description, key):
             raise ResourceNotFound(f"no {cls} with this key has been discovered", f"see `covey resource ls {cls}`")
@@ -275,14 +267,12 @@ class ControllerService:
         register_secrets(description.attributes, result, "controller")
         valid, violations = check_reported(description, {} if result is None else result)
         violations += self._inventory.find_expired(description, resource, valid)
-        return ReportedAttributes(
-            redact_attributes(description, valid), [violation.as_dict() for violation in violations]
-        )
+        return ReportedAttributes(redact_attributes(description, valid), _as_findings(violations))
 
     @verb(role=Role.COMPONENT)
     async def validate(self, request: Request, *, cls: str, items: list[AssignedResource]) -> list[str]:
         """Return why the controller would reject each of these declared resources, or an empty string."""
-        description = self._find_class(self._require_loaded()[0], cls)
+        description = self._find_class(cls)
         resources = []
         for item in items:
             resource = self._inventory.resource(description, item.key)
@@ -293,7 +283,7 @@ class ControllerService:
     @verb(role=Role.COMPONENT)
     async def can_undefine(self, *, cls: str) -> bool:
         """Return whether the controller implements `undefine` for a class."""
-        return self._lifecycle.can_undefine(self._find_class(self._require_loaded()[0], cls).name)
+        return self._lifecycle.can_undefine(self._find_class(cls).name)
 
     @verb(role=Role.COMPONENT)
     async def set(
@@ -306,30 +296,28 @@ class ControllerService:
         stored: dict[str, Any] | None = None,
     ) -> ReportedAttributes:
         """Set writable attributes and return the resulting `attributes` and `findings`."""
-        description = self._find_class(self._require_loaded()[0], cls)
+        description = self._find_class(cls)
         checked = checked_changes(description, values)
-        return await self._apply_change(
-            request, "set", description, self._inventory.resource(description, key, stored), checked
-        )
+        resource = self._inventory.resource(description, key, stored)
+        return await self._apply_change(request, "set", description, resource, checked)
 
     @verb(role=Role.COMPONENT)
     async def define(
         self, request: Request, *, cls: str, key: dict[str, Any], values: dict[str, Any]
     ) -> ReportedAttributes:
         """Create a resource and return the resulting `attributes` and `findings`."""
-        description = self._find_class(self._require_loaded()[0], cls)
+        description = self._find_class(cls)
         key, checked = checked_definition(description, {**values, **key})
-        return await self._apply_change(
-            request, "define", description, self._inventory.resource(description, key), checked
-        )
+        resource = self._inventory.resource(description, key)
+        return await self._apply_change(request, "define", description, resource, checked)
 
     @verb(role=Role.COMPONENT)
     async def undefine(
         self, request: Request, *, cls: str, key: dict[str, Any], stored: dict[str, Any] | None = None
     ) -> ReportedAttributes:
         """Remove a resource. The returned `attributes` and `findings` are empty."""
-        bound, controller, _ = self._require_loaded()
-        description = self._find_class(bound, cls)
+        controller = self._require_loaded()[1]
+        description = self._find_class(cls)
         resource = self._inventory.resource(description, key, stored)
         deadline = _limit_timeout(description.change_deadline or CALL_TIMEOUT_SECONDS, request)
         await self._operate("undefine", controller.undefine, resource, deadline=deadline)
@@ -356,7 +344,7 @@ class ControllerService:
         without the role admin has chosen the arguments.
         """
         bound, controller, _ = self._require_loaded()
-        description = self._find_class(bound, cls)
+        description = self._find_class(cls)
         declared = description.action(name)
         if declared is None:
             raise unknown_action_error(description, name)
@@ -376,8 +364,7 @@ class ControllerService:
             result = await self._operate(name, method, resource, run=run, deadline=deadline)
         register_secrets(declared.result, result, "controller")
         valid, violations = check_result(description, declared, result)
-        findings = [violation.as_dict() for violation in violations]
-        return ReportedResult(valid, findings, fields_showing_secrets(declared, valid) or UNSET)
+        return ReportedResult(valid, _as_findings(violations), fields_showing_secrets(declared, valid) or UNSET)
 
     @verb(role=Role.COMPONENT)
     async def running(self) -> list[RunningOperation]:
@@ -401,8 +388,8 @@ class ControllerService:
         self, method: str, *arguments: Any, cls: str, key: dict[str, Any], stored: dict[str, Any], run: str
     ) -> InstanceStatus | None:
         """Call a method of `Replicable`. This is no RPC method, since only failover may change an instance's role."""
-        bound, controller, executor = self._require_loaded()
-        resource = self._inventory.resource(self._find_class(bound, cls), key, stored)
+        _, controller, executor = self._require_loaded()
+        resource = self._inventory.resource(self._find_class(cls), key, stored)
         if not isinstance(controller, Replicable):
             raise Unsupported(f"the controller {self.name} does not implement covey.Replicable")
         function, deadline = getattr(controller, method), TIMEOUT_SECONDS[method]
@@ -433,7 +420,8 @@ class ControllerService:
             raise PluginError(self.reason, f"run `covey plugin why {self.name}` for details")
         return self._bound, self._controller, self._executor
 
-    def _find_class(self, bound: BoundController, name: str) -> ClassDescription:
+    def _find_class(self, name: str) -> ClassDescription:
+        bound = self._require_loaded()[0]
         cls = bound.description.get(name)
         if cls is None:
             known = ", ".join(description.name for description in bound.classes)
@@ -456,9 +444,7 @@ class ControllerService:
         register_secrets(description.attributes, result, "controller")
         valid, violations = check_reported(description, {} if result is None else result)
         self._inventory.record_change(description, resource, values | valid)
-        return ReportedAttributes(
-            redact_attributes(description, valid), [violation.as_dict() for violation in violations]
-        )
+        return ReportedAttributes(redact_attributes(description, valid), _as_findings(violations))
 
     async def _operate(
         self, name: str, method: Callable[..., Any], resource: Resource, *arguments: Any, run: str = "", deadline: float
@@ -514,7 +500,7 @@ class ControllerService:
         selected = list(dict.fromkeys([*violations[:MAX_FINDINGS], *kinds.values()]))
         for violation in selected:
             log.warning("controller %s: %s: %s (%s)", self.name, violation.code, violation.message, violation.hint)
-        return [violation.as_dict() for violation in selected]
+        return _as_findings(selected)
 
     def _record_discovery_failure(self, error: CoveyError) -> None:
         """Remember why discovery failed, for `covey plugin why`."""
@@ -524,6 +510,10 @@ class ControllerService:
 
     def _format_traceback(self, error: CoveyError) -> str:
         return format_traceback_tail(error.__cause__ or error, self._root)
+
+
+def _as_findings(violations: list[Violation]) -> list[dict[str, str]]:
+    return [violation.as_dict() for violation in violations]
 
 
 def _limit_timeout(limit: float, request: Request) -> float:

@@ -194,7 +194,7 @@ async def load_service(
             bound = add_described_classes(
                 bound, await executor.call(controller.describe, deadline=LOAD_TIMEOUT_SECONDS)
             )
-        own_classes = {cls.name for cls in bound.classes}  # Their first discovery could never wait for itself.
+        own_classes = {cls.name for cls in bound.classes}  # A discovery that read these would wait for itself.
         dependencies.classes = {dependency for cls in bound.classes for dependency in cls.depends} - own_classes
         dependencies.own_classes = {cls.name: cls for cls in bound.classes}
         poll = ((local.settings.get("controllers") or {}).get(name) or {}).get("poll") if local else None

@@ -30,7 +30,7 @@ CALL_TIMEOUT_SECONDS = 3.0
 """The timeout for fetching a resource's stored attributes and its controller's revision."""
 
 _REQUEST = Request("standalone", 0, Role.COMPONENT)
-_INSTANCE_FIELDS = ("controller", "revision", "options", "folder", "node")
+_CONTROLLER_IDENTITY_FIELDS = ("controller", "revision", "options", "folder", "node")
 _PRELOADED_MODULES = ("builtin.exec.description", "builtin.exec.output", "builtin.ocf.instance", "builtin.service")
 _run_numbers = itertools.count(1)
 
@@ -185,7 +185,7 @@ class StandaloneResources:
     @asynccontextmanager
     async def open(self, source: Mapping[str, Any]) -> AsyncIterator[StandaloneResource]:
         """Discover the resource that `covey.resource_source` describes. Raises ResourceNotFound or PluginError."""
-        settings = json.dumps([source.get(name) for name in _INSTANCE_FIELDS], sort_keys=True)
+        settings = json.dumps([source.get(name) for name in _CONTROLLER_IDENTITY_FIELDS], sort_keys=True)
         instance = self._instances.setdefault(settings, _SharedController())
         instance.users += 1
         try:

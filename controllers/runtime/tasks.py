@@ -6,7 +6,6 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from contextvars import copy_context
 from functools import wraps
 from typing import Any, NamedTuple
@@ -20,7 +19,7 @@ from ...plugins.log_handlers import TRACEBACK
 from ...plugins.tracebacks import format_failure, format_traceback_tail, locate_exception
 from ..api.progress import Control, current
 from ..api.reporter import Reporter, Reports, TaskRun
-from .executor import Call, Executor
+from .executor import Call, Executor, call_on_loop
 
 log = logging.getLogger(__name__)
 
@@ -71,8 +70,7 @@ class Tasks:
             # A library's own tasks may fail as a matter of course.
             if error is not None and locate_exception(error, self._executor.root):
                 label = f"a task that {hook.__name__} started is not restarted (use @covey.task)"
-                with suppress(RuntimeError):  # The loop is closed.
-                    self._loop.call_soon_threadsafe(self._record_failure, hook.__name__, self._describe(label, error))
+                call_on_loop(self._loop, self._record_failure, hook.__name__, self._describe(label, error))
 
         @wraps(hook)
         async def wrapper(*arguments: Any) -> None:

@@ -121,7 +121,6 @@ def _load(name: str) -> BoundController:
 
 
 def _validate_entry(request: TrialRequest, model: type[BaseModel] | None) -> list[Finding]:
-    """Return the errors in the controller's entry of the cluster file."""
     section = read_section(
         request.text, request.file, request.folder, lambda name: model if name == request.controller else AnyOptions
     )

@@ -48,17 +48,9 @@ def check_reported(description: ClassDescription, values: Any) -> tuple[dict[str
     for attribute, value in values.items():
         declared = description.attribute(attribute)
         if declared is None:
-            violations.append(
-                Violation(
-                    "plugin.undeclared_attribute",
-                    f"{name} reports {attribute!r}, which its description does not declare",
-                    _format_choices(
-                        str(attribute), [attribute.name for attribute in description.attributes], "declared"
-                    ),
-                    name,
-                    str(attribute),
-                )
-            )
+            text = f"{name} reports {attribute!r}, which its description does not declare"
+            hint = _format_choices(str(attribute), [each.name for each in description.attributes], "declared")
+            violations.append(Violation("plugin.undeclared_attribute", text, hint, name, str(attribute)))
         elif value is None and description.format < 2 and attribute not in description.key:
             valid[attribute] = None
         else:
@@ -76,15 +68,9 @@ def check_key(description: ClassDescription, key: Any) -> tuple[dict[str, Any] |
     missing = [name for name in description.key if name not in valid]
     if (extra or missing) and not violations:
         actual = ", ".join(map(str, key)) if key else "nothing"
-        expected = ", ".join(description.key)
-        violations.append(
-            Violation(
-                "plugin.bad_key",
-                f"{description.name}: the key is {actual}",
-                f"the description declares key: [{expected}]",
-                description.name,
-            )
-        )
+        hint = f"the description declares key: [{', '.join(description.key)}]"
+        text = f"{description.name}: the key is {actual}"
+        violations.append(Violation("plugin.bad_key", text, hint, description.name))
     return (None if violations else valid), violations
 
 
@@ -127,13 +113,12 @@ def checked_changes(description: ClassDescription, values: Mapping[str, Any], as
     """Validate and normalize the values to set, parsing strings if `as_text`. Raises BadAttribute."""
     problems: list[str] = []
     valid: dict[str, Any] = {}
+    choices = [attribute.name for attribute in description.attributes if attribute.writable]
     for name, value in _with_current_names(description, values, problems).items():
         declared = description.attribute(name)
         if declared is None:
-            choices = [attribute.name for attribute in description.attributes if attribute.writable]
             problems.append(f"there is no attribute {name!r}: {_format_choices(name, choices, 'writable')}")
         elif not declared.writable:
-            choices = [attribute.name for attribute in description.attributes if attribute.writable]
             problems.append(f"{name} cannot be set: {_format_choices('', choices, 'writable')}")
         else:
             _validate_into(description, valid, problems, declared, value, as_text)
@@ -237,12 +222,11 @@ def check_result(description: ClassDescription, action: Action, result: Any) -> 
             hint = _format_choices(str(name), declared, "declared")
             text = f"{action_name}: returned {name!r}, which its description does not declare"
             violations.append(Violation("plugin.undeclared_attribute", text, hint, description.name, str(name)))
+        elif value is None and description.format < 2:
+            valid[name] = None
         else:
             try:
-                is_unknown = value is None and description.format < 2
-                valid[name] = (
-                    None if is_unknown else _normalize_value(description, value, declared[name], reported=True)
-                )
+                valid[name] = _normalize_value(description, value, declared[name], reported=True)
             except ValueError as error:
                 violations.append(_bad_value(description.name, name, f"{action_name}: {name}: {error}"))
     if description.format >= 2:

@@ -37,7 +37,6 @@ class Description:
     file: str = ""
 
     def get(self, name: str) -> ClassDescription | None:
-        """Return the class of that name."""
         return next((cls for cls in self.classes if cls.name == name), None)
 
 
@@ -49,9 +48,8 @@ def read_description(path: str | os.PathLike[str]) -> tuple[Description | None, 
 
 def load_description(path: str | os.PathLike[str]) -> Description:
     """Load a description file. Raises InvalidFile with all findings."""
-    return _build_description(
-        load(path, DescriptionFile, env={}, prefix="description.", check=check_description), Path(path)
-    )
+    model = load(path, DescriptionFile, env={}, prefix="description.", check=check_description)
+    return _build_description(model, Path(path))
 
 
 @functools.cache

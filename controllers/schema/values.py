@@ -24,6 +24,7 @@ from ...config.known_secrets import REDACTED, scrub
 from ...config.loading.yaml_scalars import BOOLEANS, octal_warning
 from ...config.secret_text import hide_private_keys
 from ...config.suggestions import closest_match
+from ...config.timestamps import format_time
 from .classes import NUMERIC, STRUCTURED, Field
 from .content import FOUND_PREFIX, is_content_reference
 from .sensitive_values import redact_value
@@ -57,19 +58,18 @@ def normalize(value: Any, field: Field, *, reported: bool = False) -> Any:
 
 
 def _redacted_error(field: Field) -> ValueError:
-    """Return an error that does not quote the value."""
     return ValueError(f"the value is not a valid {field.type_text}")
+
+
+def _type_error(value: Any, type_name: str, reason: str = "") -> ValueError:
+    return ValueError(f"{format_value(value)} is not a valid {type_name}" + (f": {reason}" if reason else ""))
 
 
 def _normalize_items(value: Any, field: Field, reported: bool) -> Any:
     if not field.many:
         return _normalize_item(value, field, reported)
     if not isinstance(value, (list, tuple)):
-        raise (
-            _redacted_error(field)
-            if field.has_secrets
-            else ValueError(f"{format_value(value)} is not a valid {field.type_text}")
-        )
+        raise _redacted_error(field) if field.has_secrets else _type_error(value, field.type_text)
     result = []
     for index, item in enumerate(value):
         try:
@@ -87,7 +87,6 @@ def _sort_key(item: Any, field: Field) -> Any:
 
 
 def _normalize_any(value: Any, depth: int = 0) -> Any:
-    """Normalize a value of any type that JSON has."""
     if depth > _MAX_ANY_DEPTH:
         raise ValueError(f"lists and mappings are nested more than {_MAX_ANY_DEPTH} deep")
     if isinstance(value, Mapping):
@@ -142,11 +141,7 @@ def _to_builtin_scalar(value: Any, type_name: str) -> Any:
 def _normalize_structure(value: Any, field: Field, reported: bool) -> dict[str, Any]:
     """Normalize a map, or a record with its defaults applied."""
     if not isinstance(value, Mapping):
-        raise (
-            _redacted_error(field)
-            if field.has_secrets
-            else ValueError(f"{format_value(value)} is not a valid {field.type}")
-        )
+        raise _redacted_error(field) if field.has_secrets else _type_error(value, field.type)
     normalized = {}
     for given_name, item in value.items():
         name = _normalize_string(given_name, "field name" if field.fields else "map key")
@@ -194,13 +189,13 @@ def quantity_text(value: Any, field: Field) -> str:
 
 def _normalize_bool(value: Any, type_name: str) -> bool:
     if not isinstance(value, bool):
-        raise ValueError(f"{format_value(value)} is not a valid {type_name}")
+        raise _type_error(value, type_name)
     return value
 
 
 def _normalize_integer(value: Any, type_name: str) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
-        raise ValueError(f"{format_value(value)} is not a valid {type_name}")
+        raise _type_error(value, type_name)
     minimum, maximum = _INTEGER_RANGES[type_name]
     if not minimum <= value <= maximum:
         raise ValueError(f"{value} is not a valid {type_name}: it must be from {minimum} to {maximum}")
@@ -209,19 +204,19 @@ def _normalize_integer(value: Any, type_name: str) -> int:
 
 def _normalize_float(value: Any, type_name: str) -> float:
     if not isinstance(value, (int, float)) or isinstance(value, bool):
-        raise ValueError(f"{format_value(value)} is not a valid {type_name}")
+        raise _type_error(value, type_name)
     try:
         number = float(value)
     except OverflowError:
         number = math.inf
     if not math.isfinite(number) or (type_name == "float32" and abs(number) > _FLOAT32_MAX):
-        raise ValueError(f"{format_value(value)} is not a valid {type_name}: it must be finite; use null if unknown")
+        raise _type_error(value, type_name, "it must be finite; use null if unknown")
     return number
 
 
 def _normalize_string(value: Any, type_name: str) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"{format_value(value)} is not a valid {type_name}")
+        raise _type_error(value, type_name)
     text = str.__str__(value)
     try:
         text.encode()
@@ -244,8 +239,8 @@ def _normalize_binary(value: Any, type_name: str) -> str:
         try:
             return base64.b64encode(base64.b64decode(value, validate=True)).decode()
         except (binascii.Error, ValueError):
-            raise ValueError(f"{format_value(value)} is not a valid {type_name}: a string must be base64") from None
-    raise ValueError(f"{format_value(value)} is not a valid {type_name}")
+            raise _type_error(value, type_name, "a string must be base64") from None
+    raise _type_error(value, type_name)
 
 
 def _normalize_timestamp(value: Any, type_name: str) -> str:
@@ -253,20 +248,16 @@ def _normalize_timestamp(value: Any, type_name: str) -> str:
         try:
             value = datetime.fromisoformat(value)
         except ValueError:
-            raise ValueError(
-                f"{format_value(value)} is not a valid {type_name}: write it like 2026-01-31T12:00:00Z"
-            ) from None
+            raise _type_error(value, type_name, "write it like 2026-01-31T12:00:00Z") from None
     if not isinstance(value, datetime):
-        raise ValueError(
-            f"{format_value(value)} is not a valid {type_name}: use a datetime with a time zone, or RFC 3339"
-        )
+        raise _type_error(value, type_name, "use a datetime with a time zone, or RFC 3339")
     if value.tzinfo is None:
         raise ValueError(f"{value.isoformat()} is not a valid {type_name}: it has no time zone")
     try:
         utc = value.astimezone(UTC)
     except OverflowError:
         raise ValueError(f"{value.isoformat()} is not a valid {type_name}: the UTC year must be 1 to 9999") from None
-    return utc.isoformat().replace("+00:00", "Z")
+    return format_time(utc, "auto")
 
 
 def _normalize_duration(value: Any, type_name: str) -> float:

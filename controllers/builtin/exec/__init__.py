@@ -212,7 +212,7 @@ class Exec(Controller):
 
     @untrusted_arguments
     def _refuse_free_text(self, resource: Resource, action: str, arguments: dict[str, Any]) -> None:
-        """A default is the text of the class's author, so it passes."""
+        """An argument that equals its default was written by the class's author, so it is trusted."""
         from .description import is_free_text
         from .placeholders import refuse_free_text
 
@@ -244,23 +244,22 @@ class Exec(Controller):
 
     def define(self, resource: Resource, values: dict[str, Any]) -> None:
         """Run the class's `define` or else its `set`, and verify the result."""
-        section = self._files[resource.class_name].sections[resource.class_name]
-        self._change("define", section.define or section.set, resource, values)
+        self._change("define", resource, values)
 
     def set(self, resource: Resource, values: dict[str, Any]) -> None:
         """Run the class's `set` with the new values and the unchanged ones, and verify the result."""
-        self._change("set", self._files[resource.class_name].sections[resource.class_name].set, resource, values)
+        self._change("set", resource, values)
 
     def undefine(self, resource: Resource) -> None:
         """Run the class's `undefine`, and verify that the resource is gone."""
-        section = self._files[resource.class_name].sections[resource.class_name]
-        self._change("undefine", section.undefine, resource, {})
+        self._change("undefine", resource, {})
 
-    def _change(self, method: str, command: tuple[str, ...] | None, resource: Resource, values: dict[str, Any]) -> None:
+    def _change(self, method: str, resource: Resource, values: dict[str, Any]) -> None:
         from .placeholders import format_argument, refuse_options
 
         name, started_at = resource.class_name, time.monotonic()
-        cls = self._classes[name]
+        cls, section = self._classes[name], self._files[name].sections[name]
+        command = {"define": section.define or section.set, "set": section.set, "undefine": section.undefine}[method]
         if command is None:
             hint = "add one, or list the resource under `exec.resources`" if method == "define" else "add one"
             raise Unsupported(f"the class {name} has no `{method}` command under `exec`", hint)

@@ -49,9 +49,8 @@ def _is_nagios_status(section: ExecSection, cls: ClassDescription, result: Comma
         return False
     if cls.attribute("Status") is not None:
         return True
-    return nagios.STATUS_NAMES[result.code] != "UNKNOWN" and (
-        "|" in result.output or cls.attribute("Output") is not None
-    )
+    has_values = "|" in result.output or cls.attribute("Output") is not None
+    return has_values and nagios.STATUS_NAMES[result.code] != "UNKNOWN"
 
 
 def parse_discovery(cls: ClassDescription, section: ExecSection, result: CommandResult) -> list[dict[str, Any]]:

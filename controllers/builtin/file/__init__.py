@@ -33,7 +33,7 @@ from .templates import Rendering, Templates
 
 SWEEP_SECONDS = 1.0
 SWEPT_FILES_PER_SECOND = 250
-"""With more files than this, the sweeps become less frequent."""
+"""A sweep compares each declared path with the host. With more paths than this, sweeps become less frequent."""
 
 TIMESTAMP_RESOLUTION_NANOSECONDS = 2 * 10**9
 """A file that changed more recently may change again without a new timestamp, so it is read once more."""
@@ -69,9 +69,9 @@ class File(Controller):
         self._change_lock = threading.Lock()
         self._lock = threading.Lock()  # Guards the templates and what follows. It is never held during a change.
         self._entries: dict[str, _Entry] = {}
-        self._held_secrets = self._store.load(_PATHS, dict[str, bool], {})
+        self._has_held_secret = self._store.load(_PATHS, dict[str, bool], {})
         """Whether each listed path has ever been declared with a secret."""
-        self._stored_paths = dict(self._held_secrets)
+        self._stored_paths = dict(self._has_held_secret)
         self._changing_path = ""
         self._lacks_declarations = False
 
@@ -83,7 +83,7 @@ class File(Controller):
     @setup
     def recover(self) -> None:
         """Clean up after a crash."""
-        for path in self._held_secrets:
+        for path in self._has_held_secret:
             self._entries[path] = _Entry(spec=parse_spec(path, {}))
             with suppress(Failed), locate(path, self._state) as location:
                 location.remove_temporary()
@@ -149,7 +149,7 @@ class File(Controller):
         return self._apply(resource, values, is_new=True)
 
     def set(self, resource: Resource, values: dict[str, Any]) -> dict[str, Any]:
-        """Change the given attributes. A value `found:…` puts back what was found."""
+        """Change the given attributes. A value `found:…` restores the saved copy that it names."""
         return self._apply(resource, values, is_new=False)
 
     def undefine(self, resource: Resource) -> None:
@@ -176,7 +176,7 @@ class File(Controller):
             with self._lock:
                 rendering = self._templates.render_without_secrets(spec)
             public = b"" if isinstance(rendering, Failed) else rendering
-        elif self._held_secrets.get(path):
+        elif self._has_held_secret.get(path):
             public = wanted
         return {"Diff": format_diff(path, found, wanted, public), "Saved": str(self._store.copies_directory(path))}
 
@@ -185,7 +185,7 @@ class File(Controller):
         bodies = {name: values[name] for name in BODY_ATTRIBUTES if values.get(name) is not None}
         with self._changing(path) as entry:
             was_absent = entry.declared.get("Type") == "absent" and not os.path.lexists(path)
-            found_id = _parse_token(bodies)
+            found_id = _parse_found_id(bodies)
             if values.get("Type") == "absent":
                 if os.path.lexists(parse_spec(path, values).path):
                     self._changer.remove(path)
@@ -196,13 +196,13 @@ class File(Controller):
                 replaced = dict.fromkeys(BODY_ATTRIBUTES) if bodies else {}
                 spec = parse_spec(path, {**entry.declared, **replaced, **values})
                 self._refuse_alias(path)
-                self._remember(spec)
+                self._record_path(spec)
                 writes_body = spec.body and (is_new or bodies or "Variables" in values)
                 if not (writes_body or is_new or was_absent or os.path.lexists(path)):
                     raise Failed(f"{path} no longer exists")
                 data = self._wanted_data(spec) if writes_body else None
-                self._changer.write(spec, data, _parse_token(resource.attributes))
-            # The given values count as accepted. If the file is edited at this moment, the next sweep says so.
+                self._changer.write(spec, data, _parse_found_id(resource.attributes))
+            # The change has succeeded, so its values are reported. The next sweep finds an edit that came after it.
             with self._lock:
                 entry.reported = (self._describe(path, entry) or {}) | values
                 return entry.reported
@@ -244,7 +244,7 @@ class File(Controller):
             if other != path and os.path.realpath(Path(other).parent) == os.path.realpath(directory):
                 raise Failed(f"{path} is the same file as {other}, which is also declared", "declare it once")
 
-    def _remember(self, spec: Spec) -> None:
+    def _record_path(self, spec: Spec) -> None:
         """Record a path before it is written, so that the next start finds its temporary file."""
         with self._lock:
             self._note_path(spec)
@@ -254,12 +254,12 @@ class File(Controller):
                 raise Failed(f"cannot write to {self._store.directory}: {error.strerror}") from None
 
     def _note_path(self, spec: Spec) -> None:
-        self._held_secrets[spec.path] = self._held_secrets.get(spec.path, False) or bool(spec.secret_files())
+        self._has_held_secret[spec.path] = self._has_held_secret.get(spec.path, False) or bool(spec.secret_files())
 
     def _store_paths(self) -> None:
-        if self._held_secrets != self._stored_paths:
-            self._store.dump(_PATHS, self._held_secrets)
-            self._stored_paths = dict(self._held_secrets)
+        if self._has_held_secret != self._stored_paths:
+            self._store.dump(_PATHS, self._has_held_secret)
+            self._stored_paths = dict(self._has_held_secret)
 
     def _load_declarations(self) -> None:
         try:
@@ -282,7 +282,7 @@ class File(Controller):
         absent = [path for path in released if self._entries[path].spec is None or not os.path.lexists(path)]
         for path in {*absent, *released[:-MAX_RELEASED_PATHS]}:
             del self._entries[path]
-            self._held_secrets.pop(path, None)
+            self._has_held_secret.pop(path, None)
         specs = [entry.spec for entry in self._entries.values()]
         self._templates.retain([spec for spec in specs if spec and spec.body == "Template"])
         with suppress(OSError):  # On a full disk, differences are still reported, and each change says why it fails.
@@ -325,8 +325,8 @@ class File(Controller):
             mode = spec.values.get("Mode", mode)
         return body | {
             "Type": None if found.kind == "special file" else found.kind,
-            "Owner": _name_id("Owner", found.uid, spec, lambda number: pwd.getpwuid(number).pw_name),
-            "Group": _name_id("Group", found.gid, spec, lambda number: grp.getgrgid(number).gr_name),
+            "Owner": _format_owner("Owner", found.uid, spec, lambda number: pwd.getpwuid(number).pw_name),
+            "Group": _format_owner("Group", found.gid, spec, lambda number: grp.getgrgid(number).gr_name),
             "Mode": None if found.kind == "link" else mode,
             "Variables": spec.values.get("Variables"),
             "Validate": spec.values.get("Validate"),
@@ -359,7 +359,7 @@ def _found(path: str, attributes: Mapping[str, Any]) -> Found:
     return Found("File", key={"Path": path}, **attributes)
 
 
-def _parse_token(values: Mapping[str, Any]) -> str:
+def _parse_found_id(values: Mapping[str, Any]) -> str:
     """Return the id of the found content that some values name, or ""."""
     for name in BODY_ATTRIBUTES:
         if (value := str(values.get(name))).startswith(FOUND_PREFIX):
@@ -367,7 +367,7 @@ def _parse_token(values: Mapping[str, Any]) -> str:
     return ""
 
 
-def _name_id(attribute: str, number: int, spec: Spec, find_name: Callable[[int], str]) -> str:
+def _format_owner(attribute: str, number: int, spec: Spec, find_name: Callable[[int], str]) -> str:
     """Return an owner or a group as it is declared, or else by its name, or else by its number."""
     with suppress(Failed):
         if attribute in spec.values and find_id(attribute, spec.values[attribute]) == number:

@@ -36,7 +36,10 @@ _OWED = "owed.json"
 
 
 class _Owed(msgspec.Struct):
-    """`undo` has the ids of the old and the new content of each file that is in place but not validated."""
+    """The work that a crash must not lose. `reload` means that systemd has yet to read changed unit files.
+
+    `undo` has the ids of the old and the new content of each file that is in place but not validated.
+    """
 
     undo: dict[str, tuple[str, str]] = {}
     reload: bool = False
@@ -48,16 +51,16 @@ class Changer:
     def __init__(self, node: Node, store: Store) -> None:
         self._node = node
         self._store = store
-        self._owed = store.load(_OWED, _Owed, _Owed())
+        self._unfinished = store.load(_OWED, _Owed, _Owed())
 
     def is_unvalidated(self, path: str) -> bool:
         """Return whether the old content of a path has yet to be restored. Any thread may call this."""
-        return path in self._owed.undo
+        return path in self._unfinished.undo
 
     def recover(self) -> None:
         """Undo the replacements that were not validated, and make systemd read changed units. Failures are logged."""
         try:
-            for path in list(self._owed.undo):
+            for path in list(self._unfinished.undo):
                 with self._changing(path):
                     log.warning("restored %s, because its validation was interrupted", path)
             self._reload_units()
@@ -77,9 +80,9 @@ class Changer:
             if spec.validates_copy:
                 self._validate_copy(spec, new)
             new_id = self._store.identify(spec.path, new.kind, new.data)
-            self._prepare(spec.path, old, new_id, reported_id)
+            self._record_replacement(spec.path, old, new_id, reported_id)
             if spec.validate and not spec.validates_copy:
-                self._replace_on_trial(spec, location, old, new)
+                self._replace_and_validate(spec, location, old, new)
             else:
                 location.replace(new)
 
@@ -91,7 +94,7 @@ class Changer:
                 _change_permissions(path, location, old, permissions)
                 return
             saved = self._store.find_copy(path, content_id)
-            self._prepare(path, old)
+            self._record_replacement(path, old)
             location.replace(_with_permissions(saved, permissions))
 
     def remove(self, path: str) -> None:
@@ -104,7 +107,7 @@ class Changer:
             if old.kind == "directory":  # Its copy is empty, and only keeps the owner and the mode.
                 self._store.record_change(path, msgspec.structs.replace(old, data=b""))
             else:
-                self._prepare(path, old)
+                self._record_replacement(path, old)
             location.remove()
 
     @contextmanager
@@ -114,7 +117,7 @@ class Changer:
                 self._undo(path, location)
                 yield location
         except CoveyError:
-            with suppress(OSError, CoveyError):  # The reload stays owed, and must not hide the first error.
+            with suppress(OSError, CoveyError):  # A failed reload is retried, and must not hide the first error.
                 self._reload_units()
             raise
         if _is_unit(path):
@@ -123,38 +126,38 @@ class Changer:
     def _identify(self, path: str, found: Snapshot | None) -> str:
         return "" if found is None else self._store.identify(path, found.kind, found.data)
 
-    def _prepare(self, path: str, old: Snapshot | None, new_id: str = "", reported_id: str = "") -> None:
+    def _record_replacement(self, path: str, old: Snapshot | None, new_id: str = "", reported_id: str = "") -> None:
         if old is not None and old.kind not in ("file", "link"):
             raise Failed(f"{path} is a {old.kind}, which covey does not replace", "move it away")
         if copy := self._store.record_change(path, old, new_id, reported_id):
             log.info("saved %s as %s", path, copy)
         if _is_unit(path) and SYSTEMD_MARKER.is_dir():
-            self._owed.reload = True
-            self._store.dump(_OWED, self._owed)
+            self._unfinished.reload = True
+            self._store.dump(_OWED, self._unfinished)
 
-    def _replace_on_trial(self, spec: Spec, location: Location, old: Snapshot | None, new: Snapshot) -> None:
-        self._owed.undo[spec.path] = self._identify(spec.path, old), self._identify(spec.path, new)
+    def _replace_and_validate(self, spec: Spec, location: Location, old: Snapshot | None, new: Snapshot) -> None:
+        self._unfinished.undo[spec.path] = self._identify(spec.path, old), self._identify(spec.path, new)
         try:
-            self._store.dump(_OWED, self._owed)
+            self._store.dump(_OWED, self._unfinished)
             location.replace(new)
             self._validate(spec, spec.path)
         except BaseException:
             self._undo(spec.path, location)
             raise
-        del self._owed.undo[spec.path]
-        self._store.dump(_OWED, self._owed)
+        del self._unfinished.undo[spec.path]
+        self._store.dump(_OWED, self._unfinished)
 
     def _undo(self, path: str, location: Location) -> None:
-        if path not in self._owed.undo:
+        if path not in self._unfinished.undo:
             return
-        old_id, new_id = self._owed.undo[path]
+        old_id, new_id = self._unfinished.undo[path]
         if self._identify(path, location.read()) == new_id:  # Otherwise someone has already repaired the file.
             if old_id:
                 location.replace(self._store.find_copy(path, old_id))
             else:
                 location.remove()
-        del self._owed.undo[path]
-        self._store.dump(_OWED, self._owed)
+        del self._unfinished.undo[path]
+        self._store.dump(_OWED, self._unfinished)
 
     def _validate_copy(self, spec: Spec, new: Snapshot) -> None:
         """The copy has the file's name, by which some programs tell its format."""
@@ -180,7 +183,7 @@ class Changer:
         raise Failed(f"{command[0]} rejected the new {spec.path}: {reason}", f"its output is in {output_file}")
 
     def _reload_units(self) -> None:
-        if not self._owed.reload:
+        if not self._unfinished.reload:
             return
         from ...commands.subprocesses import run_command
 
@@ -188,9 +191,9 @@ class Changer:
         result = run_command(command, env=self._environment(), timeout=COMMAND_TIMEOUT_SECONDS)
         if result.code != 0:
             raise Failed(f"systemctl daemon-reload: {result.reason}")
-        self._owed.reload = False
+        self._unfinished.reload = False
         with suppress(OSError):  # At worst, the next start reloads once more.
-            self._store.dump(_OWED, self._owed)
+            self._store.dump(_OWED, self._unfinished)
 
     def _environment(self) -> dict[str, str]:
         inherited = {name: os.environ[name] for name in ("PATH", "HOME", "TMPDIR") if name in os.environ}

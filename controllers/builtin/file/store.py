@@ -87,21 +87,21 @@ class Store:
 
         `reported_id` is what the caller believes to be there. It finds the copy too, in case of an edit in between.
         """
-        history, notable = self._history(path), None
+        history, reported_copy = self._history(path), None
         if old is not None:
             if old.data is None:
                 text = f"{path} is larger than {MAX_FOUND_BYTES >> 20} MiB, so it cannot be saved first"
                 raise Failed(text, "move it away")
             old_id = self.identify(path, old.kind, old.data)
             copy = self._add_copy(path, history, old, [old_id, reported_id])
-            notable = None if copy.reason == "previous" else self.copies_directory(path) / copy.name
+            reported_copy = None if copy.reason == "previous" else self.copies_directory(path) / copy.name
             if new_id:
                 history.written = [each for each in history.written if each == old_id]
         if new_id:
             history.written = [*history.written[-1:], new_id]
         # Without copies, losing the record only makes covey's own content count as found.
         self.write(self.copies_directory(path) / ".history.json", msgspec.json.encode(history), bool(history.copies))
-        return notable
+        return reported_copy
 
     def find_copy(self, path: str, content_id: str) -> Snapshot:
         """Return the newest copy with an id, or without one the newest of all."""
@@ -133,7 +133,7 @@ class Store:
         else:
             reason = "edited" if history.written or history.copies else "original"
         name = same.name if same else f"{now():%Y%m%dT%H%M%SZ}-{ids[0][:6]}.{reason}"
-        self._make_room(len(old.data or b""))
+        self._evict_oldest_copies(len(old.data or b""))
         self.write(self.copies_directory(path) / name, old.data or b"")
         history.copies.insert(0, _Copy(name, reason, ids, msgspec.structs.replace(old, data=None)))
         for displaced in [copy for copy in history.copies if copy.reason == reason][MAX_COPIES[reason] :]:
@@ -141,7 +141,7 @@ class Store:
             (self.copies_directory(path) / displaced.name).unlink(missing_ok=True)
         return history.copies[0]
 
-    def _make_room(self, size: int) -> None:
+    def _evict_oldest_copies(self, size: int) -> None:
         """Keep the copies within their limit. The running total ignores deletions, so it is recounted at the limit."""
         if self._saved_bytes is None or self._saved_bytes + size > MAX_SAVED_BYTES:
             copies = {copy: copy.stat() for copy in self.directory.glob("saved/*/[0-9]*")}

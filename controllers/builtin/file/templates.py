@@ -32,7 +32,7 @@ BATCH_SIZE = 100
 PLACEHOLDER = "<redacted>"
 
 _MEMBERS = "members"
-"""The name of that input. The others are named by the absolute paths of secret files."""
+"""The name of the input that lists the cluster's nodes. The others are named by the paths of secret files."""
 
 Rendering = bytes | Failed
 
@@ -112,13 +112,13 @@ class Templates:
         jobs: dict[str, tuple[Spec, str]] = {}
         for spec in specs:
             try:
-                job = self._job(spec, spec.variables(self.inputs.get))
+                job = self._encode_job(spec, spec.variables(self.inputs.get))
             except Failed as error:
                 self._renderings[spec.path] = (0, error)
                 continue
             if spec.path not in self._renderings or self._renderings[spec.path][0] != hash(job):
                 jobs[spec.path] = spec, job
-        for (spec, job), rendering in zip(jobs.values(), _run([job for _, job in jobs.values()]), strict=True):
+        for (spec, job), rendering in zip(jobs.values(), _render_jobs([job for _, job in jobs.values()]), strict=True):
             if isinstance(rendering, Failed) and spec.secret_files():  # The error may quote a secret in any form.
                 rendering = self.render_without_secrets(spec)
                 if not isinstance(rendering, Failed):
@@ -128,7 +128,7 @@ class Templates:
 
     def render_without_secrets(self, spec: Spec) -> Rendering:
         """Render a template with a placeholder for each secret."""
-        return next(_run([self._job(spec, spec.variables(lambda _: PLACEHOLDER))]))
+        return next(_render_jobs([self._encode_job(spec, spec.variables(lambda _: PLACEHOLDER))]))
 
     def find_errors(self, specs: Mapping[int, Spec]) -> dict[int, str]:
         """Render the templates that do not depend on a node, and compile the others. Any thread may call this."""
@@ -140,7 +140,7 @@ class Templates:
                 jobs[index] = json.dumps([source, None if depends_on_node else spec.variables(str)], sort_keys=True)
             except Failed as error:
                 errors[index] = error.message
-        results = zip(jobs, _run(list(jobs.values())), strict=True)
+        results = zip(jobs, _render_jobs(list(jobs.values())), strict=True)
         return errors | {index: result.message for index, result in results if isinstance(result, Failed)}
 
     def retain(self, specs: Collection[Spec]) -> None:
@@ -153,7 +153,7 @@ class Templates:
             names.add(_MEMBERS)
         self.inputs.retain(names)
 
-    def _job(self, spec: Spec, context: dict[str, Any]) -> str:
+    def _encode_job(self, spec: Spec, context: dict[str, Any]) -> str:
         reference = spec.values["Template"]
         if reference not in self._sources:
             self._sources[reference] = _decode(self._node.content(reference))
@@ -176,7 +176,7 @@ def _decode(source: bytes) -> str:
         raise Failed("Template is not UTF-8 text", "use Content for a binary file") from None
 
 
-def _run(jobs: Sequence[str]) -> Iterator[Rendering]:
+def _render_jobs(jobs: Sequence[str]) -> Iterator[Rendering]:
     """Yield the result of each job. Raises Retry if the renderer fails for a reason other than a template."""
     from ...commands.subprocesses import run_command
 

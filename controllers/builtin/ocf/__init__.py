@@ -100,15 +100,11 @@ class Ocf(Controller):
 
     def _retry_unusable(self) -> None:
         """Let the resources of an agent recover once it is installed or responds."""
-        unusable = {instance.options.agent for instance in self._instances.values() if instance.agent.unusable}
-        if unusable:
+        instances = self._instances.values()
+        if any(instance.agent.unusable for instance in instances):
             from .agents import load_agents
 
-            known = {
-                instance.options.agent: instance.agent
-                for instance in self._instances.values()
-                if not instance.agent.unusable
-            }
+            known = {instance.options.agent: instance.agent for instance in instances if not instance.agent.unusable}
             agents = load_agents(self.options, self.node, known)
-            for instance in self._instances.values():
+            for instance in instances:
                 instance.agent = agents[instance.options.agent]

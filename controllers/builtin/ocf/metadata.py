@@ -191,15 +191,13 @@ def read_metadata(provider: str, kind: str, text: str) -> Agent:
     timeouts: dict[str, float] = {}
     intervals: list[str] = []
     for element in _plain_actions(root):  # An action may be listed once per role, so take its longest timeout.
-        name, advised = (
-            element.get("name", ""),
-            _parse_seconds(element.get("timeout", ""), DEFAULT_TIMEOUT_SECONDS) or DEFAULT_TIMEOUT_SECONDS,
-        )
+        name = element.get("name", "")
+        advised = _parse_seconds(element.get("timeout", "")) or DEFAULT_TIMEOUT_SECONDS
         timeouts[name] = min(max(advised, timeouts.get(name, 1.0)), _MAX_TIMEOUT_SECONDS)
         intervals += [element.get("interval", "")] if name == "monitor" else []
     if not intervals:
         raise ValueError("its meta-data has no monitor action")
-    interval = min(max(_parse_seconds(intervals[0], 0.0) or DEFAULT_INTERVAL_SECONDS, 5.0), 3600.0)
+    interval = min(max(_parse_seconds(intervals[0]) or DEFAULT_INTERVAL_SECONDS, 5.0), 3600.0)
     summary = _description(root) or _default_summary(provider, kind)
     return Agent(class_name(provider, kind), summary, parameters, _MANDATORY_TIMEOUTS | timeouts, interval)
 
@@ -263,9 +261,9 @@ def _attribute_name(name: str) -> str:
     return f"{attribute}_" if keyword.iskeyword(attribute) or attribute in ("key", "self", "resource") else attribute
 
 
-def _parse_seconds(text: str, default: float) -> float:
+def _parse_seconds(text: str) -> float | None:
     match = re.fullmatch(r"\s*([0-9]{1,9}(?:\.[0-9]+)?)\s*([a-z]*)\s*", text)
-    return float(match[1]) * _SECONDS_PER_UNIT[match[2]] if match and match[2] in _SECONDS_PER_UNIT else default
+    return float(match[1]) * _SECONDS_PER_UNIT[match[2]] if match and match[2] in _SECONDS_PER_UNIT else None
 
 
 def _default_summary(provider: str, kind: str) -> str:

@@ -55,7 +55,7 @@ class Postgresql(Controller, Replicable):
             raise Failed(f"psycopg cannot be imported: {error}", "pip install 'covey[postgresql]'") from None
         for name, options in self.options.instances.items():
             self._instances[name] = Instance(options, self.node.name)
-            self._primaries[name] = PrimaryRole(self._instances[name], self.node.name)
+            self._primaries[name] = PrimaryRole(self._instances[name])
 
     def describe(self) -> Mapping[str, Any]:
         """Return the class, if there are instances."""
@@ -117,7 +117,7 @@ class Postgresql(Controller, Replicable):
 
     @contextmanager
     def _using(self, resource: Resource) -> Iterator[Instance]:
-        """Yield the resource's instance. An error of the host, such as a full disk, is not a bug of the controller."""
+        """Yield the resource's instance. An OSError, such as a full disk, is reported as Failed and not as a bug."""
         try:
             yield self._instances[resource.key["Name"]]
         except OSError as error:

@@ -37,7 +37,7 @@ EXISTS (SELECT FROM pg_authid WHERE rolname = '{ROLE}' AND rolcanlogin AND rolre
 def with_replica_rules(rules: str, peers: Iterable[str]) -> str:
     """Return pg_hba.conf with rules for the peers' addresses. They come first, so that no other rule hides them."""
     addresses = {ipaddress.ip_address(address.partition("%")[0]) for address in peers}
-    if any(address.is_loopback for address in addresses):  # Connections to all of those come from this one.
+    if any(address.is_loopback for address in addresses):  # Connections to 127.x.y.z come from 127.0.0.1.
         addresses.add(ipaddress.ip_address("127.0.0.1"))
     networks = sorted(str(ipaddress.ip_network(address)) for address in addresses)
     ours = [f"host replication,postgres {ROLE} {network} scram-sha-256 {MARK}\n" for network in networks]

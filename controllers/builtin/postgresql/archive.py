@@ -37,10 +37,10 @@ class Archiver:
 
     def poll(self) -> list[str]:
         """Go on archiving in the background, and return the alerts."""
-        return self._background.poll(self._work)
+        return self._background.poll(self._archive_and_keep)
 
-    def _work(self) -> list[str]:
-        """A file is archived in the run after the one that kept it, since a former primary's worker is soon killed."""
+    def _archive_and_keep(self) -> list[str]:
+        """Archive before copying aside: a former primary's worker is soon killed, so new files wait for a later run."""
         alerts = []
         for step in (self._archive_kept, self.keep_unarchived):
             try:
@@ -51,22 +51,25 @@ class Archiver:
         return alerts
 
     def _directory(self) -> Path:
-        """The name has the origin, so that the files never reach the archive of another database."""
+        """The name has the system identifier, so that the files never reach the archive of another database."""
         return self._aside.path / f"wal-{self._data.origin()}"
 
-    def _marks(self) -> list[Path]:
+    def _ready_marks(self) -> list[Path]:
         return sorted(self._data.wal.glob("archive_status/*.ready"))
 
     def keep_unarchived(self) -> None:
-        """Copy the files aside, and mark them as done. A copy that covey has not run has the marks of its original."""
-        if not self._marks() or not self._data.identity().term or self._server.find("archiver"):
+        """Copy the files that are marked `.ready` to `DATA.covey`, and mark them as done.
+
+        Data in term 0 is skipped: covey has never run it, so its marks may be those of the server it was copied from.
+        """
+        if not self._ready_marks() or not self._data.identity().term or self._server.find("archiver"):
             return
         if self._server.configured("archive_mode") == "off":
             return
         directory = self._directory()
         self._aside.create(directory)
         with _locked(self._aside.path):
-            for mark in self._marks():
+            for mark in self._ready_marks():
                 if shutil.disk_usage(directory).free < RESERVED_BYTES:
                     raise Failed(f"{directory} needs more free space to keep WAL that is not archived")
                 file = self._data.wal / mark.stem
@@ -80,7 +83,7 @@ class Archiver:
 
     def discard_marks(self) -> None:
         """Remove the marks that pg_rewind has copied from the primary, which archives those files itself."""
-        self._data.remove(*self._marks())
+        self._data.remove(*self._ready_marks())
 
     def _archive_kept(self) -> None:
         directory = self._directory()

@@ -52,11 +52,10 @@ class Aside:
             self.copy(entry, self._data.path)
 
     def discard_config(self) -> None:
-        """Remove the kept configuration."""
         self._data.remove(self._config)
 
     def copy(self, source: Path, directory: Path) -> None:
-        """Copy a file, link or directory durably. What the owner cannot read is of no use to the server."""
+        """Copy a file, link or directory durably. Skip what the owner, and so the server, cannot read."""
         with self._data.as_owner():
             _copy(source, directory / source.name)
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 FIRST_DELAY_SECONDS = 1.0
-"""A worker that only asks once ends before a job could, and so must not start one."""
+"""The delay before the first job. A worker process that requests only one status would exit in the middle of it."""
 
 
 class Background:

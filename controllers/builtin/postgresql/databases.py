@@ -10,7 +10,7 @@ from .server import Server
 from .session import Refused, Session, literal
 
 FIRST_CHECK_SECONDS = 3.0
-"""A takeover begins with a new controller, and must not wait for these checks."""
+"""The delay before the first check. A takeover starts a new controller, and must not wait for these checks."""
 
 CHECK_SECONDS = 60.0
 RECHECK_SECONDS = 10.0
@@ -43,12 +43,12 @@ class Databases:
         self._due_at = {name: self._due_at.get(name, now + FIRST_CHECK_SECONDS) for name in names}
         name = min(names, key=self._due_at.__getitem__, default="")
         if name and self._due_at[name] < now:
-            self._problems[name] = self._check(name)
+            self._problems[name] = self._find_problem(name)
             self._due_at[name] = now + (RECHECK_SECONDS if self._problems[name] else CHECK_SECONDS)
         self._problems = {name: self._problems.get(name, "") for name in names}
         return [f"the database {name} cannot be used here: {text}" for name, text in self._problems.items() if text]
 
-    def _check(self, name: str) -> str:
+    def _find_problem(self, name: str) -> str:
         try:
             with self._server.connect(name) as session:
                 for row in session.rows(f"SET lc_messages = 'C'; {_LIBRARIES}"):

@@ -24,6 +24,8 @@ from ....errors import Failed
 SHUT_DOWN_AS_PRIMARY_STATE = 1
 SHUT_DOWN_STATES = (SHUT_DOWN_AS_PRIMARY_STATE, 2)
 SHUTTING_DOWN_STATE = 3
+ARCHIVE_RECOVERY_STATE = 5  # A running standby.
+PRODUCTION_STATE = 6  # A running primary.
 """Values of `DBState` in pg_control."""
 
 CLONE = "covey.clone"
@@ -50,7 +52,7 @@ _STATX_INO_AND_BTIME = 0x900
 _libc = ctypes.CDLL(None, use_errno=True)
 
 _Role = Literal["primary", "replica", "promoted by hand"]
-"""What covey has last made of a copy, or found that somebody else has."""
+"""The role that covey last gave the data, or that it has found the data promoted by somebody else."""
 
 
 class _Control(NamedTuple):
@@ -108,7 +110,7 @@ class DataDirectory:
             _set_thread_user(0, os.getegid())
 
     def identity(self) -> Identity:
-        """Return the identity. Data that covey has not marked in this very place has a derived id, and term 0."""
+        """Return the identity. Data that covey has never run, or that was copied here, has a derived id and term 0."""
         if self.is_rejoining() or not self._entries():
             return Identity()
         control = self._read_control()
@@ -126,14 +128,15 @@ class DataDirectory:
             stored = json.loads(text)
             if (stored["place"], stored["origin"]) == (place, origin):
                 role = stored.get("role")
-                has_served_alone = role == "replica" or (role == "primary" and self._was_told_to_commit_alone())
+                is_unprotected_primary = role == "primary" and self._has_replica_list_emptied_by_hand()
+                has_served_alone = role == "replica" or is_unprotected_primary
                 by_hand = role == "promoted by hand" or (has_served_alone and not is_standby)
                 return Identity(stored["data_id"], origin, stored["term"], shutdown, by_hand)
         derived = hashlib.sha256(f"{self._node} {origin} {place} {text}".encode()).hexdigest()[:16]
         return Identity() if self.is_rejoining() else Identity(derived, origin, 0, shutdown)
 
-    def _was_told_to_commit_alone(self) -> bool:
-        """Return whether somebody has emptied the list of replicas. covey empties the one in its own file first."""
+    def _has_replica_list_emptied_by_hand(self) -> bool:
+        """covey empties the list in `FALLBACK_FILE` first, so one that is empty only elsewhere is not its own work."""
         empty = "synchronous_standby_names = ''"
         if empty not in self.read(self.path / "postgresql.auto.conf").splitlines():
             return False

@@ -28,7 +28,7 @@ from .session import NoResponse, Session
 INTERVAL_SECONDS = 1.0
 
 RETRY_SECONDS = 10.0
-"""When an inspection without a response is repeated, and a failed trial of the files, since a library may appear."""
+"""The delay after an inspection without a response, or a failed `try_configuration`: a library may be installed."""
 
 _FILES_QUERY = """
 SELECT lower(name) AS name, setting, error FROM pg_file_settings
@@ -76,7 +76,7 @@ class Inspector:
         self._data = server.data
         self._databases = Databases(server)
         self._findings = Findings()
-        self._subject = (0, "")  # The postmaster that the findings describe, and whether it was in recovery.
+        self._inspected = (0, "")  # The postmaster that the findings describe, and whether it was in recovery.
         self._due_at = 0.0
         self._is_changing = False
         self._comparison = Background(COMPARISON_INTERVAL_SECONDS)
@@ -98,8 +98,8 @@ class Inspector:
 
     def inspect(self, pid: int, session: Session, state: dict[str, str]) -> Findings:
         """Return recent findings. If a query fails, the earlier ones stay, and its error is an alert."""
-        if self._subject != (pid, state["recovering"]):
-            self._subject, self._findings, self._due_at = (pid, state["recovering"]), Findings(), 0.0
+        if self._inspected != (pid, state["recovering"]):
+            self._inspected, self._findings, self._due_at = (pid, state["recovering"]), Findings(), 0.0
             self._resolution = Background(RETRY_SECONDS)
         if self._is_changing or time.monotonic() < self._due_at:
             return self._findings
@@ -171,7 +171,7 @@ class Inspector:
             findings.warnings.append(f"a restart is pending for {', '.join(pending)}")
         if pending and in_files.get("huge_pages") == "on" and "huge_page_size" not in in_files:
             needed = int(session.setting("shared_memory_size_in_huge_pages"))
-            if needed > _count_huge_pages():  # The trial allocates no memory, so it cannot show this.
+            if needed > _count_huge_pages():  # `try_configuration` allocates no memory, so it misses this.
                 findings.unfit.append(f"its files set huge_pages to on, and the host has fewer than {needed} of them")
         repeated = {*in_files, *self._server.overrides(), *(() if is_primary else LIMITS)}
         if lost := [row["name"] for row in rows if row["source"] == "command line" and row["name"] not in repeated]:
@@ -185,7 +185,7 @@ class Inspector:
     def _find_start_error(self, entries: list[dict[str, str]]) -> str:
         """Try the files when they have changed. The entries' errors do not tell whether a restart would fail."""
         if not self._tried_entries and not any(entry["error"] for entry in entries):
-            self._tried_entries = entries  # A trial would delay the first status, and so a takeover.
+            self._tried_entries = entries  # Trying them would delay the first status, and so a takeover.
         is_retry_due = self._start_error and time.monotonic() > self._tried_at + RETRY_SECONDS
         if entries != self._tried_entries or is_retry_due:
             self._start_error = self._server.try_configuration()

@@ -31,7 +31,7 @@ DETACHED = {
 """The parameters of a replica that follows nobody. If somebody promotes it by hand, it acknowledges no commit."""
 
 QUIET = {"wal_retrieve_retry_interval": "1h"}
-"""For a replica that stays detached. It logs each look for more WAL, and a reload or a promotion makes it look."""
+"""Keeps a detached replica from logging each search for more WAL. A reload or a promotion still makes it search."""
 
 _CONFLICTS = ("relation", "BufferPin", "RecoveryConflictSnapshot", "RecoveryConflictTablespace")
 """What a replica's startup process waits for while a query is in its way. Only a lock shows which query that is."""
@@ -43,7 +43,7 @@ WHERE startup.backend_type = 'startup' AND client.backend_type = 'client backend
         OR EXISTS (SELECT FROM pg_locks AS wanted JOIN pg_locks AS held USING (database, relation)
             WHERE wanted.pid = startup.pid AND NOT wanted.granted AND held.pid = client.pid))
 """
-"""pg_blocking_pids finds nothing for the startup process."""
+"""Ends the queries that block replay. pg_blocking_pids finds nothing for the startup process, so it reads pg_locks."""
 
 _PASSFILE = "covey.pgpass"
 _SENDER_OPTIONS = "-c tcp_user_timeout=10s"
@@ -70,13 +70,10 @@ class Instance:
         else:
             self.server.stop()
             self._data.check_backup()
-            self._start_detached()
+            # A standby may admit no session even after replaying its WAL, so its processes are checked too.
+            self.server.start(DETACHED, lambda: read_standby_state(self.server))
+            self._await_detached()
         self.server.signal(QUIET)
-
-    def _start_detached(self) -> None:
-        """Start the stopped server, and wait until it has replayed its WAL, whether or not it admits sessions."""
-        self.server.start(DETACHED, lambda: read_standby_state(self.server))
-        self._await_detached()
 
     def _await_detached(self) -> dict[str, str]:
         """Return the state of a replica once its position is known and can no longer grow."""
@@ -88,7 +85,7 @@ class Instance:
             state = self.monitor.await_state()
             if self.release_replay(state):
                 continue
-            if state["receiver"] == "waiting":  # Between two timelines, it ignores a change of primary_conninfo.
+            if state["receiver"] == "waiting":  # Between timelines, the receiver ignores a new primary_conninfo.
                 self.server.terminate("walreceiver")
             elif not state["receiver"] and self.monitor.has_replayed(pid, state):
                 return state

@@ -77,7 +77,7 @@ class Monitor:
         self.inspector = Inspector(server)
         self.archiver = Archiver(server)
         self.unused_copies = 0
-        """How many copies this process has made since one last streamed."""
+        """How many rejoins this process has finished since the instance last streamed."""
         self._server = server
         self._data = server.data
         self._lock = threading.Lock()
@@ -177,7 +177,7 @@ class Monitor:
 
     def _query(self, pid: int) -> tuple[Session, dict[str, str]]:
         """Return the session and the server's state. Raises Refused if there is no session."""
-        _require_unfrozen(pid, "main process")
+        _require_not_suspended(pid, "main process")
         for is_retry in (False, True):
             if not self._server.is_ready():
                 self.disconnect()  # A smart shutdown would wait for this session.
@@ -193,7 +193,7 @@ class Monitor:
                 if is_retry:
                     raise Refused(error.message) from None
         if state["receiver_pid"]:
-            _require_unfrozen(int(state["receiver_pid"]), "WAL receiver")
+            _require_not_suspended(int(state["receiver_pid"]), "WAL receiver")
         return session, state
 
     def _renew_session(self) -> Session:
@@ -221,7 +221,6 @@ class Monitor:
         return session
 
     def disconnect(self) -> None:
-        """Close the connection."""
         session, self._session = self._session, None
         if session is not None:
             session.close()
@@ -259,8 +258,8 @@ class Monitor:
             yield "fsync is off, so a power loss can destroy this copy: set it to on"
 
 
-def _require_unfrozen(pid: int, description: str) -> None:
-    """Raise NoResponse if a process is stopped by a signal. The others may still respond as if it worked."""
+def _require_not_suspended(pid: int, description: str) -> None:
+    """Raise NoResponse if a process is stopped by a signal. The server may still respond to queries."""
     with suppress(psutil.NoSuchProcess):
         if psutil.Process(pid).status() == psutil.STATUS_STOPPED:
             raise NoResponse(f"the {description} of PostgreSQL, {pid}, is stopped")

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from ....errors import Failed, Unsupported
 from ...api.replication import PrimarySettings
 from .access import GRANTS, MARK, ROLE, ROLE_ATTRIBUTES, ROLE_IS_INTACT, with_replica_rules
-from .directory import FALLBACK_FILE, quote_parameter
+from .directory import FALLBACK_FILE, PRODUCTION_STATE, SHUT_DOWN_AS_PRIMARY_STATE, quote_parameter
 from .instance import DETACHED, Instance
 from .monitor import DURABLE_COMMIT_LEVELS, NOBODY, format_standby_names, is_set_by_hand
 from .session import Refused, Session, literal, poll
@@ -21,10 +21,6 @@ log = logging.getLogger(__name__)
 
 _RETENTION = {"max_slot_wal_keep_size": "4GB", "wal_keep_size": "128MB"}
 """The value of each parameter that nobody has set."""
-
-_SHUT_DOWN_AS_PRIMARY_STATE = 1
-_PRODUCTION_STATE = 6
-"""Values of `DBState` in pg_control."""
 
 _REPLAY_CHECK_SECONDS = 0.5
 """How often a promotion looks for queries that hold it up. Most promotions end before the first look."""
@@ -37,9 +33,8 @@ _HAS_USER_SLOTS = "EXISTS (SELECT FROM pg_replication_slots WHERE NOT temporary 
 class PrimaryRole:
     """The changes of one instance as the primary. `Replicable` describes the public methods."""
 
-    def __init__(self, instance: Instance, node: str) -> None:
+    def __init__(self, instance: Instance) -> None:
         self._instance = instance
-        self._node = node
         self.server = instance.server
         self.monitor = instance.monitor
         self._data = instance.server.data
@@ -48,16 +43,19 @@ class PrimaryRole:
         """The hash of the password that this process has given the replication role."""
 
     def promote(self, settings: PrimarySettings) -> None:
-        """Every server starts as a standby, which cannot lower a limit. That takes a run as a primary in between."""
+        """Promote the server, and restart it if it had to start with higher `LIMITS` than its files have.
+
+        A standby needs limits as high as those in pg_control, and only a run as a primary records lower ones there.
+        """
         self._promote(settings)
-        if self.server.has_raised_limits() and not self.monitor.status().unfit and self._would_wait():
+        if self.server.has_raised_limits() and not self.monitor.status().unfit and self._has_wal_senders():
             self.server.stop()
             self.server.record_limits()
             self._instance.start()
             self._promote(settings)
 
-    def _would_wait(self) -> bool:
-        """Return whether commits would wait for replicas after a start. Without WAL senders, they never do."""
+    def _has_wal_senders(self) -> bool:
+        """Without WAL senders in its files, commits would not wait for replicas after the server's next start."""
         return self.server.configured("max_wal_senders") != "0"
 
     def _promote(self, settings: PrimarySettings) -> None:
@@ -79,7 +77,10 @@ class PrimaryRole:
                 self.server.apply({"synchronous_commit": "on"})
             self.server.begin_promotion()
             self._await_promotion()
-            with _optional("the primary cannot be set up for replicas", errors), self.server.connect() as session:
+            with (
+                _collect_error("the primary cannot be set up for replicas", errors),
+                self.server.connect() as session,
+            ):
                 self._serve_replicas(session, settings, errors)
 
     def _await_promotion(self) -> None:
@@ -87,7 +88,7 @@ class PrimaryRole:
         for _ in poll():
             if not self.server.postmaster():
                 raise Failed(f"the server in {self._data.path} has stopped during its promotion", "see its log")
-            if self._data.state() == _PRODUCTION_STATE and self.server.is_ready():
+            if self._data.state() == PRODUCTION_STATE and self.server.is_ready():
                 return
             self.server.disk.check()
             if time.monotonic() - checked_at > _REPLAY_CHECK_SECONDS and self.server.is_ready():
@@ -98,9 +99,9 @@ class PrimaryRole:
     def restart_primary(self, settings: PrimarySettings) -> None:
         if not self.server.processes():
             is_recovery_requested = self.server.role() == "replica" or (self._data.path / "recovery.signal").exists()
-            if is_recovery_requested or self._data.state() != _SHUT_DOWN_AS_PRIMARY_STATE:
+            if is_recovery_requested or self._data.state() != SHUT_DOWN_AS_PRIMARY_STATE:
                 raise Unsupported(f"the server in {self._data.path} was not shut down cleanly as a primary")
-            if not self._would_wait():
+            if not self._has_wal_senders():
                 raise Unsupported("only a start as a standby raises max_wal_senders")
             self._data.store_term(settings.term)
             parameters = self._prepare_parameters(settings)
@@ -136,7 +137,7 @@ class PrimaryRole:
                 self._serve_replicas(session, settings, errors)
 
     def _prepare_parameters(self, settings: PrimarySettings) -> dict[str, str]:
-        """Return a primary's parameters. An empty list counts as an admin's unless the fallback has it too."""
+        """Return a primary's parameters. Empty the fallback's list first, or an empty list looks like a manual edit."""
         if not settings.wait_for and (self._data.path / FALLBACK_FILE).exists():
             self._write_fallback_file(settings)
         return DETACHED | {"synchronous_standby_names": format_standby_names(settings.wait_for)}
@@ -164,21 +165,21 @@ class PrimaryRole:
 
     def _write_rules(self, hba_file: str, settings: PrimarySettings, errors: list[str]) -> None:
         """Let the peers in through pg_hba.conf. That takes effect at the next reload."""
-        self.monitor.inspector.address = settings.peers.get(self._node, "")
+        self.monitor.inspector.address = settings.peers.get(self._instance.node, "")
         path = self._data.path / hba_file
-        with _optional(f"{path} cannot be changed", errors):
+        with _collect_error(f"{path} cannot be changed", errors):
             self._data.write(path, with_replica_rules(self._data.read(path), settings.peers.values()))
 
     def _serve_replicas(self, session: Session, settings: PrimarySettings, errors: list[str]) -> None:
         """Set up what replicas need. They may have it already, so a failure is no reason to give up the primary."""
-        with _optional(f"the role {ROLE} cannot be set up", errors):
+        with _collect_error(f"the role {ROLE} cannot be set up", errors):
             self._set_up_role(session)
-        with _optional("the replicas' slots cannot be set up", errors):
+        with _collect_error("the replicas' slots cannot be set up", errors):
             self._set_up_slots(session, settings)
-        with _optional("the retention of WAL cannot be set", errors):
+        with _collect_error("the retention of WAL cannot be set", errors):
             self._set_retention(session)
         try:
-            self._write_fallback(settings)
+            self._install_fallback(settings)
         except OSError as error:
             log.warning("ALTER SYSTEM RESET ALL would keep commits from waiting for replicas: %s", error)
 
@@ -190,7 +191,7 @@ class PrimaryRole:
             text += raised_level
         self._data.write(fallback, text)
 
-    def _write_fallback(self, settings: PrimarySettings) -> None:
+    def _install_fallback(self, settings: PrimarySettings) -> None:
         """Repeat the settings that protect commits in an included file, which `ALTER SYSTEM RESET ALL` leaves alone."""
         self._write_fallback_file(settings)
         includer = self.server.config / "postgresql.conf"
@@ -221,7 +222,7 @@ class PrimaryRole:
     def _set_up_slots(self, session: Session, settings: PrimarySettings) -> None:
         """Keep a slot for each other peer and nobody else."""
         timeline = int(session.value(TIMELINE))
-        wanted = {slot_name(node, timeline) for node in settings.peers if node != self._node}
+        wanted = {slot_name(node, timeline) for node in settings.peers if node != self._instance.node}
         rows = session.rows("SELECT slot_name FROM pg_replication_slots WHERE starts_with(slot_name, 'covey_')")
         present = {row["slot_name"] for row in rows}
         for name in present - wanted:
@@ -241,8 +242,7 @@ class PrimaryRole:
 
 
 @contextmanager
-def _optional(failure: str, errors: list[str]) -> Iterator[None]:
-    """Add an error to a list instead of raising it."""
+def _collect_error(failure: str, errors: list[str]) -> Iterator[None]:
     try:
         yield
     except Failed as error:

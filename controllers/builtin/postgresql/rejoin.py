@@ -51,13 +51,13 @@ class _Rejoin:
         self._check_directory(has_data)
         self._source.reserve_slot()
         self._instance.monitor.archiver.keep_unarchived()
-        can_rewind = has_data and self._attempt(self._rehearse_rewind)
+        can_rewind = has_data and self._try_rewind_step(self._dry_run_rewind)
         if has_data and not can_rewind:
-            self._rehearse_clone()
+            self._dry_run_clone()
         if not self._data.is_rejoining():
             self._aside.keep_config()
         self._data.begin_rejoin()
-        if not can_rewind or not self._attempt(self._rewind):
+        if not can_rewind or not self._try_rewind_step(self._rewind):
             self._clone()
         self._data.set_parameters(DETACHED)
         self._data.finish_rejoin(term)
@@ -80,18 +80,17 @@ class _Rejoin:
         for location in self._source.tablespaces().values():
             self._data.check_tablespace(location, self._source.version)
 
-    def _attempt(self, step: Callable[[], None]) -> bool:
-        """Return whether a step of the rewind has succeeded."""
+    def _try_rewind_step(self, step: Callable[[], None]) -> bool:
         try:
             step()
         except (Failed, FileNotFoundError) as error:
             self._server.stop()
-            self._source.require_reachable()
+            self._source.require_reachable()  # A clone deletes the data, so it needs a primary that responds.
             log.warning("%s cannot be rewound, and needs a clone: %s", self._data.path, error)
             return False
         return True
 
-    def _rehearse_rewind(self) -> None:
+    def _dry_run_rewind(self) -> None:
         ours, theirs = Log.local(self._data.wal, self._source.segment_bytes), self._source.log()
         fork = fork_offset(ours.history(ours.timeline()), theirs.history(self._source.timeline))
         if fork == UNENDED or not ours.agrees_with(theirs, fork):
@@ -132,7 +131,7 @@ class _Rejoin:
         if self._source.has_lost_slot():
             raise Failed("the primary no longer has the WAL that the rewound copy needs")
 
-    def _rehearse_clone(self) -> None:
+    def _dry_run_clone(self) -> None:
         """The primary reads all its files, and sends none. Without `fetch`, it would wait for its archive."""
         self._source.require_senders(2)
         self._run_pg_basebackup("--target=blackhole", "--wal-method=fetch")

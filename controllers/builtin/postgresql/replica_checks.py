@@ -55,12 +55,12 @@ def compare_with_primary(server: Server, stream: str) -> list[str]:
     with suppress(Failed, OSError), Session(f"{stream} {password}") as session:
         theirs = bytes.fromhex(session.value("encode(pg_read_binary_file('postgresql.auto.conf'), 'hex')"))
         ours = server.data.read(server.data.path / "postgresql.auto.conf")
-        differences = _parse(ours).items() ^ _parse(theirs.decode(errors="surrogateescape")).items()
+        differences = _parse_settings(ours).items() ^ _parse_settings(theirs.decode(errors="surrogateescape")).items()
         if names := ", ".join(sorted({name for name, _ in differences} - _SET_BY_COVEY)):
             return [f"ALTER SYSTEM has set {names} differently on the primary, and is not replicated: run it here too"]
     return []
 
 
-def _parse(settings: str) -> dict[str, str]:
+def _parse_settings(settings: str) -> dict[str, str]:
     entries = (line.partition("=") for line in settings.splitlines() if not line.startswith("#"))
     return {name.strip().lower(): value.strip().strip("'") for name, _, value in entries if value}

@@ -86,7 +86,6 @@ class Server:
         self.options = options
         self.data = data
         self.disk = Disk(data)
-        self.config = data.path
         self.find_config()
 
     def find_config(self) -> None:
@@ -108,7 +107,7 @@ class Server:
         return f"{self.config.parent.name}-{self.config.name}"
 
     def role(self) -> Literal["primary", "replica"]:
-        """Return the role that the server has while it runs. PostgreSQL removes the file during a promotion."""
+        """Return the role that the server has while it runs. PostgreSQL removes standby.signal in a promotion."""
         is_replica = (self.data.path / "standby.signal").exists() or self.data.is_rejoining()
         return "replica" if is_replica else "primary"
 
@@ -413,7 +412,7 @@ class Server:
             log.seek(start)
             lines = log.read(1 << 20).decode(errors="replace").splitlines()
         errors = [line for line in lines if "FATAL" in line or "PANIC" in line]
-        errors.sort(key=lambda line: "the database system is" in line)  # Those only turn clients away.
+        errors.sort(key=lambda line: "the database system is" in line)  # These report refused clients, not the cause.
         line = next(iter(errors or lines[-1:]), "it logged nothing")
         return re.sub(r"^.*?(?=[A-Z]+:  )", "", line)  # The prefix has a time, which would change with each attempt.
 

@@ -104,7 +104,7 @@ class Session:
         state: int = pq.PollingStatus.WRITING
         while state != pq.PollingStatus.OK:
             if self._connection.status == pq.ConnStatus.BAD:
-                raise Refused(self._broken().message)
+                raise Refused(self._close_broken().message)
             self._wait(select.POLLIN if state == pq.PollingStatus.READING else select.POLLOUT, deadline)
             state = self._connection.connect_poll()
         self.pid = self._connection.backend_pid
@@ -116,7 +116,6 @@ class Session:
         self.close()
 
     def close(self) -> None:
-        """Close the connection."""
         self._connection.finish()
 
     def send(self, statements: str) -> None:
@@ -124,14 +123,14 @@ class Session:
         try:
             self._connection.send_query(statements.encode())
         except OperationalError:
-            raise self._broken() from None
+            raise self._close_broken() from None
 
     def is_idle(self) -> bool:
         """Return whether the statements that were sent have ended, and discard their results."""
         try:
             self._connection.consume_input()
         except OperationalError:
-            raise self._broken() from None
+            raise self._close_broken() from None
         while not self._connection.is_busy():
             if self._connection.get_result() is None:
                 return True
@@ -151,7 +150,7 @@ class Session:
                     break
                 results.append(result)
         except OperationalError:
-            raise self._broken() from None
+            raise self._close_broken() from None
         last = results[-1]
         if last.status == pq.ExecStatus.FATAL_ERROR:
             reason = last.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or last.error_message
@@ -193,7 +192,7 @@ class Session:
                 self.close()
                 raise Cancelled("the call was cancelled while it waited for PostgreSQL")
 
-    def _broken(self) -> Failed:
+    def _close_broken(self) -> Failed:
         reason = " ".join(_text(self._connection.error_message).split())
         self.close()
         return Failed(f"PostgreSQL: {reason}")

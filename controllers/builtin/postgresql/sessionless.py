@@ -12,6 +12,7 @@ from contextlib import suppress
 import psutil
 
 from ....errors import Failed
+from .directory import ARCHIVE_RECOVERY_STATE
 from .server import Server
 from .wal import parse_lsn
 
@@ -19,15 +20,12 @@ IDLE = "RecoveryRetrieveRetryInterval"
 PAUSED = "RecoveryPause"
 """What a replica's startup process waits for when it has no WAL to replay, and when it may not replay any."""
 
-_ARCHIVE_RECOVERY_STATE = 5
-"""The value of `DBState` in pg_control for a running standby."""
-
 
 def read_standby_state(server: Server) -> dict[str, str] | None:
     """Return the columns of the state query that describe a standby, or None until it has replayed all its WAL."""
     titles = server.processes()
     segment = _find_idle_segment(titles)
-    if not segment or server.data.state() != _ARCHIVE_RECOVERY_STATE:
+    if not segment or server.data.state() != ARCHIVE_RECOVERY_STATE:
         return None
     segment_bytes = max(server.data.wal.glob("?" * len(segment))).stat().st_size
     end = _find_end_of_wal(server, segment, segment_bytes)

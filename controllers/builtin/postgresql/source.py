@@ -80,7 +80,6 @@ class Source:
         self.slot = slot_name(node, self.timeline)
 
     def close(self) -> None:
-        """Close the connection."""
         self.session.close()
 
     def require_reachable(self) -> None:
@@ -98,8 +97,6 @@ class Source:
         return parse_lsn(self.session.value("pg_current_wal_flush_lsn()"))
 
     def log(self) -> Log:
-        """Return the primary's log."""
-
         def read(name: str, offset: int, length: int) -> bytes:
             content = f"pg_read_binary_file({literal(f'pg_wal/{name}')}, {offset}, {length}, false)"
             return bytes.fromhex(self.session.value(f"encode({content}, 'hex')"))

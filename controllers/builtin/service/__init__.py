@@ -111,8 +111,8 @@ class Service(Controller):
         """The declared values by unit. Those that only `on_change` names have none."""
         self._reported: dict[str, dict[str, bool]] = {}
         """The writable attributes of each declared unit, as last discovered or read."""
-        self._broken: set[str] = set()
-        """Units whose last restart or reload after a change has failed. Nobody meant them to stop."""
+        self._failed_after_change: set[str] = set()
+        """Units whose restart or reload after a change has failed. The next change restarts them if they are down."""
         self._action_seconds: dict[str, dict[str, float]] = {}
         self._own_unit = cgroups.find_own_unit() if self.options.supervised else ""
 
@@ -188,11 +188,12 @@ class Service(Controller):
             with suppress(Failed):  # The next poll reports a failing `systemctl`.
                 units = self._systemctl(self.options.timeout).show(names) if names else {}
                 for name in names & units.keys():
-                    if not units[name]["Job"] and self._writable(name, units[name]) != self._reported.get(name):
+                    has_changed = self._writable_attributes(name, units[name]) != self._reported.get(name)
+                    if has_changed and not units[name]["Job"]:
                         self._cache_is_stale = True
                         reporter.changed("Service", {"Name": name})
 
-    def _writable(self, name: str, unit: Unit) -> dict[str, bool]:
+    def _writable_attributes(self, name: str, unit: Unit) -> dict[str, bool]:
         """A unit that is starting, stopping or in a restart loop satisfies neither value of `ShouldRun`."""
         should_stop = self._declared.get(name, {}).get("ShouldRun") is False
         runs = not unit.is_stopped if should_stop else unit.is_running(time.monotonic())
@@ -211,7 +212,7 @@ class Service(Controller):
 
     def _attributes(self, units: Mapping[str, Unit], name: str) -> dict[str, Any]:
         unit, members = units[name], with_parts(units, name)
-        writable = self._writable(name, unit)
+        writable = self._writable_attributes(name, unit)
         if name in self._declared:
             self._reported[name] = writable
         paths = [path for member in members if (path := cgroups.cgroup_path(member))]
@@ -243,7 +244,7 @@ class Service(Controller):
     def stop(self, resource: Resource) -> None:
         """Stop the unit and the services that it consists of, and verify that they have stopped."""
         with self._acting("Stop", resource) as (systemctl, name):
-            self._broken.discard(name)
+            self._failed_after_change.discard(name)
             systemctl.run("stop", "--no-block", "--", name)
             if not name.endswith(".service"):
                 self._stop_triggered(systemctl, name)
@@ -269,14 +270,14 @@ class Service(Controller):
     @action("Service", "Restart")
     def restart(self, resource: Resource, *, UnlessStopped: bool = False) -> None:
         """Stop and start the unit."""
-        self._refresh("Restart", resource, UnlessStopped)
+        self._restart_or_reload("Restart", resource, UnlessStopped)
 
     @action("Service", "Reload")
     def reload(self, resource: Resource, *, UnlessStopped: bool = False) -> None:
         """Reload the unit's configuration."""
-        self._refresh("Reload", resource, UnlessStopped)
+        self._restart_or_reload("Reload", resource, UnlessStopped)
 
-    def _refresh(self, action_name: str, resource: Resource, follows_change: bool) -> None:
+    def _restart_or_reload(self, action_name: str, resource: Resource, follows_change: bool) -> None:
         """After a change, a stopped unit is left alone and any other must keep running. A restart repairs a failure."""
         verb = action_name.lower()
         with self._acting(action_name, resource) as (systemctl, name):
@@ -286,13 +287,13 @@ class Service(Controller):
             unit = systemctl.show_one(name)
             if unit["LoadState"] == "not-found":
                 raise ResourceNotFound(f"the unit {name} does not exist")
-            if name in self._broken and not unit.is_running(time.monotonic()):
+            if name in self._failed_after_change and not unit.is_running(time.monotonic()):
                 verb = "restart"
             elif unit["ActiveState"] == "inactive" or (verb == "reload" and unit.is_stopped):
                 return
-            self._broken.add(name)
+            self._failed_after_change.add(name)
             changes.run_and_settle(systemctl, unit, verb)
-            self._broken.discard(name)
+            self._failed_after_change.discard(name)
 
     def _is_resource(self, name: str, unit: Unit) -> bool:
         """Decide for one name of a unit. A configured alias takes the place of the primary name."""
@@ -349,7 +350,7 @@ class Service(Controller):
     def _stop_triggered(self, systemctl: Systemctl, name: str) -> None:
         """systemd would leave the services of a socket or a timer running."""
         parts = with_parts(systemctl.add_parts(systemctl.show([name])), name)[1:]
-        if running := [part.name for part in parts if part["Job"] or part["ActiveState"] not in ("inactive", "failed")]:
+        if running := [part.name for part in parts if not part.is_stopped]:
             systemctl.run("stop", "--no-block", "--", *running)
 
     def _wait_for_stop_jobs(self, name: str) -> list[Unit]:

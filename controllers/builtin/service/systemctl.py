@@ -55,11 +55,11 @@ class Systemctl:
     def add_parts(self, units: Mapping[str, Unit]) -> dict[str, Unit]:
         """Return `units` together with their parts, and with the sockets and timers that start them."""
         result, requested = dict(units), set(units)
-        while missing := {name for unit in result.values() for name in _related(unit)} - requested:
+        while missing := {name for unit in result.values() for name in _parts_and_triggers(unit)} - requested:
             requested |= missing
             result |= self.show(missing)
         return result
 
 
-def _related(unit: Unit) -> list[str]:
+def _parts_and_triggers(unit: Unit) -> list[str]:
     return unit.parts + unit.unit_names("TriggeredBy")

@@ -63,11 +63,6 @@ class Unit:
         return self["Id"]
 
     @property
-    def is_service(self) -> bool:
-        """Whether it is a service, as opposed to a socket, a mount or a timer."""
-        return self.name.endswith(".service")
-
-    @property
     def parts(self) -> list[str]:
         """The services that declare `PartOf=` the unit, and those that a socket or a timer starts."""
         return self.service_names("ConsistsOf", "Triggers")
@@ -109,23 +104,20 @@ class Unit:
     @property
     def runs_nothing(self) -> bool:
         """Whether the unit is a loaded service without a start command other than `true`."""
-        commands = [command for name in START_COMMANDS for command in self.properties.get(name, ())]
-        is_loaded = self.is_service and self["LoadState"] == "loaded"
-        return is_loaded and all(re.match(r"\{ path=(\S*/)?true ;", text) for text in commands)
+        is_loaded = self.name.endswith(".service") and self["LoadState"] == "loaded"
+        return is_loaded and all(re.match(r"\{ path=(\S*/)?true ;", text) for text in self._commands(START_COMMANDS))
 
     @property
     def max_start_seconds(self) -> float:
         """How long systemd lets the start take. Its timeout applies to each command."""
-        return _parse_timeout(self["TimeoutStartUSec"] or self["TimeoutUSec"]) * max(
-            self._count_commands(START_COMMANDS), 1
-        )
+        timeout = _parse_timeout(self["TimeoutStartUSec"] or self["TimeoutUSec"])
+        return timeout * max(len(self._commands(START_COMMANDS)), 1)
 
     @property
     def max_stop_seconds(self) -> float:
         """How long systemd lets the stop take. Its timeout applies to each command, to SIGTERM and to SIGKILL."""
-        return _parse_timeout(self["TimeoutStopUSec"] or self["TimeoutUSec"]) * (
-            self._count_commands(STOP_COMMANDS) + 2
-        )
+        timeout = _parse_timeout(self["TimeoutStopUSec"] or self["TimeoutUSec"])
+        return timeout * (len(self._commands(STOP_COMMANDS)) + 2)
 
     def unit_names(self, *properties: str) -> list[str]:
         """Return the sorted names in these list properties. systemd quotes a name that contains a backslash."""
@@ -153,8 +145,8 @@ class Unit:
         number = int(self[name]) if self[name].isdecimal() else None
         return None if number == _UNSET_NUMBER else number
 
-    def _count_commands(self, properties: tuple[str, ...]) -> int:
-        return sum(len(self.properties.get(name, ())) for name in properties)
+    def _commands(self, properties: tuple[str, ...]) -> list[str]:
+        return [command for name in properties for command in self.properties.get(name, ())]
 
 
 def parse_units(output: str) -> dict[str, Unit]:
@@ -186,11 +178,11 @@ def find_starters(units: Mapping[str, Unit], members: list[Unit]) -> list[str]:
     starters = {name for member in members for name in member.unit_names(*DEPENDENTS)}
     triggers = {name for member in members for name in member.unit_names("TriggeredBy")}
     names = {member.name for member in members}
-    starters.update(name for name in triggers if name in units and _is_armed(units[name], names))
+    starters.update(name for name in triggers if name in units and _can_fire(units[name], names))
     return sorted(starters - names)
 
 
-def _is_armed(trigger: Unit, targets: set[str]) -> bool:
+def _can_fire(trigger: Unit, targets: set[str]) -> bool:
     """Whether a socket or timer is active, or is started by another unit than its targets, for example at boot."""
     return trigger["ActiveState"] == "active" or not targets.issuperset(trigger.unit_names(*DEPENDENTS))
 

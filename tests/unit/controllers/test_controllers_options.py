@@ -78,7 +78,8 @@ async def test_actions_of_generated_classes_are_served() -> None:
     controller = create_controller(Slots, {})
     bound = add_described_classes(bind("slots", Slots), controller.describe())
     executor = Executor("slots", find_plugin_root(__name__))
-    service = ControllerService("slots", lambda: 1, bound=bound, controller=controller, executor=executor)
+    service = ControllerService("slots", lambda: 1)
+    service.attach(bound, controller, executor)
     request = Request("test", 1, Role.COMPONENT)
     response = await service.action(request, cls="Slot", key={"Number": 0}, name="Take", arguments={"Who": "me"})
     assert response.result == {"Was": "Take 0 me on n1"}
@@ -127,9 +128,8 @@ class UnsupportedSlots(Slots):
 async def test_unsupported_host_is_not_a_failure() -> None:
     bound = add_described_classes(bind("slots", UnsupportedSlots), create_controller(UnsupportedSlots).describe())
     executor = Executor("slots", find_plugin_root(__name__))
-    service = ControllerService(
-        "slots", lambda: 1, bound=bound, controller=create_controller(UnsupportedSlots), executor=executor
-    )
+    service = ControllerService("slots", lambda: 1)
+    service.attach(bound, create_controller(UnsupportedSlots), executor)
     response, status = await service.discover(Request("test", 1, Role.COMPONENT)), await service.status()
 
     assert response.found == []

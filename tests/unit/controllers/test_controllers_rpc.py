@@ -97,7 +97,9 @@ async def service(tmp_path: Path, gpu: Gpu, deadline: str) -> AsyncIterator[Cont
     root = PluginRoot(THIS_FILE.name, (THIS_FILE,), (THIS_FILE,))
     bound = BoundController("gpu", Gpu, load_description(path), {("Gpu", "Reset"): "reset"})
     with closing(Executor("gpu", root)) as executor:
-        yield ControllerService("gpu", lambda: 3, root=root, bound=bound, controller=gpu, executor=executor)
+        service = ControllerService("gpu", lambda: 3, root=root)
+        service.attach(bound, gpu, executor)
+        yield service
 
 
 async def test_classes_are_served_without_the_file(service: ControllerService) -> None:
@@ -266,7 +268,8 @@ async def test_response_arrives_before_the_callers_timeout(service: ControllerSe
 
 
 async def test_unloaded_controller_reports_the_reason_from_every_method() -> None:
-    service = ControllerService("gpu", lambda: 3, reason="import: libfoo.so not found (gpu.py:3)", detail="traceback")
+    service = ControllerService("gpu", lambda: 3)
+    service.reason, service.detail = "import: libfoo.so not found (gpu.py:3)", "traceback"
     status = await service.status()
     assert (status.state, status.reason, status.why) == ("failed", service.reason, "traceback")
     for call in (service.classes(), service.discover(REQUEST), service.read(REQUEST, cls="Gpu", key={})):
