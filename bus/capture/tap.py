@@ -243,7 +243,6 @@ class Tap:
         self._readable.set()
 
     def _within_rate_limit(self, message: CapturedMessage) -> bool:
-        """Whether the tap's rate limit allows a message now."""
         self._tokens = min(
             self._max_records, self._tokens + max(message.at - self._tokens_updated_at, 0.0) * MAX_RECORDS_PER_SECOND
         )

@@ -333,5 +333,4 @@ def _order_endpoints(peer: Peer, endpoints: Sequence[str]) -> tuple[str, ...]:
 
 
 def _parse_host(address: str) -> Any:
-    """Return the address in `host:port`."""
     return ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))

@@ -304,7 +304,6 @@ class Outbox:
                 self._consume_sequence(entry)  # The gap in the sequence numbers tells subscribers about the loss.
 
     def _take_open_batches(self) -> list[Batch | ControlMessage]:
-        """Remove and return the open batches."""
         batches = list(self._open_batches)
         self._open_batches.clear()
         self._request_batches.clear()

@@ -104,7 +104,7 @@ class _Stub:
             response = call(method.verb, arguments)
         result = await fetch_complete(response, call)
         if method.result is type(None):
-            return None  # Another release may return something.
+            return None  # Another release may return a result, which must not count as malformed.
         return models.convert(result, method.result, f"the result of '{self._service}.{method.verb}'")
 
 

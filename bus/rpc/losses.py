@@ -1,7 +1,8 @@
 """How many of one node's events have failed to reach a subscription.
 
 There are two lower bounds. Sequence numbers reveal a gap as soon as its source publishes on the same topic again. The
-broker's tally covers every topic, but arrives only after the loss, and starts anew with each broker.
+broker's *tally*, its count of the events published for a subscription, covers every topic, but arrives only after the
+loss, and starts anew with each broker.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ class NodeLosses:
         self.is_exact = True
         """False once events may have been lost without being counted."""
         self.epoch = 0
-        """That of the current tally, or 0 if there is none."""
+        """Identifies the current tally, and changes when the broker starts a new one. It is 0 without a tally."""
         self._start: Tally | None = None
         self._is_confirmed = False
         # These three count from `_start`.

@@ -1,7 +1,7 @@
 """Decides which of a client's services its hello offers: not those that drain, and not those whose name is taken.
 
 A broker accepts or rejects a hello as a whole. If it rejects a reconnection, the client therefore registers without
-services, and then adds them one at a time.
+services, and then adds them one at a time. Until a service is accepted again, it is *suspended*.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Registrar:
         self.is_closed = False
         """Whether the client was closed, or belongs to the parent of this process."""
         self.awaited: tuple[str, ...] = ()
-        """The draining services for which, by the last welcome, other nodes may still have requests."""
+        """The draining services for which, by the broker's last `Welcome`, other nodes may still have requests."""
         self._loop = asyncio.get_running_loop()
         self._restoring: asyncio.Task[None] | None = None
         self._candidate: Service | None = None  # The suspended service that the next hello offers.
@@ -131,7 +131,7 @@ class Registrar:
         self._drain_waiters.add(waiter)
         try:
             self._send_hello(waiter)
-            await asyncio.gather(waiter, return_exceptions=True)  # A rejection would be about another service.
+            await asyncio.gather(waiter, return_exceptions=True)  # A rejection concerns a service that is offered.
         finally:
             self._drain_waiters.discard(waiter)
 

@@ -522,11 +522,9 @@ class Broker:
         self._flush()
 
     def _has_inbound_session(self, number: int) -> bool:
-        """Whether a node has an open session to this one."""
         return any(peer.node.number == number for peer in self.router.inbound_peers.values())
 
     def _has_outbound_link(self, number: int) -> bool:
-        """Whether any outbound link to a node is up."""
         peer = self.router.peers.get(number)
         return self.links.is_up(number) or any(
             self.links.is_up(Lane(number, service)) for service in (peer.lists if peer else ())

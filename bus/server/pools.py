@@ -110,7 +110,8 @@ class Pool:
 
     `declined` has the peers that wait for an invitation, each with the turn at which it began to. `reserved` has the
     invited ones, each with the time at which its slot is released. `last_turn` is that of the queues here.
-    `callers` has the peers that have made offers and accept invitations.
+    `callers` has the peers that have made offers and accept invitations. A *turn* is a number from a counter, which
+    orders the assignments and the waiting peers.
     """
 
     service: str
@@ -252,7 +253,7 @@ class Pools:
         unfinished = 0
         for service, worker in self._workers.pop(client, {}).items():
             self._pool(service).remove(worker)
-            # An odd receipt is another broker's, which gets an error for it.
+            # An odd receipt was issued by another broker, which gets an error instead of this count.
             unfinished += sum(number >= FIRST_RECEIPT_ID and number % 2 == 0 for _, number in worker.active)
         return unfinished
 
@@ -278,7 +279,8 @@ class Pools:
         services = []
         for service, worker in self._workers.get(client, {}).items():
             pool = self._pool(service)
-            if pool.draining is worker and pool.drains_callers and (pool.declined or pool.reserved):
+            peers_may_have_requests = pool.drains_callers and (pool.declined or pool.reserved)
+            if pool.draining is worker and peers_may_have_requests:
                 services.append(service)
         return tuple(services)
 
@@ -357,7 +359,7 @@ class Pools:
         if pool and (node := pool.nodes.get(number)):
             node.busy_until = 0.0
             while pool.balanced_queue and pool.may_offer_to(node):
-                offer = self._assign_remotely(self._let_go(pool.balanced_queue.popleft()), pool, node, True, now)
+                offer = self._assign_remotely(self._unhold(pool.balanced_queue.popleft()), pool, node, True, now)
                 outputs += offer
                 if _was_sent(offer):
                     return outputs + self._dispatch(pool, now)
@@ -437,7 +439,7 @@ class Pools:
                 for _ in range(len(queue)):
                     (queue if queue[0].is_wanted(now) else dropped).append(queue.popleft())
         for job in dropped:
-            self._let_go(job)
+            self._unhold(job)
         for key in [key for key, (_, node) in self.remote_jobs.items() if node.active[key].expires_at < now]:
             self._release(key)
         for service, pool in list(self.by_service.items()):
@@ -445,7 +447,7 @@ class Pools:
                 if not worker.options.concurrency:  # Only a worker that states a limit promises to answer everything.
                     worker.active = {key: expiry for key, expiry in worker.active.items() if expiry >= now}
             pool.declined = {peer: turn for peer, turn in pool.declined.items() if not peer.is_closed}
-            if pool.drains_callers:  # A silent peer must not take a slot again and again.
+            if pool.drains_callers:  # Forget peers that ignored an invitation, or they would reserve slots forever.
                 pool.callers = [peer for peer in pool.callers if pool.reserved.get(peer, math.inf) > now]
             pool.callers = [peer for peer in pool.callers if not peer.is_closed]
             pool.reserved = {peer: until for peer, until in pool.reserved.items() if until > now}
@@ -493,7 +495,7 @@ class Pools:
             is_stuck = not (pool.workers or any(node.active for node in pool.nodes.values()))
             if not (has_free_slot or is_overdue or is_stuck):
                 break
-            job = self._let_go(queue.popleft())
+            job = self._unhold(queue.popleft())
             target = min(targets or older_nodes, key=_load)
             if isinstance(target, Worker):
                 pool.last_turn = next(self._turns)
@@ -532,7 +534,7 @@ class Pools:
             return outputs
         while len(worker.active) < worker.capacity and (queues := pool.stranded_queues):
             oldest = min(queues, key=lambda queue: queue[0].arrived_at)
-            outputs += self._assign_locally(self._let_go(oldest.popleft()), worker, now)
+            outputs += self._assign_locally(self._unhold(oldest.popleft()), worker, now)
         return outputs
 
     def _assign_locally(self, job: Job, worker: Worker, now: float) -> list[Output]:
@@ -577,7 +579,7 @@ class Pools:
         if job.header.ids:
             self._held_calls[job.source, job.header.ids[0]] = job
 
-    def _let_go(self, job: Job) -> Job:
+    def _unhold(self, job: Job) -> Job:
         self._held_bytes -= job.size
         if job.header.ids:
             self._held_calls.pop((job.source, job.header.ids[0]), None)
@@ -586,7 +588,7 @@ class Pools:
     def _release(self, key: JobKey) -> Job:
         """Free the slot of a request that was sent to another node."""
         _, node = self.remote_jobs.pop(key)
-        return self._let_go(node.active.pop(key))
+        return self._unhold(node.active.pop(key))
 
     def _requeue(self, pool: Pool, key: JobKey, job: Job) -> None:
         self._carrier.withdraw(key)
@@ -597,7 +599,7 @@ class Pools:
         """Remove and return the waiting requests that no other node can take, oldest first."""
         jobs: list[Job] = []
         for queue in pool.stranded_queues:
-            jobs += map(self._let_go, queue)
+            jobs += map(self._unhold, queue)
             queue.clear()
         return sorted(jobs, key=lambda job: job.arrived_at)
 
@@ -612,7 +614,6 @@ def _load(target: Worker | RemoteNode) -> tuple[float, int]:
 
 
 def _slot_message(peer: Endpoint, topic: str, service: str) -> list[Output]:
-    """Return an `INVITE` or a `PASS`."""
     return broker_message(peer, Header(Kind.CONTROL, destination=service, topic=topic))
 
 

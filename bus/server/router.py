@@ -716,7 +716,6 @@ class Router:
             self.fanout.relay_tally(node, tally)
 
     def _reject_foreign_subscription(self, peer: InboundPeer, header: Header, body: Any) -> list[Output]:
-        """Reject a subscription from a node of another cluster."""
         with suppress(*codec.DECODE_ERRORS):
             topic = _subscribe_decoder.decode(bytes(body)).topic[:MAX_NAME_LENGTH]
             message = (

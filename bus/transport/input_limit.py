@@ -164,5 +164,4 @@ class InputLimit:
 
 
 def _resident_bytes() -> int:
-    """Return this process's resident memory in bytes."""
     return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE

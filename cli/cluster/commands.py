@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -61,7 +60,8 @@ def status() -> int:
         if status.node_state == "failed":
             session.warnings.append(f"this node has failed: {status.reason}")
         elif session.bus.node.number == 0:
-            session.warnings.append(f"this node is not in a cluster: {_enrolment_wait(status) or NOT_IN_CLUSTER_HINT}")
+            reason = _enrolment_obstacle(status) or NOT_IN_CLUSTER_HINT
+            session.warnings.append(f"this node is not in a cluster: {reason}")
         elif status.node_state == "offline":
             session.warnings.append("this node is offline: the state of other nodes is unknown")
         elif not status.quorate:
@@ -77,7 +77,7 @@ def status() -> int:
     return run_query(request, render, code=lambda data: 0 if data.quorate else 3)
 
 
-def _enrolment_wait(status: ClusterStatus) -> str:
+def _enrolment_obstacle(status: ClusterStatus) -> str:
     """Return what this node's enrolment is waiting for, or an empty string."""
     if isinstance(status.enrolling, bool):
         return status.reason if status.enrolling else ""
@@ -87,7 +87,8 @@ def _enrolment_wait(status: ClusterStatus) -> str:
 
 def render_status(status: ClusterStatus) -> list[Block]:
     names = status.node_names()
-    view = view_text(status.view.id, [names.get(number, str(number)) for number in status.view.members])
+    members = ", ".join(names.get(number, str(number)) for number in status.view.members) or "none"
+    view = f"{'.'.join(map(str, status.view.id))}, members {members}" if status.view.id else "none yet"
     states = [node.health or node.state for node in status.nodes]
     rows = [(node.number, node.name, node.health or node.state, node.addresses, node.id) for node in status.nodes]
     others = "".join(f", {states.count(state)} {state}" for state in ("down", "unknown") if state in states)
@@ -104,13 +105,6 @@ def render_status(status: ClusterStatus) -> list[Block]:
         "registry",
         *render_registry_status(status.registry),
     ]
-
-
-def view_text(view_id: Sequence[int] | None, members: Iterable[str]) -> str:
-    """Format a view's id and the names of its members."""
-    if not view_id:
-        return "none yet"
-    return f"{'.'.join(map(str, view_id))}, members {', '.join(members) or 'none'}"
 
 
 @command.subcommand("define", examples=["covey --state ./n1 cluster define lab"])
@@ -355,61 +349,40 @@ def views(last: int) -> int:
     return run_query(lambda session: session.liveness().views(last=last), render)
 
 
-def _all_online(data: ClusterStatus) -> bool:
-    return bool(data.nodes) and all(node.state == "online" for node in data.nodes)
-
-
-def _count_working_servers(data: ClusterStatus) -> int:
-    servers = data.registry.servers
-    return sum(server.voter and server.state in ("primary", "follower") for server in servers)
-
-
-READY = "ready"
-CONVERGED = "converged"
-"""The only condition of `wait-for` that the cluster status does not decide."""
+PREDICATES = ("ready", "converged", "online", "quorate", "writable")
+"""The states that `wait-for` accepts, apart from `members=N` and `servers=N`."""
 
 
 class ClusterPredicate(Converter):
-    """Parses `online`, `quorate`, `writable`, `members=N` or `servers=N` into a predicate on the cluster status.
-
-    `ready` and `converged` are passed through.
-    """
+    """The argument of `wait-for`."""
 
     name = "predicate"
-    simple: dict[str, Callable[[ClusterStatus], bool]] = {
-        "online": lambda data: data.quorate and _all_online(data),
-        "quorate": lambda data: data.quorate,
-        "writable": lambda data: data.registry.writable,
-    }
-    counts: dict[str, Callable[[ClusterStatus], int]] = {
-        "members": lambda data: len(data.view.members),
-        "servers": _count_working_servers,
-    }
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if callable(value) or value in (READY, CONVERGED):
-            return value
-        if value in self.simple:
-            return _with_name(value, self.simple[value])
-        match = re.fullmatch(r"(members|servers)=(\d+)", value)
-        if match is None:
-            words = ", ".join([READY, CONVERGED, *self.simple])
-            self.fail(f"{value!r} is not one of {words}, members=N, servers=N", param, ctx)
-        count, number = self.counts[match[1]], int(match[2])
-        return _with_name(value, lambda data: data.quorate and count(data) == number)
+        if value not in PREDICATES and not re.fullmatch(r"(members|servers)=\d+", value):
+            self.fail(f"{value!r} is not one of {', '.join(PREDICATES)}, members=N, servers=N", param, ctx)
+        return value
 
 
-def _with_name(name: str, test: Callable[[ClusterStatus], bool]) -> Any:
-    def predicate(data: ClusterStatus) -> bool:
-        return test(data)
-
-    predicate.__name__ = name
-    return predicate
+def _satisfies(status: ClusterStatus, predicate: str) -> bool:
+    """Evaluate any predicate except `ready` and `converged`, which need more than the status."""
+    name, _, count = predicate.partition("=")
+    if name == "writable":
+        return status.registry.writable
+    if not status.quorate:
+        return False
+    if name == "online":
+        return bool(status.nodes) and all(node.state == "online" for node in status.nodes)
+    if name == "members":
+        return len(status.view.members) == int(count)
+    if name == "servers":
+        working = [each for each in status.registry.servers if each.voter and each.state in ("primary", "follower")]
+        return len(working) == int(count)
+    return True
 
 
 def _complete_predicate(_: click.Context, __: click.Parameter, prefix: str) -> list[str]:
-    words = (READY, CONVERGED, "online", "quorate", "writable", "members=", "servers=")
-    return [word for word in words if word.startswith(prefix)]
+    return [word for word in (*PREDICATES, "members=", "servers=") if word.startswith(prefix)]
 
 
 @command.subcommand(
@@ -426,7 +399,7 @@ def _complete_predicate(_: click.Context, __: click.Parameter, prefix: str) -> l
     metavar="ready|converged|online|quorate|writable|members=N|servers=N",
     shell_complete=_complete_predicate,
 )
-def wait_for(predicate: Callable[[ClusterStatus], bool] | str) -> int:
+def wait_for(predicate: str) -> int:
     """Wait for the cluster to reach a state, then print its status.
 
     \b
@@ -445,13 +418,13 @@ def wait_for(predicate: Callable[[ClusterStatus], bool] | str) -> int:
     Exits with code 7 after --timeout (default: 60s), and says what it was waiting for. Only `ready` also waits
     for the local daemon to start; it exits with code 9 if there still is none.
     """
-    if predicate == CONVERGED:
+    if predicate == "converged":
         return run_query(rollout.wait_until_converged, render_status, timeout=60)
-    if isinstance(predicate, str):
+    if predicate == "ready":
         return run_query(_wait_for_ready, render_status, timeout=60, await_daemon=True)
 
     def describe(data: ClusterStatus) -> str:
-        if not data.nodes and (reason := _enrolment_wait(data)):
+        if not data.nodes and (reason := _enrolment_obstacle(data)):
             return f"this node is {reason}"
         nodes = (
             ", ".join(f"{node.name} {node.health or node.state}" for node in data.nodes)
@@ -460,7 +433,8 @@ def wait_for(predicate: Callable[[ClusterStatus], bool] | str) -> int:
         return f"{nodes}; registry {data.registry.phase}; {'' if data.quorate else 'not '}quorate"
 
     def request(session: Session) -> Any:
-        return poll_until(session, session.dcm().cluster_status, describe, predicate, predicate.__name__)
+        fetch = session.dcm().cluster_status
+        return poll_until(session, fetch, describe, lambda status: _satisfies(status, predicate), predicate)
 
     return run_query(request, render_status, timeout=60)
 

@@ -63,15 +63,16 @@ class SettingsChange:
 
         Within `run`, this asks first if necessary.
         """
-        questions = self._open_questions()
-        if self._confirmed is not None:
-            digest = self._confirmed.digest
-            result = await (self._call(session, False, {"confirmed": digest}) if digest else self._emulate(session))
+        questions = self._questions_to_ask()
+        if self._confirmed is not None and self._confirmed.digest:
+            result = await self._call(session, False, {"confirmed": self._confirmed.digest})
+        elif self._confirmed is not None:
+            result = await self._commit_on_older_node(session)
         elif questions:
             try:
                 result = await self._call(session, False, {"ask": questions})
             except BadArguments:
-                result = await self._emulate(session)
+                result = await self._commit_on_older_node(session)
         else:
             result = await self._call(session, False, {})
         if result.plan:
@@ -97,7 +98,7 @@ class SettingsChange:
     def ask(self, planned: Applied, further_question: str = "") -> None:
         """Ask about a plan, if there is anything to ask. After that, `commit` applies this plan or nothing."""
         questions = [self.describe(planned), further_question]
-        if "interruption" in self._open_questions() and planned.raises(["interruption"]):
+        if "interruption" in self._questions_to_ask() and planned.raises(["interruption"]):
             names = dict.fromkeys(effect.service for effect in planned.effects or () if effect.interrupts)
             questions.append(f"Interrupt {', '.join(names)}?")
         if self.yes or not any(questions):
@@ -107,8 +108,8 @@ class SettingsChange:
         confirm(" ".join(filter(None, questions)), self.yes)
         self._confirmed = planned
 
-    async def _emulate(self, session: Session) -> Applied:
-        """Check the plan of an older daemon, which takes no conditions, just before the apply."""
+    async def _commit_on_older_node(self, session: Session) -> Applied:
+        """An older daemon cannot make an apply depend on its plan, so fetch and check the plan just before it."""
         from msgspec.structs import replace
 
         planned = await self.plan(session)
@@ -118,10 +119,10 @@ class SettingsChange:
             return planned
         if self._confirmed is not None and planned.changes != self._confirmed.changes:
             raise ChangedMeanwhile("the changes are no longer those that were confirmed; nothing was changed")
-        session.warnings.clear()  # The apply repeats those of the plan.
+        session.warnings.clear()  # The apply repeats the plan's warnings.
         return await self._call(session, False, {})
 
-    def _open_questions(self) -> list[Question]:
+    def _questions_to_ask(self) -> list[Question]:
         if self.yes:
             return []
         is_interactive = sys.stdin.isatty() and settings().output not in ("json", "yaml")
@@ -139,14 +140,14 @@ class SettingsChange:
             raise Refused("this node runs an older release without --if-version", hint) from None
 
 
-def ask_about_deletions(planned: Applied) -> str:
+def deletion_question(planned: Applied) -> str:
     """Return the question about the objects that a plan deletes, or ""."""
     deleted = [f"{change.section}/{change.name}" for change in planned.changes if change.action == "delete"]
     return f"Delete {', '.join(deleted)}?" if deleted else ""
 
 
 def effects_table(effects: Iterable[Effect]) -> Table:
-    """Render effects."""
+    """Render what a change does to running services."""
     rows = [(effect.service, effect.node, _describe_effect(effect), effect.note) for effect in effects]
     return Table(("service", "node", "effect", "note"), rows)
 

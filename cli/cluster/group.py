@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import CoveyError, Refused
+from ...errors import Refused
 from ..core.command_types import CommandGroup
-from ..core.node_names import node_number
+from ..core.node_names import lookup_node_names, node_number
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Stream, Table, format_cell
 from ..core.session import Session, run_in_session, run_query
@@ -25,9 +25,6 @@ if TYPE_CHECKING:
         NamedMember,
         VoteTranscript,
     )
-
-NAMES_TIMEOUT_SECONDS = 2.0
-"""Timeout in seconds for looking up the nodes' names."""
 
 command = CommandGroup(
     "group",
@@ -46,14 +43,6 @@ def ls() -> int:
         return [Table(("name", "members", "view", "messages"), rows, "no groups")]
 
     return run_query(lambda session: session.groups().ls(), render)
-
-
-async def _fetch_node_names(session: Session) -> dict[int, str]:
-    """Return the nodes' names by number. Without them, the output has the numbers."""
-    try:
-        return {node.number: node.name for node in await session.dcm(timeout=NAMES_TIMEOUT_SECONDS).node_ls()}
-    except CoveyError:
-        return {}
 
 
 def _with_name(member: GroupMember, names: dict[int, str]) -> NamedMember:
@@ -78,7 +67,7 @@ def show(name: str) -> int:
         from msgspec.structs import replace
 
         group = await session.groups().show(name=name)
-        names.update(await _fetch_node_names(session))
+        names.update(await lookup_node_names(session))
         return replace(group, members=tuple(_with_name(member, names) for member in group.members))
 
     def render(group: GroupDetails) -> list[Block]:
@@ -154,7 +143,7 @@ async def _print_events(session: Session, stream: Stream, events: GroupEvents, c
     names: dict[int, str] = {}
     async for event in events:
         if any(member.node not in names for member in event.who):  # The node may have been defined since.
-            names |= await _fetch_node_names(session)
+            names |= await lookup_node_names(session)
         stream.line(_event_data(event, names), _format_event(event, names))
         printed += 1
         if printed == count:
@@ -295,7 +284,7 @@ def transcript(name: str) -> int:
         from msgspec.structs import replace
 
         votes = await session.groups().transcript(name=name)
-        names.update(await _fetch_node_names(session))
+        names.update(await lookup_node_names(session))
         return [
             replace(
                 vote,

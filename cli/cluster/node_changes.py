@@ -58,16 +58,17 @@ def apply_and_undefine(
     async def preview(session: Session) -> Applied:
         result = await change.plan(session)
         _require_known_resources(result)
-        if _released(result) and any(each.before and "on_change" in each.before for each in result.changes):
-            change.undefine = sorted(_released(result))  # The actions that follow these removals are effects.
+        removals = _resources_to_undefine(result)
+        if removals and any(each.before and "on_change" in each.before for each in result.changes):
+            change.undefine = sorted(removals)  # A removal runs `on_change`, which only a plan with removals shows.
             session.warnings.clear()
             result = await change.plan(session)
-        return _mark_undefined(result, _released(result))
+        return _mark_undefined(result, _resources_to_undefine(result))
 
     if plan:
         return run_query(preview, render, timeout=TIMEOUT_SECONDS)
     planned = run_in_session(preview, timeout=TIMEOUT_SECONDS)
-    confirmed = _released(planned)
+    confirmed = _resources_to_undefine(planned)
     change.ask(planned, f"Undefine {_name_resources(confirmed)}? This destroys their data." if confirmed else "")
 
     async def apply(session: Session) -> Applied:
@@ -81,7 +82,7 @@ def apply_and_undefine(
             removals, failures = confirmed, await _wait_for_removals(session, confirmed)
             hint = "the nodes keep trying; `covey cluster drift` shows that, and `covey resource keep` gives up"
         else:
-            removals, hint = _released(result) & confirmed, "remove them with `covey resource undefine`"
+            removals, hint = _resources_to_undefine(result) & confirmed, "remove them with `covey resource undefine`"
             failures = await _undefine(session, removals)
             failures |= dict.fromkeys(confirmed - removals, "its node did not confirm that it is still there")
         if failures:
@@ -111,7 +112,7 @@ def _require_known_resources(result: Applied) -> None:
         raise Refused(message, f"nothing was changed; {hint}, or leave out --undefine")
 
 
-def _released(result: Applied) -> set[Removal]:
+def _resources_to_undefine(result: Applied) -> set[Removal]:
     """Return the resources to undefine. A systemd unit cannot be removed, so it stays as it is."""
     from ...controllers.schema.key_notation import UNIT_CLASS
 

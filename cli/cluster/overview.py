@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
-from contextlib import suppress
 from typing import Any, TypeVar
 
 from msgspec.structs import asdict
@@ -143,9 +142,10 @@ async def fetch_hold(session: Session, status: ClusterStatus) -> Hold | None:
 
 async def _rollout(session: Session, status: ClusterStatus) -> RolloutStatus | None:
     _require_quorum(status)
-    with suppress(NoVerb):
+    try:
         return await session.resources().rollout_status()
-    return None  # This node's release has no rollouts.
+    except NoVerb:  # This node's release has no rollouts.
+        return None
 
 
 async def _services(session: Session, status: ClusterStatus) -> list[ServiceSummary]:
@@ -239,7 +239,7 @@ def render_overview(data: Overview) -> list[Block]:
     for part, title, rows, limit, command in parts:
         reason = one_line(data.unchecked.get(part, ""))
         note = f" ({reason})" if reason else ""
-        if not rows and part in ("silences", "failing_responses"):  # The line for the alerts stands for these too.
+        if not rows and part in ("silences", "failing_responses"):  # These are shown only if there are any.
             continue
         if not rows:
             blocks += ["", f"{title}: {'unknown' if rows is None else 'none found' if reason else 'none'}{note}"]
@@ -256,7 +256,6 @@ def render_overview(data: Overview) -> list[Block]:
 
 
 def _cells(row: Result) -> dict[str, str]:
-    """Return a row's cells by column."""
     fields = fields_of(row)
     marks = [mark for mark in ("stale", "silenced") if fields.pop(mark, False)]
     cells = {name: one_line(format_cell(value)) for name, value in fields.items()}

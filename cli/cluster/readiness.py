@@ -32,7 +32,7 @@ async def poll_until_ready(
     session: Session, report: Callable[[str], None] | None = None, *, allow_failed: bool = False
 ) -> Readiness:
     """Return once all nodes are ready, or with `allow_failed`, once only failed plugins remain. Raises Timeout."""
-    # Even with a short --timeout, a check must outlast a silent node in order to name it.
+    # A check names an unresponsive node only after its call has timed out, so that must happen within --timeout.
     call_timeout = min(CALL_TIMEOUT_SECONDS, max(round(session.timeout / 3, 2), 0.01))
 
     async def fetch() -> Readiness:
@@ -42,5 +42,4 @@ async def poll_until_ready(
     def is_done(result: Readiness) -> bool:
         return only_failures(result.obstacles) if allow_failed else not result.obstacles
 
-    result: Readiness = await poll_until(session, fetch, Readiness.describe, is_done, "all nodes to be ready", report)
-    return result
+    return await poll_until(session, fetch, Readiness.describe, is_done, "all nodes to be ready", report)

@@ -50,7 +50,7 @@ def command(plan: bool, yes: bool) -> int:
     if not shown or shown[0].hold is None:
         return exit_code
     confirm("Resume the cluster?", yes)
-    return run_query(request, lambda data: [_conclude(data)], timeout=TIMEOUT_SECONDS)
+    return run_query(request, lambda data: [_summary_line(data)], timeout=TIMEOUT_SECONDS)
 
 
 def _render(data: Resumed) -> Iterator[Block]:
@@ -60,10 +60,10 @@ def _render(data: Resumed) -> Iterator[Block]:
             yield effects_table(data.effects)
         rows = [(step.name, step.action, step.node, step.note) for step in data.services]
         yield Table(("service", "action", "node", "note"), rows, "no failover services")
-    yield _conclude(data)
+    yield _summary_line(data)
 
 
-def _conclude(data: Resumed) -> str:
+def _summary_line(data: Resumed) -> str:
     if data.hold is None:
         return "no changes: the cluster is not held"
     if data.plan:

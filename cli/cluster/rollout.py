@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...config.suggestions import format_some
 from ...errors import CoveyError, Failed, NoQuorum, NoVerb, Timeout
 from ..core.command_types import CommandGroup
 from ..core.options import settings
@@ -64,9 +65,7 @@ def retry(wait: bool) -> int:
 def render_rollout(data: RolloutStatus) -> Iterator[Block]:
     """Render a rollout and its nodes."""
     if data.declarations:
-        more = len(data.declarations) - MAX_NAMED_DECLARATIONS
-        names = ", ".join(data.declarations[:MAX_NAMED_DECLARATIONS]) + (f" and {more} more" if more > 0 else "")
-        yield f"rollout of {names}, started at {data.started}"
+        yield f"rollout of {format_some(data.declarations, MAX_NAMED_DECLARATIONS)}, started at {data.started}"
     if data.nodes:
         yield Table(("node", "state", "note"), [(row.name, row.state, _note(row)) for row in data.nodes])
     yield one_line(data.message)
@@ -74,7 +73,7 @@ def render_rollout(data: RolloutStatus) -> Iterator[Block]:
         yield f"    = {data.hint}"
 
 
-def render_outlook(applied: Applied) -> Iterator[Block]:
+def render_rollout_outcome(applied: Applied) -> Iterator[Block]:
     """Render what has become of the rollout that an apply has started."""
     if not (rollout := applied.rollout) or rollout.state == "none":
         return
@@ -106,7 +105,7 @@ def run_with_rollout(
         return await _with_rollout(session, applied, wait)
 
     return run_query(
-        request, render_outlook if prints_early else render, timeout=WAIT_TIMEOUT_SECONDS if wait else timeout
+        request, render_rollout_outcome if prints_early else render, timeout=WAIT_TIMEOUT_SECONDS if wait else timeout
     )
 
 
@@ -126,7 +125,7 @@ async def _with_rollout(session: Session, applied: Applied, wait: bool) -> Appli
             await wait_until_converged(session)
         return replace(applied, rollout=rollout)
     if any(change.section == "resources" for change in applied.changes):
-        with suppress(CoveyError):  # The settings are stored, whatever happens here.
+        with suppress(CoveyError):  # The settings are already stored, so the apply must not appear to fail.
             rollout = await _fetch_status(session)
             return replace(applied, rollout=rollout) if rollout.is_open else applied
     return applied
@@ -159,7 +158,7 @@ async def wait_for_rollout(session: Session, context: str = "") -> RolloutStatus
 async def _fetch_status(session: Session) -> RolloutStatus:
     try:
         return await session.resources(timeout=CALL_TIMEOUT_SECONDS).rollout_status()
-    except Timeout as error:  # This is what the loss of the primary can look like, and a wait must go on.
+    except Timeout as error:  # Losing the primary can cause a timeout, and `poll_until` retries only NoQuorum.
         raise NoQuorum(error.message) from None
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import click
 
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
-from ..core.output import Block, Fields, print_note
+from ..core.output import Fields, print_note
 from ..core.session import print_local_result
 
 command = CommandGroup(
@@ -65,7 +64,4 @@ def retire(file: Path) -> int:
 
 
 def _print_result(file: Path, secrets: int) -> int:
-    def render(data: dict[str, Any]) -> list[Block]:
-        return [Fields(list(data.items()))]
-
-    return print_local_result({"file": str(file), "secrets": secrets}, render)
+    return print_local_result({"file": str(file), "secrets": secrets}, lambda data: [Fields(list(data.items()))])

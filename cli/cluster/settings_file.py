@@ -7,6 +7,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -14,9 +15,9 @@ from ...errors import BadArguments, Refused, UsageError
 from ..core.file_arguments import input_name, read_text
 from ..core.output import Block
 from ..core.session import Session, run_query
-from .confirmation import SettingsChange, ask_about_deletions, effects_table
+from .confirmation import SettingsChange, deletion_question, effects_table
 from .node_changes import apply_and_undefine, render_node_changes
-from .rollout import render_outlook, run_with_rollout
+from .rollout import render_rollout_outcome, run_with_rollout
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import Applied, Change, Conditions, VersionDiff
@@ -46,16 +47,13 @@ def apply_file(
             session.warnings.append("the declarations that the file omits are kept; add --prune to undefine them")
         return take_warnings(session, result)
 
-    change = SettingsChange(send, ["deletion"] if prune else [], ask_about_deletions, yes, if_version)
+    change = SettingsChange(send, ["deletion"] if prune else [], deletion_question, yes, if_version)
     return run_change(change, "the file", plan, undefine, wait)
 
 
 def run_change(change: SettingsChange, source: str, plan: bool, undefine: bool, wait: bool) -> int:
     """Apply or plan the settings of `source`, and print the changes."""
-
-    def render(data: Applied) -> Iterator[Block]:
-        return render_result(data, source)
-
+    render = partial(_render_result, source=source)
     if plan and wait:
         raise UsageError("--plan changes nothing, so there is nothing to wait for", "leave out --wait")
     if undefine:
@@ -81,8 +79,7 @@ def render_changes(changes: list[Change]) -> Iterator[Block]:
             yield from _changed_fields(change.before or {}, change.after)
 
 
-def render_result(data: Applied, source: str) -> Iterator[Block]:
-    """Render the result of applying or planning `source`."""
+def _render_result(data: Applied, source: str) -> Iterator[Block]:
     yield from render_changes(data.changes)
     for section, names in data.kept.items():
         yield f"{section} not in the file, kept: {', '.join(names)}"
@@ -98,7 +95,7 @@ def render_result(data: Applied, source: str) -> Iterator[Block]:
         yield "plan: " + ", ".join(f"{counts[action]} to {action}" for action in ACTION_SIGNS) + "; nothing was written"
     else:
         yield ", ".join(f"{counts[action]} {action}d" for action in ACTION_SIGNS) + f" at revision {data.revision}"
-    yield from render_outlook(data)
+    yield from render_rollout_outcome(data)
 
 
 def _changed_fields(before: Any, after: Any) -> Iterator[str]:
@@ -164,9 +161,13 @@ def as_yaml(data: Any) -> str:
             return True
 
     def represent(dumper: yaml.SafeDumper, text: str) -> yaml.Node:
-        style = '"' if not text.isprintable() else None if isinstance(resolve(text), str) else "'"
-        if "\n" in text and text.replace("\n", "").isprintable() and text.strip() and not text.endswith("\n\n"):
+        is_multiline = "\n" in text and text.replace("\n", "").isprintable()
+        if is_multiline and text.strip() and not text.endswith("\n\n"):
             style = "|"
+        elif not text.isprintable():
+            style = '"'
+        else:
+            style = None if isinstance(resolve(text), str) else "'"
         return dumper.represent_scalar("tag:yaml.org,2002:str", text, style)
 
     Dumper.add_representer(str, represent)

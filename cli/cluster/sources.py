@@ -114,7 +114,7 @@ async def expand_dump(session: Session, data: dict[str, Any], directory: Path | 
     """Replace the references in a dump by sources in `directory`, or without one by their text, where possible."""
     places = [place for place in list_places(data.get(SECTION) or {}) if is_content_reference(place.value)]
     classes = await _fetch_classes(session, places)
-    left = [place for place in places if place.cls not in classes]
+    unexpanded = [place for place in places if place.cls not in classes]
     files: dict[Path, bytes] = {}
     remaining = MAX_DUMP_BYTES - len(json.dumps(data, indent=2))
     for place in places:
@@ -123,7 +123,7 @@ async def expand_dump(session: Session, data: dict[str, Any], directory: Path | 
         try:
             content = await session.resources().content(reference=place.value)
         except KeyNotFound:
-            left.append(place)
+            unexpanded.append(place)
             continue
         if directory is not None:
             owner = "@".join(quote(part, safe="") for part in (place.name, place.node) if part)
@@ -133,14 +133,14 @@ async def expand_dump(session: Session, data: dict[str, Any], directory: Path | 
         text = as_text(content)
         size = len(json.dumps(text)) + LINE_INDENT * content.count(b"\n")
         if text is None or size > remaining or is_content_reference(text):
-            left.append(place)
+            unexpanded.append(place)
         else:
             place.holder[place.attribute] = text
             remaining -= size
     _write_files(files)
-    if left:
+    if unexpanded:
         reason = "their classes or contents are unavailable" if directory else "pass --files DIR to get them too"
-        subject = f"{left[0].name} and {len(left) - 1} more" if left[1:] else left[0].name
+        subject = f"{unexpanded[0].name} and {len(unexpanded) - 1} more" if unexpanded[1:] else unexpanded[0].name
         session.warnings.append(f"the dump only refers to the contents of {subject}; {reason}")
     return data
 

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 COMPLETION_TIMEOUT_SECONDS = 1.0
 """Timeout in seconds for shell completion of node names."""
 
+LOOKUP_TIMEOUT_SECONDS = 2.0
+
 
 class NodeName(Converter):
     """A node number or name, with shell completion from the local daemon."""
@@ -66,8 +68,16 @@ async def node_number(session: Session, name_or_number: str | None) -> int:
     return number_by_name(await session.dcm().node_ls(), name_or_number)
 
 
+async def lookup_node_names(session: Session) -> dict[int, str]:
+    """Return the nodes' names by number. A failure gives none, because output can show the numbers instead."""
+    try:
+        return {node.number: node.name for node in await session.dcm(timeout=LOOKUP_TIMEOUT_SECONDS).node_ls()}
+    except CoveyError:
+        return {}
+
+
 async def identify_node(session: Session, name_or_number: str) -> list[str]:
-    """Return what tells a node from a later one with the same name or number."""
+    """Return a node's definition id, which distinguishes it from a later one with the same name or number."""
     number = await node_number(session, name_or_number)
     return [node.definition_id for node in await session.dcm().node_ls() if node.number == number]
 

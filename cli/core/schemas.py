@@ -141,7 +141,6 @@ def _notation_of_field(field: inspect.Field, omits_defaults: bool) -> tuple[str,
 
 
 def _or_null(schema: Schema) -> Schema:
-    """Make a schema nullable."""
     if "enum" in schema:
         return {"enum": [*schema["enum"], None]}
     return {**schema, "type": [schema["type"], "null"]}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import click
 
@@ -26,7 +26,6 @@ from .session import TIMEOUT_HINT, Session, run_in_session
 T = TypeVar("T")
 
 POLL_INTERVAL_SECONDS = 0.2
-"""Polling interval."""
 
 SUBJECT_TIMEOUT_SECONDS = 60.0
 """Default timeout for reading what a prompt is about."""
@@ -55,7 +54,7 @@ async def poll_until(
     last_summary = ""
     previous_message = session.timeout_message
     timed_out = f"timed out after {session.timeout:g} s waiting for {goal}"
-    # The command's timer can expire during a fetch or a sleep, and must then report the same as this loop.
+    # The command's timer can expire during a fetch or a sleep, and must then give the same message as this loop.
     session.timeout_message = f"{timed_out}; the first check has not finished"
     remaining_at_last_contact = session.remaining_seconds
     while True:
@@ -93,14 +92,10 @@ ignored_wait_option = click.option(
 )
 """Lets scripts pass `--wait` to short operations too."""
 
-
-def wait_option(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `--wait/--no-wait`."""
-    return click.option(
-        "--wait/--no-wait",
-        default=None,
-        help="Wait for the operation to finish (default: only on a terminal).",
-    )(function)
+wait_option = click.option(
+    "--wait/--no-wait", default=None, help="Wait for the operation to finish (default: only on a terminal)."
+)
+yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 
 def should_wait(requested: bool | None) -> bool:
@@ -135,8 +130,3 @@ def confirm_subject(
     confirm(f"{describe(subject)} {prompt}".lstrip(), yes)
     if run_in_session(read_with_cluster, timeout=SUBJECT_TIMEOUT_SECONDS) != (subject, cluster):
         raise ChangedMeanwhile("what you confirmed has changed meanwhile; nothing was done", "run the command again")
-
-
-def yes_option(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `--yes`."""
-    return click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")(function)

@@ -70,7 +70,6 @@ _last_option = click.option(
 
 
 def _selection_options(function: Any) -> Any:
-    """Add the options that select nodes and entries."""
     return _select_option(_node_option(_last_option(function)))
 
 

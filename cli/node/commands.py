@@ -548,14 +548,13 @@ async def _wait_for_state(session: Session, node: NodeDefinition | NodeState, st
             raise from_wire(details.code or NotOnline.code, message, "see `covey node verdict`")
         return details
 
-    reached: NodeDetails = await poll_until(
+    return await poll_until(
         session,
         request,
         lambda details: f"node {node.name} is {details.state}",
         lambda details: details.state == state,
         f"node {node.name} to be {state}",
     )
-    return reached
 
 
 @command.subcommand("verdict", examples=["covey node verdict", "covey --state ./n3 node verdict -o json"])

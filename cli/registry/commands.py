@@ -57,15 +57,13 @@ command = CommandGroup(
 for subcommand in (*servers.COMMANDS, quota):
     command.add_command(subcommand)
 
-
-def _consistency_option(function: Any) -> Any:
-    return click.option(
-        "--consistency",
-        type=click.Choice(["linear", "stale"]),
-        default="linear",
-        show_default=True,
-        help="linear: linearizable read. stale: works without a quorum, but may return old data.",
-    )(function)
+_consistency_option = click.option(
+    "--consistency",
+    type=click.Choice(["linear", "stale"]),
+    default="linear",
+    show_default=True,
+    help="linear: linearizable read. stale: works without a quorum, but may return old data.",
+)
 
 
 @command.subcommand("status", examples=["covey registry status", "covey registry status -o json"])

@@ -32,7 +32,7 @@ def delete_keys_under(prefix: str, yes: bool) -> int:
             confirm(f"Delete {_count_keys(planned.deleted)} with the prefix {prefix}?", yes)
 
     async def request(session: Session) -> PrefixDeletion:
-        # A revision means nothing in another cluster, to which the node may move.
+        # The node may move to another cluster during the prompt, and `revision` would mean nothing there.
         registry = session.registry(cluster=cluster_id or session.bus.node.cluster_id)
         try:
             result = await delete_prefix(registry, prefix, revision, on_progress=partial(_restart_timeout, session))

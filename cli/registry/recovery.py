@@ -145,7 +145,6 @@ def _read_backup(file: str) -> tuple[Any, int]:
 
 
 async def _download_snapshot(session: Session, consistency: Consistency) -> bytes:
-    """Download a snapshot in chunks."""
     from ...components.registry.administration import download_backup
 
     transfer = await _begin_backup(session, consistency)
@@ -374,8 +373,7 @@ def _plan_recovery(config: Any, backup: Any, number: int | None, dry_run: bool) 
     host = restore_backup.read_host_identity(
         config, config.node.state_dir, installed_sources(PluginManager()), dry_run=dry_run, backup=backup
     )
-    plan = restore_backup.plan_restore(backup, host, number)
-    return host, plan
+    return host, restore_backup.plan_restore(backup, host, number)
 
 
 def _check_old_servers(config: Any, host: Any, plan: Any, *, only_warn: bool) -> None:
@@ -519,7 +517,7 @@ def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
 
 
 def _warn_about_running_servers(survey: Any) -> None:
-    """This is no refusal, because a server whose replica is damaged may keep running during the recovery."""
+    """Only warn, because a server whose replica is damaged may keep running during the recovery."""
     import asyncio
 
     from ...components.dcm.recovery.old_servers import find_listening

@@ -9,7 +9,7 @@ import click
 
 from ..core.command_types import standalone_command
 from ..core.node_names import NODE, node_number
-from ..core.output import Block, Table
+from ..core.output import Table
 from ..core.session import Session, run_query
 from ..core.waiting import ignored_wait_option, poll_until, should_wait, wait_option
 
@@ -125,10 +125,7 @@ def _change_servers(
                 await _wait_for_server(session, node, number, goal)
         return {"servers": (await session.registry().status()).servers}
 
-    def render(data: dict[str, list[ServerStatus]]) -> list[Block]:
-        return [servers_table(data["servers"])]
-
-    return run_query(request, render, timeout=TIMEOUT_SECONDS)
+    return run_query(request, lambda data: [servers_table(data["servers"])], timeout=TIMEOUT_SECONDS)
 
 
 async def _wait_for_server(session: Session, node: str, number: int, goal: Goal) -> None:

@@ -51,7 +51,7 @@ class ProgressFollower:
         self._last_report = 0
 
     async def update(self, wait: float) -> ActionRun:
-        """Wait up to `wait` seconds for news, print it, and return the run without its reports."""
+        """Wait up to `wait` seconds for progress, print it, and return the run without its reports."""
         from msgspec import UNSET
 
         resources = self._session.resources(timeout=wait + RESPONSE_MARGIN_SECONDS)
@@ -132,7 +132,7 @@ async def complete_outcome(session: Session, run: ActionOutcome) -> ActionOutcom
     has_numbers = any(isinstance(value, int | float) for value in result.values())
     if session.settings.output in ("json", "yaml") or not has_numbers:
         return run
-    with suppress(CoveyError):  # The result matters more than its format.
+    with suppress(CoveyError):  # Without the class, the result is still shown, with raw numbers.
         declared = (await session.resources(timeout=2.0).class_(cls=run.cls, of_node=run.node)).action(run.action)
         for field in declared.result if declared else ():
             if field.name in result:

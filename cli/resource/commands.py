@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -246,9 +246,8 @@ async def _complete_row(session: Session, row: Row, declared: Declarations) -> R
 
 def _render_resource(data: Row, declared: Declarations) -> list[Block]:
     head: list[tuple[str, Any]] = [("class", data.cls), ("id", data.id), ("node", data.node_name), ("key", data.key)]
-    age = data.age_s
-    if age is not None:
-        head.append(("age", f"{age:.0f}s"))
+    if data.age_s is not None:
+        head.append(("age", f"{data.age_s:.0f}s"))
     if data.gone:
         head.append(("gone since", data.since))
     if _row_note(data):
@@ -342,22 +341,12 @@ def keep(name: str, key: str, node: str | None) -> int:
     """
 
     async def request(session: Session) -> KeptResource:
-        kept = await session.resources().keep(
-            cls=name, key=key, of_node=await node_number(session, node) if node else None
-        )
+        number = await node_number(session, node) if node else None
+        kept = await session.resources().keep(cls=name, key=key, of_node=number)
         await add_names(session, groups=[kept])
         return kept
 
     return run_query(request, lambda data: [f"{name} {key} stays on {format_cell(data.node_names)}"])
-
-
-class _RunArguments(TypedDict):
-    cls: str
-    key: str
-    action: str
-    of_node: int | None
-    arguments: dict[str, Any]
-    as_text: bool
 
 
 @command.subcommand(
@@ -390,22 +379,20 @@ def run_action(
         from ...components.interfaces.resources import only_if_forced
 
         number = await node_number(session, node) if node else None
-        target: _RunArguments = {
-            "cls": name,
-            "key": key,
-            "action": action,
-            "of_node": number,
-            "arguments": arguments,
-            "as_text": True,
-        }
+
+        async def submit(resources: ResourcesMethods, **options: Any) -> ActionOutcome:
+            options.update(only_if_forced(force))
+            return await resources.run(
+                cls=name, key=key, action=action, of_node=number, arguments=arguments, as_text=True, **options
+            )
+
         if detach:
-            outcome = await session.resources().run(**target, **only_if_forced(force), detach=True)
+            outcome = await submit(session.resources(), detach=True)
             session.warnings += outcome.warnings or ()
         else:
             timeout = await actions.timeout_for(session, name, key, action, number)
             outcome = await actions.run_attached(
-                session,
-                lambda run: session.resources(timeout=timeout, request_id=run).run(**target, **only_if_forced(force)),
+                session, lambda run: submit(session.resources(timeout=timeout, request_id=run))
             )
         return await actions.complete_outcome(session, outcome)
 

@@ -134,13 +134,8 @@ def ls(built_in: bool) -> int:
             )
             for row in data
         ]
-        return [
-            Table(
-                ("name", "class", "event", "severity", "responses", "fired", "status"),
-                rows,
-                "no conditions are defined",
-            )
-        ]
+        columns = ("name", "class", "event", "severity", "responses", "fired", "status")
+        return [Table(columns, rows, "no conditions are defined")]
 
     return run_query(request, render)
 
@@ -244,7 +239,7 @@ def silence(name: str | None, node: str | None, resource: str | None, seconds: f
         result = await session.resources().condition_silence(
             seconds=seconds, reason=reason, name=name, of_node=number, resource=resource
         )
-        with suppress(CoveyError):  # The silence is stored in any case.
+        with suppress(CoveyError):  # The silence is already stored, and this lookup only serves a warning.
             if resource is not None and not await _has_resource(session, resource):
                 print_warning(f"no resource has the key value {resource!r}, so the silence covers nothing yet")
         return (await _with_node_names(session, [result]))[0]

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Declarations:
-    """The declared attributes behind some rows. Without a declaration, a value has the unit stored with it."""
+    """The attributes that the classes of some rows declare. An undeclared value has the unit stored with it."""
 
     def __init__(self) -> None:
         self._variants: dict[str, dict[str, Attribute]] = {}

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
-from ...errors import CoveyError
+from ..core.node_names import lookup_node_names
 from ..core.session import Session
 
 if TYPE_CHECKING:
     from ...bus.rpc.results import Maybe
-
-LOOKUP_TIMEOUT_SECONDS = 2.0
 
 
 class OnNode(Protocol):
@@ -33,8 +30,7 @@ async def fetch_names(session: Session, numbers: Collection[int]) -> dict[int, s
     """Return the name of each node. Its number stands in if the lookup fails, because the result matters more."""
     known = {session.bus.node.number: session.bus.node.name}
     if not known.keys() >= set(numbers):
-        with suppress(CoveyError):
-            known |= {node.number: node.name for node in await session.dcm(timeout=LOOKUP_TIMEOUT_SECONDS).node_ls()}
+        known |= await lookup_node_names(session)
     return {number: known.get(number, str(number)) for number in numbers}
 
 

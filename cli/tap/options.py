@@ -216,7 +216,6 @@ def _explain_filter(options: TapOptions) -> int:
 
 
 def _conjunction(node: Any) -> Iterator[Any]:
-    """Yield the operands of a conjunction."""
     from ...config.expressions.expression import Binary
 
     if isinstance(node, Binary) and node.operator == "&&":

@@ -3,6 +3,9 @@
 Records are written with a revision check, so each transition is recorded once. Older nodes decode every record and
 accept only `fired` and `rearmed`, so the other ways in which an alert ends are stored as `rearmed`, with the real
 state in a separate field.
+
+An alert's *start* is the notification that it has fired, and its *end* the notification that it no longer holds. A
+response that was given the start and not yet the end is *open*. One is *due* while it has a transition to deliver.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from datetime import datetime, timedelta
 from typing import Any, Literal, get_args
 
 import msgspec
+from msgspec.structs import replace
 
 from ...config.built_in_conditions import DEFINITIONS
 from ..interfaces.conditions import Failure
@@ -47,7 +51,7 @@ DEFAULT_RETRY_SECONDS = 86_400.0
 """The default retry period of the other responses."""
 
 FAILED_END_RETENTION = timedelta(days=3)
-"""How long after its first failure an end that was given up is reported. It covers a weekend."""
+"""How long after its first failure an undelivered end is still reported. It covers a weekend."""
 
 MAX_RESPONSE_ATTEMPTS = 3
 """Maximum interrupted attempts per command, so that one that kills the node does not repeat forever."""
@@ -122,7 +126,7 @@ def built_in_responses(name: str, cls: str, responses: Mapping[str, Response]) -
 def with_built_in_responses(name: str, condition: Condition, responses: Mapping[str, Response]) -> Condition:
     """Return a condition with its `built_in_responses` added."""
     added = built_in_responses(name, condition.cls, responses)
-    return msgspec.structs.replace(condition, responses=tuple(dict.fromkeys((*condition.responses, *added))))
+    return replace(condition, responses=tuple(dict.fromkeys((*condition.responses, *added))))
 
 
 def built_in_conditions(stored_node_down: Any) -> dict[str, Condition]:
@@ -133,7 +137,7 @@ def built_in_conditions(stored_node_down: Any) -> dict[str, Condition]:
     is_replaced = isinstance(stored_node_down, Mapping) and stored_node_down.get("class") == CLUSTER_NODE
     responses = tuple(stored_node_down.get("responses", ())) if is_replaced else ()
     return {
-        name: msgspec.structs.replace(condition, responses=responses) if condition.cls == NODE_HEALTH else condition
+        name: replace(condition, responses=responses) if condition.cls == NODE_HEALTH else condition
         for name, condition in BUILT_IN_CONDITIONS.items()
     }
 
@@ -166,7 +170,7 @@ class Response(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def tracks_alerts(self) -> bool:
-        """Whether its receiver is a program that keeps a set of open alerts, and so ignores a needless end."""
+        """Whether its receiver is a program that keeps a set of open alerts, and so ignores any other end."""
         return self.webhook is not None and self.webhook.body is None and self.on == "both"
 
     def reminds_of(self, status: Status) -> bool:
@@ -234,7 +238,7 @@ class Transition(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the transition with outcomes for some of the responses that were due."""
         new = {name: outcome for name, outcome in outcomes.items() if name in self.due}
         due = tuple(name for name in self.due if name not in new)
-        return msgspec.structs.replace(self, due=due, outcomes=self.outcomes | new)
+        return replace(self, due=due, outcomes=self.outcomes | new)
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -303,7 +307,7 @@ class Record(msgspec.Struct, frozen=True):
     def current_failures(self, condition: Condition, now: datetime) -> dict[str, Failure]:
         """Return the failures that still matter: a retry is pending, or the receiver lacks the alert's state.
 
-        Nothing may ever follow an end, so the failure of one expires.
+        A later success clears a failure. An end may be the last notification ever, so its failure expires instead.
         """
         due, is_unresolved = self.oldest_due(), self.status(condition.rules_digest) in UNRESOLVED
         return {
@@ -326,7 +330,7 @@ class Record(msgspec.Struct, frozen=True):
         surplus = max(len(last) - MAX_TRANSITIONS, 0)
         retained = tuple(candidate for index, candidate in enumerate(last) if index >= surplus or candidate.due)
         failures = {name: self.failures[name] for name in self.oldest_due() if name in self.failures}
-        return msgspec.structs.replace(
+        return replace(
             self,
             rules_digest=rules_digest,
             state=transition.what,
@@ -343,12 +347,10 @@ class Record(msgspec.Struct, frozen=True):
     def with_added_responses(self, names: tuple[str, ...], at: str) -> Record:
         """Return the record with its last transition due for further responses."""
         last = self.last[-1]
-        last = msgspec.structs.replace(
+        last = replace(
             last, due=last.due + names, tries=last.tries or 1, added_at=last.added_at | dict.fromkeys(names, at)
         )
-        return msgspec.structs.replace(
-            self, last=(*self.last[:-1], last), notified=self._open_after(last.status, names)
-        )
+        return replace(self, last=(*self.last[:-1], last), notified=self._open_after(last.status, names))
 
     def _open_after(self, status: Status, names: Iterable[str]) -> tuple[str, ...]:
         """Return the open responses once some have been given a state."""
@@ -369,33 +371,26 @@ class Record(msgspec.Struct, frozen=True):
             sent.discard(result.response)
         elif not result.skipped and any(transition.status in UNRESOLVED for transition in attempted):
             sent.add(result.response)
-        return msgspec.structs.replace(
-            self, failures=failures, sent=tuple(sorted(sent)), node_name=result.node_name or self.node_name
-        )._with_replaced(
-            {transition.number: transition.with_outcomes({result.response: result.outcome}) for transition in finished}
-        )
+        outcomes = {result.response: result.outcome}
+        last = tuple(each.with_outcomes(outcomes) if each in finished else each for each in self.last)
+        node_name = result.node_name or self.node_name
+        return replace(self, last=last, failures=failures, sent=tuple(sorted(sent)), node_name=node_name)
 
     def with_attempt_counted(self, interrupted: Mapping[str, int]) -> Record:
         """Count another attempt for the interrupted responses, or abandon those that have none left.
 
         `interrupted` has the number of each one's transition.
         """
-        return self._with_replaced(
-            {
-                transition.number: msgspec.structs.replace(transition, tries=transition.tries + 1)
-                if transition.tries < MAX_RESPONSE_ATTEMPTS
-                else transition.with_outcomes(dict.fromkeys(names, ABANDONED_OUTCOME))
-                for transition in self.last
-                if (names := [name for name, number in interrupted.items() if number == transition.number])
-            }
-        )
-
-    def _with_replaced(self, replacements: Mapping[int, Transition]) -> Record:
-        if not replacements:
-            return self
-        return msgspec.structs.replace(
-            self, last=tuple(replacements.get(transition.number, transition) for transition in self.last)
-        )
+        last = []
+        for transition in self.last:
+            names = [name for name, number in interrupted.items() if number == transition.number]
+            if not names:
+                last.append(transition)
+            elif transition.tries < MAX_RESPONSE_ATTEMPTS:
+                last.append(replace(transition, tries=transition.tries + 1))
+            else:
+                last.append(transition.with_outcomes(dict.fromkeys(names, ABANDONED_OUTCOME)))
+        return replace(self, last=tuple(last))
 
 
 def _digest(value: object) -> str:

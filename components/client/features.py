@@ -1,4 +1,4 @@
-"""The gate for mixed versions. An older node would ignore a newer setting without telling anybody."""
+"""Refuse a new setting until all nodes support it, because an older node would silently ignore it."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def require_feature(
 ) -> None:
     """Raise Refused unless every defined node has a feature that a `Component` declares. The error names `subject`.
 
-    A node that does not respond is judged by the features that it last had. An online node is exempt if it lacks the
+    A node that does not respond counts with the features that it last stored. An online node is exempt if it lacks the
     plugin `component`, or has blocked it. `known` says, by name, whether the nodes that the caller has better evidence
     about have the feature.
     """

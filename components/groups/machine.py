@@ -294,7 +294,6 @@ class GroupsMachine:
     # --- keeping the replica up to date ----------------------------------------------------------------------------
 
     def _ensure_fetch(self, now: float) -> None:
-        """Start a catch-up unless one is in progress."""
         if self._fetch_at is None:
             self._fetch(now)
 

@@ -199,7 +199,6 @@ class Leader:
         self.outbox.append((number, Removed(boot_id, view)))
 
     def _send_missing_views(self, number: int, peer_view: ViewId, now: float) -> None:
-        """Send a member the views it lacks."""
         announcement = self.catch_up.build_announcement(number, peer_view, now) if number != self.number else None
         if announcement is not None:
             self.outbox.append((number, announcement))

@@ -35,7 +35,7 @@ _, _OPERATOR, _ADMIN, _COMPONENT = Role  # Looking up an enum member costs as mu
 
 
 def needs_check(role: Role, keys: Iterable[str] = ()) -> bool:
-    """Whether a write must wait for `Permissions`. That of a caller with a role almost never has to."""
+    """Whether `Permissions` must check a write: any of an application, and an operator's under failover's locks."""
     if role >= _ADMIN:
         return False
     if role < _OPERATOR:
@@ -77,7 +77,7 @@ class Permissions:
         """Check an application's use of a lease, and return the id under which it is deduplicated.
 
         The keys of an existing `lease` must be allowed too: a uid may belong to another user on another node, and a
-        lock must end when an edit takes it away.
+        lock must end when an edit of `applications` withdraws the permission for it.
         """
         grant = await self._fetch_grant(request)
         _check_grant(grant, ())
@@ -126,7 +126,7 @@ def _check_own_lease(grant: Grant, request: Request, lease: LeaseDetails) -> Non
     try:
         _check_grant(grant, lease.keys)
     except Denied as error:
-        if lease.node == request.node:  # The lease is the caller's own, and an edit has taken one of its keys away.
+        if lease.node == request.node:  # The lease is the caller's own, but its grant no longer covers one of the keys.
             raise
         raise Denied(f"{message}: it was granted on another node, and {error.message}", hint) from None
 

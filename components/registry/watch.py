@@ -180,7 +180,7 @@ class RegistryWatch(PollingIterator):
     async def _recover(self, error: CoveyError) -> bool:
         """Prepare the next attempt after a failed request, and return whether to make one."""
         was_polling = self._revision is not None
-        self._follow_cluster()  # An id that was unknown must be learned before the node can move.
+        self._follow_cluster()  # Learn the cluster's id now, or a move during the delay would go unnoticed.
         if isinstance(error, Compacted | WrongCluster):
             self._revision = None
         if not (self._bus.closed or (was_polling and isinstance(error, Compacted))):

@@ -79,18 +79,17 @@ class EffectRunner:
         match effect:
             case Notify(topic, body):
                 self._listeners[topic](body)
-            case Send(to, message, cause):
-                self._background.start(
-                    self._send(to, message, cause, effect), name=f"{to.service}.{type(message).__name__}"
-                )
+            case Send(to, message):
+                self._background.start(self._send(effect), name=f"{to.service}.{type(message).__name__}")
             case _:
                 raise TypeError(f"unexpected Resource Manager effect {type(effect).__name__}")
 
-    async def _send(self, to: Address, message: Message, cause: str, effect: Send) -> None:
+    async def _send(self, effect: Send) -> None:
+        to, message = effect.to, effect.message
         match message:
             case Describe(id) | Discover(id) | AwaitReports(id) | Read(id) | Change(id) | ReadStored(id) | Write(id):
                 try:
-                    response = await self._call(to, message, cause)
+                    response = await self._call(to, message, effect.cause)
                 except (Malformed, TypeError, ValueError) as error:
                     # A third-party controller or another version may return data of an unexpected shape.
                     response = CallFailed(id, "plugin.failed", f"malformed response: {error}"[:200])
@@ -179,11 +178,8 @@ class EffectRunner:
 
 def _to_call_failure(id: str, to: Address, error: CoveyError) -> CallFailed:
     """Describe a failed call, naming a missing controller instead of its bus service."""
-    if (
-        isinstance(error, NoService)
-        and to.service.startswith("controller.")
-        and error.details.get("service") == to.service
-    ):
+    is_missing = isinstance(error, NoService) and error.details.get("service") == to.service
+    if is_missing and to.service.startswith("controller."):
         name = to.service.removeprefix("controller.")
         return CallFailed(id, error.code, f"the controller {name} is not running; see `covey plugin why {name}`")
     return CallFailed(id, error.code, error.message, error.hint)

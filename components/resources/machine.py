@@ -247,15 +247,12 @@ class ResourcesMachine:
             case ClassesDeclared(names):
                 self._declared_classes = dict.fromkeys(sorted(names))
             case DiscoverClass(cls, since):
-                self._discover_class(now, cls, since)
+                if (supervisor := self.pending_requests.owner(cls)) is not None:
+                    supervisor.discover_since(now, since)
             case _:
                 for follower in self.followers:
                     follower.handle(now, event)
         return []
-
-    def _discover_class(self, now: float, cls: str, since: float) -> None:
-        if (supervisor := self.pending_requests.owner(cls)) is not None:
-            supervisor.discover_since(now, since)
 
     def _handle_controller_event(
         self, now: float, event: ControllerAppeared | ControllerGone | ControllerRemoved
@@ -300,7 +297,7 @@ class ResourcesMachine:
         return is_built_in and not supervisor.classes
 
     def _release_file_controller(self, now: float) -> None:
-        """Describe it once the other controllers have told their classes, so that it never acts on a plugin's files."""
+        """Start the built-in file controller after the others report their classes, as one may own `FILE_CLASS`."""
         if not self._file_controller_waits:
             return
         others = [each for each in self.controllers.values() if not self._may_yield(each)]

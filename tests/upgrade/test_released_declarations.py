@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.components.alerts.conditions import sent_alerts
+from covey.components.alerts.conditions.local_alerts import read_state_file
 from covey.components.alerts.silences import SILENCES_PREFIX, active_silences
 from covey.components.declared.declaration import Declaration
 from covey.components.declared.journal import Journal
@@ -95,7 +96,7 @@ def test_the_journal_of_a_change_in_progress_is_read_whole(release: Path) -> Non
 
 def test_sent_alerts_are_read_whole(state: Path) -> None:
     (file,) = (state / sent_alerts.DIRECTORY_NAME).iterdir()
-    starts = sent_alerts._read_file(file)
+    starts = read_state_file(file, list[sent_alerts._Start])
     assert [start.record.condition for start in starts] == ["sent"]
     assert is_whole(starts, read_json(file))
 

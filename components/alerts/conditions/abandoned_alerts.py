@@ -1,6 +1,6 @@
 """End the alerts that no node evaluates any more, because their node was undefined or their plugin purged.
 
-A record that still owes a notification gets its end, and moves to the cluster's scope. The node that evaluates for the
+A record with open or due responses gets an end, and moves to the cluster's scope. The node that evaluates for the
 cluster then delivers and deletes it, like the record of any other condition that it does not evaluate.
 """
 
@@ -28,7 +28,7 @@ RELOAD_RECORDS = Operation("put", CLEARED_KEY, {})
 
 
 async def end_alerts(bus: Client, items: Sequence[RegistryEntry], reason: str) -> None:
-    """Delete records, after sending the ends that they owe. Raises Refused if one has changed since it was read."""
+    """Delete records, after sending their open responses an end. Raises Refused if one has changed meanwhile."""
     moves = []
     for item in items:
         record = item.value_as(Record)
@@ -39,8 +39,8 @@ async def end_alerts(bus: Client, items: Sequence[RegistryEntry], reason: str) -
 
 
 async def end_alerts_of_undefined_nodes(bus: Client) -> None:
-    """End those alerts. A node that is back takes over its undelivered ends, so that none follows a new start."""
-    items = await read_prefix(bus, RECORDS_PREFIX)  # Reading the nodes later keeps a new node's records safe.
+    """Also give a node that is defined again its undelivered ends back, so that none follows a new start."""
+    items = await read_prefix(bus, RECORDS_PREFIX)  # Read before the nodes, so a new node is never missed.
     defined = {int(node.key.removeprefix(NODES_PREFIX)) for node in await read_prefix(bus, NODES_PREFIX)}
     await end_alerts(bus, [item for item in items if item.value["node"] not in defined], UNDEFINED_REASON)
     keys, returns = {item.key for item in items}, []
@@ -55,7 +55,7 @@ async def end_alerts_of_undefined_nodes(bus: Client) -> None:
 async def end_own_alerts(bus: Client, nodes: Collection[tuple[int, str]], definitions: ConditionsChanged) -> None:
     """End the alerts that undefined nodes may have sent about themselves. `nodes` has their numbers and names.
 
-    Only those nodes knew which were open, so the ends go to the receivers that ignore a needless one.
+    Only those nodes knew which were open, so the ends go only to the receivers that ignore the end of an unknown alert.
     """
     tracking = {name for name, response in definitions.responses.items() if response.tracks_alerts}
     puts = []

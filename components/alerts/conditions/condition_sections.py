@@ -106,8 +106,8 @@ class ConditionSections:
         async def describe(cls: str) -> Sequence[ClassDescription]:
             return [from_wire(file.classes[cls].description)] if cls in file.classes else await self._describe(cls)
 
-        mistakes, warnings = await review_definitions(after["conditions"], after["responses"], plan.put, describe)
-        plan.findings = await asyncio.to_thread(parsed.findings, [*problems, *mistakes])
+        errors, warnings = await review_definitions(after["conditions"], after["responses"], plan.put, describe)
+        plan.findings = await asyncio.to_thread(parsed.findings, [*problems, *errors])
 
         if any(change.section == "responses" and needs_admin(change.before, change.after) for change in plan.changes):
             plan.role = Role.ADMIN

@@ -33,10 +33,9 @@ UNDECODABLE_RESPONSE = Response(on="both")
 """Stands in for a response that only a newer version understands. It has no action, so its attempts fail visibly."""
 
 POLL_SECONDS = 30.0
-"""Long poll duration in seconds."""
 
 RETRY_SECONDS = (1.0, 8.0)
-"""Back-off in seconds."""
+"""The first and the longest delay after a failure."""
 
 RECENT_RECOVERY_SECONDS = 86_400.0
 """A node that starts later than this after a recovery of the registry does not restate its alerts."""
@@ -77,12 +76,10 @@ class DefinitionMirror:
         for mirror in (self._conditions, self._responses, self._silences, self._clearing):
             mirror.apply(batch)
         stored, undecodable = self._conditions, frozenset(self._conditions.problems)
-        responses = dict(
-            sorted((self._responses.values | dict.fromkeys(self._responses.problems, UNDECODABLE_RESPONSE)).items())
-        )
-        all_conditions = built_in_conditions(msgspec.to_builtins(stored.values.get(NODE_DOWN))) | dict(
-            sorted(stored.values.items())
-        )
+        placeholders = dict.fromkeys(self._responses.problems, UNDECODABLE_RESPONSE)
+        responses = dict(sorted((self._responses.values | placeholders).items()))
+        built_in = built_in_conditions(msgspec.to_builtins(stored.values.get(NODE_DOWN)))
+        all_conditions = built_in | dict(sorted(stored.values.items()))
         conditions = {
             name: (with_built_in_responses(name, condition, responses), stored.revisions.get(name, 0))
             for name, condition in all_conditions.items()

@@ -3,7 +3,7 @@
 The durable queue is the alert's record, whose transitions list the responses that are still due. This module keeps one
 *lane* for each alert and response, which works on the oldest such transition. A lane moves on only when the record
 shows that result, so even after a crash a receiver never sees an older state follow a newer one. Lanes that
-wait for the same response take their turns by severity, and then by age.
+wait for the same response are served by severity, and then by age.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ MAX_RETRIES_PER_SECOND = 10.0
 
 _SEVERITIES = ("critical", "warning", "info")
 
-_Turn = tuple[int, float, int, str]
-"""A place in a response's queue: the rank of the severity, the time it was due, a tie-breaker, and the path."""
+_QueuePosition = tuple[int, float, int, str]
+"""A position in a response's queue: the rank of the severity, the time it was due, a tie-breaker, and the path."""
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -69,7 +69,7 @@ class _Lane(msgspec.Struct):
     attempt: Attempt | None = None
     is_finished: bool = False
     is_obsolete: bool = False
-    turn: _Turn | None = None
+    position: _QueuePosition | None = None
     failing_severity: str = ""
 
 
@@ -85,7 +85,7 @@ class DeliveryQueue:
         self._lanes: dict[str, dict[str, _Lane]] = {}  # By path and response.
         self._timers: dict[tuple[str, str], float] = {}
         self._timer_heap: list[tuple[float, tuple[str, str]]] = []  # Only entries that match `_timers` are valid.
-        self._ready: dict[str, list[_Turn]] = {}  # The lanes that wait for a slot, by response and in order.
+        self._ready: dict[str, list[_QueuePosition]] = {}  # The lanes that wait for a slot, by response and in order.
         self._arrivals = itertools.count()
         self._running: dict[str, tuple[str, str]] = {}  # The path and response of each attempt.
         self._slots_in_use: Counter[str] = Counter()
@@ -164,16 +164,16 @@ class DeliveryQueue:
             del self._timers[path, name]
             self._enqueue(path, name)
         attempts = []
-        for name, turns in list(self._ready.items()):
-            while turns and self._slots_in_use[name] < MAX_CONCURRENT_ATTEMPTS:
-                *_, path = turns.pop(0)
+        for name, positions in list(self._ready.items()):
+            while positions and self._slots_in_use[name] < MAX_CONCURRENT_ATTEMPTS:
+                *_, path = positions.pop(0)
                 lane = self._lanes[path][name]
-                lane.turn = None
+                lane.position = None
                 if (until := self._paused_until(name, lane.response)) > now:
                     self._set_timer(until, path, name)
                 else:
                     attempts.append(self._start_attempt(now, path, name))
-            if not turns:
+            if not positions:
                 del self._ready[name]
         return attempts
 
@@ -181,11 +181,11 @@ class DeliveryQueue:
         """Raise AssertionError unless each lane is in exactly one state, and the counters match the lanes."""
         lanes = [(path, name, lane) for path, by_name in self._lanes.items() for name, lane in by_name.items()]
         for path, name, lane in lanes:
-            states = ((path, name) in self._timers, lane.turn, lane.attempt, lane.is_finished)
+            states = ((path, name) in self._timers, lane.position, lane.attempt, lane.is_finished)
             assert sum(map(bool, states)) == 1, f"{path}: the lane of {name} is in the states {states}"
         assert self._slots_in_use == Counter(name for _, name, lane in lanes if lane.attempt)
         assert self._failing_lanes == Counter((name, lane.failing_severity) for _, name, lane in lanes if lane.failures)
-        assert sum(map(len, self._ready.values())) == sum(lane.turn is not None for _, _, lane in lanes)
+        assert sum(map(len, self._ready.values())) == sum(lane.position is not None for _, _, lane in lanes)
 
     def _update_lane(self, now: float, path: str, name: str) -> None:
         """Give a lane the work that its record calls for. One with an attempt in flight is updated afterwards."""
@@ -238,8 +238,8 @@ class DeliveryQueue:
         if not self._lanes[path]:
             del self._lanes[path]
         self._timers.pop((path, name), None)
-        if lane.turn is not None:
-            del self._ready[name][bisect.bisect_left(self._ready[name], lane.turn)]
+        if lane.position is not None:
+            del self._ready[name][bisect.bisect_left(self._ready[name], lane.position)]
 
     def _enqueue(self, path: str, name: str) -> None:
         lane, (condition, _) = self._lanes[path][name], self._alerts[path]
@@ -247,8 +247,8 @@ class DeliveryQueue:
         due_at = at.timestamp() if at else 0.0
         if lane.response is not None:
             due_at += lane.reminder * lane.response.repeat
-        lane.turn = (_SEVERITIES.index(condition.severity), due_at, next(self._arrivals), path)
-        bisect.insort(self._ready.setdefault(name, []), lane.turn)
+        lane.position = (_SEVERITIES.index(condition.severity), due_at, next(self._arrivals), path)
+        bisect.insort(self._ready.setdefault(name, []), lane.position)
 
     def _schedule_retry(self, now: float, path: str, lane: _Lane, attempt: Attempt) -> None:
         name = attempt.name

@@ -52,11 +52,9 @@ class _Replay:
         """Evaluate the last sample again wherever a node would have, as time passes."""
         step = max((until - self.at) / MAX_CLOCK_STEPS, 1.0) if self.rule.uses_clock else math.inf
         while self.at < until:
-            fires_at = (
-                self.evaluator.fires_at
-                if self.evaluator.fires_at is not None and self.evaluator.fires_at > self.at
-                else math.inf
-            )
+            fires_at = self.evaluator.fires_at
+            if fires_at is None or fires_at <= self.at:
+                fires_at = math.inf
             next_at = min(fires_at, self.at + step)
             self.at = min(next_at, until)
             if next_at <= until:
@@ -78,7 +76,7 @@ class _Replay:
     def _record_state(self, state: Status | None) -> None:
         if state is not None and state != self.state:
             self.state = state
-            at = format_time(datetime.fromtimestamp(self.at, UTC))
+            at = format_time(self.at)
             sample, values = self.last_sample, dict(self.evaluator.values)
             self.transitions.append(Evaluation(at=at, what=state, node=sample.node, key=sample.key, values=values))
 

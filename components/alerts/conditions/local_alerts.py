@@ -14,7 +14,7 @@ import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
@@ -36,6 +36,8 @@ from .recipients import DOUBT_SECONDS, RECOVERED_REASON
 from .responses import Responder, log_transition
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 FILE_NAME = "alerts.json"
 MARK_NAME = "alerts.unsaved"
@@ -121,7 +123,7 @@ class LocalAlerts:
         self._node = node.number
         self._path = directory / FILE_NAME
         self._format_time = format_time
-        self._file = _read_file(self._path)
+        self._file = read_state_file(self._path, _File)
         self._mark_path = directory / MARK_NAME
         self._recovered_at = unsaved_at = _read_mark(self._mark_path)
         self._keep_mark_until = asyncio.get_running_loop().time() + (DOUBT_SECONDS if unsaved_at else 0.0)
@@ -240,11 +242,12 @@ def _read_mark(path: Path) -> int:
         return 0
 
 
-def _read_file(path: Path) -> _File:
+def read_state_file(path: Path, kind: type[T]) -> T:
+    """Decode a JSON file. If it is missing or unreadable, return an empty `kind`."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_File)
+        return msgspec.json.decode(path.read_bytes(), type=kind)
     except FileNotFoundError:
-        return _File()
+        return kind()
     except (OSError, ValueError, msgspec.MsgspecError) as error:
         log.warning("cannot read %s, and starting without it: %s", path, error)
-        return _File()
+        return kind()

@@ -34,7 +34,7 @@ class Recipients:
 
     def __init__(self, format_time: Callable[[float], str]) -> None:
         self.responses: dict[str, Response] = {}
-        """The definitions. One that was removed stays, only to send the ends that it owes."""
+        """The definitions. One that was removed stays, only to send the ends of the alerts that it has open."""
         self.recovered_at = 0
         self.deadline: float | None = None
         """When `expire_silences` must run next."""

@@ -145,9 +145,8 @@ class Responder:
         from .webhook import post  # Most nodes never need an HTTP client.
 
         try:
-            return str(
-                await self._executor(name).call(post, webhook, body, timeout, deadline=timeout + KILL_MARGIN_SECONDS)
-            )
+            deadline = timeout + KILL_MARGIN_SECONDS
+            return str(await self._executor(name).call(post, webhook, body, timeout, deadline=deadline))
         except Timeout:  # Only the steps before the request can outlast its timeout.
             raise Failed(f"no connection within {timeout:g} s") from None
 

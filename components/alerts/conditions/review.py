@@ -49,7 +49,7 @@ async def review_definitions(
         if (meant := misspelled_built_in(name)) and meant not in stored_conditions
     ]
     if written & DEFINITIONS.keys():
-        warnings += _silent_built_ins(conditions)
+        warnings += _warn_of_built_ins_without_response(conditions)
     if NODE_DOWN in written:  # Others inherit its responses.
         written |= conditions.keys() - stored_conditions.keys()
     problems = []
@@ -75,7 +75,7 @@ async def review_definitions(
     return problems, warnings
 
 
-def _silent_built_ins(conditions: Mapping[str, Condition]) -> Iterator[str]:
+def _warn_of_built_ins_without_response(conditions: Mapping[str, Condition]) -> Iterator[str]:
     """Warn if only some of the critical built-in conditions that are turned on have a response."""
     critical = {
         name: conditions[name]

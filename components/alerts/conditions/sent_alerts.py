@@ -1,6 +1,6 @@
 """Remember on disk which starts this node has sent, and end the alerts that a recovery of the registry has lost.
 
-The file is outside the cluster's directory, so it outlives `node forget`. A lost alert is put back into the registry as
+The file is outside the cluster's directory, so it outlives `node forget`. A lost alert is restored to the registry as
 ended, which orders its end before any new start. This module sends only the ends that no `AlertStore` can.
 """
 
@@ -26,6 +26,7 @@ from ..messages import ConditionsChanged
 from .abandoned_alerts import put_records
 from .definition_watch import fetch_recovery_time
 from .delivery import Attempt
+from .local_alerts import read_state_file
 from .recipients import RECOVERED_REASON
 from .responses import Responder
 
@@ -51,7 +52,7 @@ class _Start(msgspec.Struct):
         return record is not None and (self.name in record.open_responses or self.name in record.oldest_due())
 
     def added_to(self, stored: Record | None) -> Record:
-        """Return a record that owes the response an end. It is due, unless the registry has the alert as unresolved."""
+        """Return a record in which the response is open. Its end is due, unless `stored` is still unresolved."""
         record = stored or self.record
         record = replace(record, notified=(*record.open_responses, self.name), sent=(*record.sent, self.name))
         if stored is not None and stored.is_unresolved:
@@ -68,7 +69,7 @@ class SentAlerts:
         self._bus = bus
         self._prefixes = (f"{RECORDS_PREFIX}{node}/", CLUSTER_RECORDS_PREFIX)
         self._path = state_dir / DIRECTORY_NAME / f"{cluster_id}.json"
-        self._starts = {(start.path, start.name): start for start in _read_file(self._path)}
+        self._starts = {(start.path, start.name): start for start in read_state_file(self._path, list[_Start])}
         self._changed = asyncio.Event()
 
     def note(self, attempt: Attempt, node_name: str, failed: bool) -> None:
@@ -107,7 +108,7 @@ class SentAlerts:
         items: dict[str, RegistryEntry] = {}
         for prefix in self._prefixes:
             items |= {item.key: item for item in await read_prefix(self._bus, prefix)}
-        recovered_at = await fetch_recovery_time(self._bus)  # Reading it later accounts for every missing record.
+        recovered_at = await fetch_recovery_time(self._bus)  # Read last, to see any recovery that lost a record.
         stored = {path: item.value_as(Record) for path, item in items.items()}
         ended: dict[str, Record] = {}
         for key, start in starts.items():
@@ -115,7 +116,7 @@ class SentAlerts:
                 continue
             is_local = start.record.cls == NODE_HEALTH
             if start.is_open_in((local_records() if is_local else stored).get(start.path)):
-                self._confirm(start, recovered_at)
+                self._note_survival(start, recovered_at)
             elif start.recovered_at >= recovered_at:  # Another node has sent the end, or it was given up.
                 del self._starts[key]
                 self._changed.set()
@@ -126,9 +127,9 @@ class SentAlerts:
         await put_records(self._bus, ended, {path: item.mod_revision for path, item in items.items()})
         for start in starts.values():
             if start.is_open_in(ended.get(start.path)):
-                self._confirm(start, recovered_at)
+                self._note_survival(start, recovered_at)
 
-    def _confirm(self, start: _Start, recovered_at: int) -> None:
+    def _note_survival(self, start: _Start, recovered_at: int) -> None:
         if start.recovered_at < recovered_at:
             start.recovered_at = recovered_at
             self._changed.set()
@@ -144,16 +145,6 @@ class SentAlerts:
         if is_finished and self._starts.get((start.path, start.name)) is start:
             del self._starts[start.path, start.name]
         self._changed.set()
-
-
-def _read_file(path: Path) -> list[_Start]:
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=list[_Start])
-    except FileNotFoundError:
-        return []
-    except (OSError, ValueError, msgspec.MsgspecError) as error:
-        log.warning("cannot read %s, and starting without it: %s", path, error)
-        return []
 
 
 def _write_file(path: Path, content: bytes) -> None:

@@ -399,12 +399,9 @@ class AlertTracker:
         del self._timers[path]
         record = self._store.alerts_by_path[path].record
         compiled_class, resource = self._classes.get(record.cls), resource_path(record.cls, record.id)
-        polled = compiled_class.resource(resource) if compiled_class is not None else None
-        if (
-            compiled_class is not None
-            and polled is not None
-            and (polled.unreadable or not compiled_class.owner.poller.request_read(resource))
-        ):
+        if compiled_class is None or (polled := compiled_class.resource(resource)) is None:
+            return
+        if polled.unreadable or not compiled_class.owner.poller.request_read(resource):
             self._reevaluate(now, path, compiled_class)
 
     def _reevaluate_changed(self, now: float) -> None:
@@ -435,14 +432,8 @@ class AlertTracker:
             for polled in compiled_class.resources() if clock_rules else ():
                 reading = _current_reading(polled)
                 for name, rule in clock_rules:
-                    self._evaluate(
-                        now,
-                        name,
-                        rule,
-                        polled.resource,
-                        reading,
-                        is_new_sample=not polled.poll_interval and not rule.previous_value_names,
-                    )
+                    is_new_sample = not polled.poll_interval and not rule.previous_value_names
+                    self._evaluate(now, name, rule, polled.resource, reading, is_new_sample)
                 count += len(clock_rules)
         self._next_clock_tick_at = now + max(CLOCK_INTERVAL_SECONDS, count / MAX_CLOCK_EVALUATIONS_PER_SECOND)
 

@@ -105,7 +105,7 @@ def post(webhook: Webhook, body: bytes, timeout: float) -> str:
 
 
 def _read_routing_key(file: SecretFile, url: SplitResult) -> str:
-    """Raises Failed, with a better reason than PagerDuty's 400."""
+    """Raise Failed for a malformed key, because PagerDuty would only answer with the status 400."""
     key = _read_text(file)
     if (url.hostname or "").endswith(".pagerduty.com") and len(key) != PAGERDUTY_KEY_CHARACTERS:
         raise Failed(f"'{file.file}' must contain a routing key of {PAGERDUTY_KEY_CHARACTERS} characters")

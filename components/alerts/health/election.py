@@ -17,7 +17,7 @@ QUERY_TIMEOUT_SECONDS = 2.0
 
 
 class Election:
-    """Asks each senior member at most once whether its release has the health classes."""
+    """Asks each earlier member at most once whether its release has the health classes."""
 
     def __init__(self, bus: Client, node: int) -> None:
         self.members: Sequence[Member] = ()
@@ -27,7 +27,7 @@ class Election:
         self._is_eligible: dict[Member, bool] = {}
 
     async def is_won(self) -> bool:
-        """Return whether this node is the one. Raises CoveyError if a senior member does not respond."""
+        """Return whether this node is chosen. Raises CoveyError if an earlier member does not respond."""
         members = self.members
         self._is_eligible = {member: self._is_eligible[member] for member in members if member in self._is_eligible}
         for member in members:

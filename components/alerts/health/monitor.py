@@ -140,7 +140,7 @@ class HealthMonitor:
         until = self._clock() + query.wait + self._settings.watch_retention
         self._watched_until[query.cls] = max(until, self._watched_until[query.cls])
         if not was_watched:
-            await self.read(query.cls, fresh=False)  # What changed while nobody watched is not news.
+            await self.read(query.cls, fresh=False)  # Changes from before the watch must not be reported to it.
             self._outdated[query.cls].set()
         result: LocalChanges = await self._runner.long_poll(query)
         return result

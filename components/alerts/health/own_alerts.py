@@ -35,11 +35,12 @@ class OwnAlerts:
                 evaluator = self._evaluators[key] = previous.get(key) or Evaluator(Rule(condition, self._description))
             except BadExpression:
                 continue  # `covey condition ls` says why.
-            match evaluator.rule.selects(reading):
-                case True:
-                    state = evaluator.evaluate(now, reading, self._recorded_state(name, condition, row.id))
-                case selected:
-                    state = None if selected is None else "rearmed"
+            selected = evaluator.rule.selects(reading)
+            if selected is None:
+                continue
+            state: StoredStatus | None = "rearmed"
+            if selected:
+                state = evaluator.evaluate(now, reading, self._recorded_state(name, condition, row.id))
             if state is not None:
                 values = {**row.attributes, **evaluator.values}
                 self._alerts.set_state(name, condition.cls, row.id, row.key, state, values)

@@ -91,7 +91,6 @@ from .health_queries import HealthQueries
 from .silence_rpc import SilenceHandlers
 
 MAX_CLEARS_PER_TRANSACTION = 100
-"""Records per transaction of `condition_clear`."""
 
 TOUCH_GUARD_KEY = Operation("put", DEFINITIONS_GUARD_KEY, {})
 
@@ -128,11 +127,11 @@ class ConditionHandlers(SilenceHandlers):
         new = {f"{CONDITIONS_PREFIX}{name}": value for name, value in parsed.plain("conditions").items()}
         new |= {f"{RESPONSES_PREFIX}{name}": value for name, value in responses.items()}
         conditions = (await read_stored(self._bus, CONDITIONS_PREFIX)).values
-        mistakes, warnings = await review_definitions(
+        errors, warnings = await review_definitions(
             {**conditions, **parsed.plain("conditions")}, {**stored.values, **responses}, new, self._describe
         )
-        if mistakes:
-            load_conditions(data, file, attributes, stored.values, mistakes)  # This raises them with their positions.
+        if errors:
+            load_conditions(data, file, attributes, stored.values, errors)  # This raises them with their positions.
         then = [Operation("put", key, value) for key, value in new.items()]
         names = {"conditions": sorted(parsed.conditions), "responses": sorted(parsed.responses)}
         checked = {name for condition in parsed.conditions.values() for name in condition.responses} - responses.keys()
@@ -307,7 +306,8 @@ class ConditionHandlers(SilenceHandlers):
         """Remove a response. Fails if a condition uses it."""
         compare = [Comparison(DEFINITIONS_GUARD_KEY, await revision_of(self._bus, DEFINITIONS_GUARD_KEY))]
         _require_role(request, await self._require_response(name), None)
-        users = [item.key.removeprefix(CONDITIONS_PREFIX) for item in await self._conditions_using(name)]
+        conditions = (await read_stored(self._bus, CONDITIONS_PREFIX)).values
+        users = [user for user, condition in conditions.items() if name in condition.get("responses", ())]
         if users:
             raise Refused(
                 f"the response '{name}' is used by {', '.join(users)}", "remove it from those conditions first"
@@ -326,11 +326,12 @@ class ConditionHandlers(SilenceHandlers):
     async def response_show(self, *, name: str) -> ResponseDetails:
         """Return a response, the `conditions` that use or inherit it, and its `last` outcomes, newest first."""
         definition = read_definition(name, await self._require_response(name), ResponseDefinition)
+        records = [msgspec.convert(item.value, Record) for item in await read_prefix(self._bus, RECORDS_PREFIX)]
         last = [
             ResponseOutcome(
                 entry.at, record.condition, entry.status, record.node, record.key, _outcome(record, entry, name)
             )
-            for record in await self._read_records()
+            for record in records
             for entry in record.last
             if name in entry.due or name in entry.outcomes
         ]
@@ -402,13 +403,6 @@ class ConditionHandlers(SilenceHandlers):
 
     async def _read_record_items(self, name: str) -> list[RegistryEntry]:
         return [item for item in await read_prefix(self._bus, RECORDS_PREFIX) if item.value["condition"] == name]
-
-    async def _read_records(self) -> list[Record]:
-        return [msgspec.convert(item.value, Record) for item in await read_prefix(self._bus, RECORDS_PREFIX)]
-
-    async def _conditions_using(self, response: str) -> list[RegistryEntry]:
-        items = await read_prefix(self._bus, CONDITIONS_PREFIX)
-        return [item for item in items if response in item.value.get("responses", ())]
 
     async def _read_responses(self) -> Stored:
         return await read_stored(self._bus, RESPONSES_PREFIX)

@@ -184,8 +184,7 @@ class ConditionStatus:
 
     async def definitions(self) -> dict[str, dict[str, Any]]:
         """Return the stored and the built-in definitions by name."""
-        items = await read_prefix(self._bus, CONDITIONS_PREFIX)
-        stored = {item.key.removeprefix(CONDITIONS_PREFIX): item.value for item in items}
+        stored = (await read_stored(self._bus, CONDITIONS_PREFIX)).values
         built_in = {
             name: {**msgspec.to_builtins(condition), "built_in": True}
             for name, condition in built_in_conditions(stored.get(NODE_DOWN)).items()
@@ -218,16 +217,14 @@ class ConditionStatus:
             try:
                 condition = msgspec.convert(definition, Condition)
             except msgspec.ValidationError as error:
-                problems = [
-                    Problem("definition", [], f"its definition cannot be decoded: {error}", "upgrade this node")
-                ]
-                reports.append(ConditionReport(name, definition, None, records[name], problems, orphaned))
+                problem = Problem("definition", [], f"its definition cannot be decoded: {error}", "upgrade this node")
+                reports.append(ConditionReport(name, definition, None, records[name], [problem], orphaned))
                 continue
             variants = await self._variants.fetch_variants(condition.cls)
             if await self._health.includes(condition.cls):
                 variants = [Variant(self._health.descriptions[condition.cls], [])]
             problems = [
-                *_find_incompatibilities(condition, variants, cluster),
+                *find_incompatibilities(condition, variants, cluster.old_release_nodes),
                 *absences[condition.cls],
                 *_undecided_problems(name, cluster),
             ]
@@ -254,7 +251,7 @@ class ConditionStatus:
             cluster.undecided[node] = []
             cluster.old_release_nodes.add(node)
         except CoveyError:
-            pass  # `_find_absences` reports it if it matters.
+            pass  # `_find_absences` reports the node if it has resources of a condition's class.
 
     async def _fetch_local_records(self, node: int, cluster: _NodeReports) -> None:
         with suppress(CoveyError):  # `node-down` reports a node that does not respond.
@@ -273,11 +270,10 @@ class ConditionStatus:
                 offline.append(node)
             elif node in cluster.undecided and node not in nodes_with_class and await self._orphans.count(cls, node):
                 missing.append(node)
+        hints = {orphan.reason: f"its resources are orphaned; {orphan.hint}" for orphan in orphans}
         problems = [
             Problem("orphaned", [orphan.node for orphan in orphans if orphan.reason == reason], reason, hint)
-            for reason, hint in {
-                orphan.reason: f"its resources are orphaned; {orphan.hint}" for orphan in orphans
-            }.items()
+            for reason, hint in hints.items()
         ]
         if offline:
             problems.append(Problem("offline", offline, "the node is offline or does not respond", "`covey doctor`"))
@@ -314,15 +310,11 @@ def _format_transition(transition: Transition) -> AlertTransition:
     )
 
 
-def find_incompatibilities(condition: Condition, variants: Collection[Variant]) -> Iterator[Problem]:
-    """Yield a problem for each variant of its class that a condition does not compile for."""
-    return _find_incompatibilities(condition, variants, _NodeReports([]))
-
-
-def _find_incompatibilities(
-    condition: Condition, variants: Collection[Variant], cluster: _NodeReports
+def find_incompatibilities(
+    condition: Condition, variants: Collection[Variant], older_nodes: Collection[int] = ()
 ) -> Iterator[Problem]:
-    old_release_nodes = sorted(cluster.old_release_nodes) if condition.cls == EVERY_CLASS else []
+    """Yield a problem for each variant that a condition does not compile for, and for nodes of an older release."""
+    old_release_nodes = sorted(older_nodes) if condition.cls == EVERY_CLASS else []
     for description, nodes in variants:
         try:
             rule = Rule(condition, description)
@@ -332,7 +324,7 @@ def _find_incompatibilities(
             )
             yield Problem("expression", nodes, reason, f"correct the condition and define it again: {error.hint}")
         else:
-            old_release_nodes += [node for node in nodes if rule.features and node in cluster.old_release_nodes]
+            old_release_nodes += [node for node in nodes if rule.features and node in older_nodes]
     if old_release_nodes:
         yield Problem(
             "old_release", old_release_nodes, "it uses features that the node's covey release lacks", "upgrade the node"

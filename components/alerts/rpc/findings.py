@@ -17,7 +17,6 @@ from ..definitions import BUILT_IN_CONDITIONS, EVERY_CLASS, Record
 from .condition_status import ConditionReport
 
 MAX_NAMED_RESOURCES = 3
-"""How many resources a finding names."""
 
 
 def condition_findings(report: ConditionReport, names: NodeNames) -> Iterator[Finding]:

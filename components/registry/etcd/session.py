@@ -180,7 +180,6 @@ class Session:
                 raise RestartSession("etcd no longer has the newest write that this server has seen")
 
     async def _keep_lease(self) -> None:
-        """Acquire the session's lease and keep it alive."""
         etcd = self.etcd
         while not self.lease:
             try:

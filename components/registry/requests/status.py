@@ -26,13 +26,11 @@ def read_only_reason(raft: Raft, damaged: Sequence[Damage]) -> str:
         return f"{reason}: {damaged[0].location}" if damaged else reason
     if raft.leader and not raft.is_leader:
         return f"the primary, node {raft.leader}, has not opened writes yet"
-    full_disks = (
-        raft.leadership.blocking_full_disks
-        if raft.leadership
-        else {raft.node: raft.disk_full_reason}
-        if raft.disk_full_reason
-        else {}
-    )
+    full_disks: Mapping[int, str] = {}
+    if raft.leadership:
+        full_disks = raft.leadership.blocking_full_disks
+    elif raft.disk_full_reason:
+        full_disks = {raft.node: raft.disk_full_reason}
     if not full_disks:
         return reason
     reasons = f"{_format_full_disks(full_disks)}: {'; '.join(full_disks.values())}"

@@ -451,7 +451,6 @@ class RequestRouter:
         return self.local_engine is not None and self.local_engine.damage is not None and is_only_server
 
     def _no_primary_error(self) -> CoveyError:
-        """Return the error for a request that found no primary."""
         if self.local_engine is None:
             return NoQuorum(
                 f"no primary registry server is reachable; tried: {self._format_servers()}",

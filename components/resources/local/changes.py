@@ -154,11 +154,8 @@ class ChangeQueue:
         busy: set[str] = set()
         for change in list(self.pending):
             supervisor = owner(change.query.cls)
-            if (
-                change.state == "waiting"
-                and change.path not in busy
-                and not _awaits_first_discovery(change, supervisor)
-            ):
+            is_next = change.state == "waiting" and change.path not in busy
+            if is_next and not _awaits_first_discovery(change, supervisor):
                 effects += self._start(now, change, supervisor)
             elif change.state == "waiting" and not change.announced:
                 effects += self._announce_queued(change, supervisor)
@@ -237,9 +234,9 @@ class ChangeQueue:
             case _:
                 action = _require_action(description, query)
                 action_arguments = checked_arguments(description, action, query.values, query.as_text)
-                arguments |= {"name": action.name, "arguments": action_arguments} | (
-                    {"run": query.run} if query.run else {}
-                )
+                arguments |= {"name": action.name, "arguments": action_arguments}
+                if query.run:
+                    arguments["run"] = query.run
                 if query.role is not None and query.role < Role.ADMIN:
                     arguments["below_admin"] = True
                 deadline = max(polled.resource.deadline(action.name) or action.deadline, self._settings.min_deadline)
@@ -273,13 +270,10 @@ class ChangeQueue:
         description = supervisor.classes[change.query.cls].description
         action = description.action(change.query.action)
         result: dict[str, Any] = {}
-        warnings = [
-            str(finding.get("message", finding)) for finding in message.findings if isinstance(finding, Mapping)
-        ]
+        findings = [finding for finding in message.findings if isinstance(finding, Mapping)]
+        warnings = [str(finding.get("message", finding)) for finding in findings]
         if action is not None:
-            reported_attributes = {
-                finding.get("attribute") for finding in message.findings if isinstance(finding, Mapping)
-            }
+            reported_attributes = {finding.get("attribute") for finding in findings}
             result, violations = check_result(description, action, message.result)
             warnings += [
                 violation.message for violation in violations if violation.attribute not in reported_attributes

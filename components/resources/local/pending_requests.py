@@ -72,7 +72,7 @@ def _is_pending(owner: ControllerSupervisor, path: str) -> bool:
 
 
 class PendingRequests:
-    """The pending requests."""
+    """The discovery and fresh-read requests that await their replies."""
 
     def __init__(self, node: int, controllers: Mapping[str, ControllerSupervisor], catalog: Catalog) -> None:
         self._node = node
@@ -124,12 +124,8 @@ class PendingRequests:
         for discover in list(self.discovery_waiters):
             late = {name for name, supervisor in self._controllers.items() if not discover.is_done(supervisor)}
             if discover.extend_on_progress:
-                discover.expires_at = max(
-                    [
-                        discover.expires_at,
-                        *(self._controllers[name].progress_at + PROGRESS_TIMEOUT_SECONDS for name in late),
-                    ]
-                )
+                extensions = [self._controllers[name].progress_at + PROGRESS_TIMEOUT_SECONDS for name in late]
+                discover.expires_at = max([discover.expires_at, *extensions])
             if (controllers_listed and not late) or discover.expires_at <= now:
                 self.discovery_waiters.remove(discover)
                 effects.append(Reply(discover.request, self._discovery_outcomes(late), discover.cause))
@@ -140,11 +136,8 @@ class PendingRequests:
                 late = {path for path in read.pending_paths if owner is not None and owner.poller.is_read_pending(path)}
                 result = build_response(now, self._node, owner, read.query, late)
                 if owner is not None and isinstance(result, list):
-                    result += [
-                        _gone_values(now, owner, path)
-                        for path in read.requested_paths
-                        if path not in owner.poller.resources
-                    ]
+                    gone = [path for path in read.requested_paths if path not in owner.poller.resources]
+                    result += [_gone_values(now, owner, path) for path in gone]
                 effects.append(Reply(read.request, result, read.cause))
         return effects
 
@@ -158,7 +151,6 @@ class PendingRequests:
 
 
 def _requested_paths(owner: ControllerSupervisor | None, query: ReadLocal | SelectLocal | LocalDeadline) -> list[str]:
-    """Return the sorted paths of the requested resources."""
     if owner is None:
         return []
     resources = owner.poller.resources

@@ -41,7 +41,6 @@ from .failover_check import check_against_failover
 log = logging.getLogger(__name__)
 
 DEFAULT_TIMEOUT_SECONDS = 10.0
-"""Default timeout for a change, in seconds."""
 
 MAX_DETACHED_RUNS = 100
 """Unfinished detached actions per node. Other changes are bounded by the service's limit on requests."""
@@ -175,7 +174,7 @@ class ChangeRouter:
         change = msgspec.structs.replace(change, run=change.run or _new_id(), values=msgspec.to_builtins(change.values))
         try:
             yield call_peer(self._bus, node=node, timeout=request.budget or DEFAULT_TIMEOUT_SECONDS), change
-        except asyncio.CancelledError:  # The other node's timeout started later, so it has not expired yet.
+        except asyncio.CancelledError:  # The peer's timeout started later, so it would still run the change.
             with suppress(CoveyError):
                 await call_peer(OneWay(self._bus), node=node).withdraw_local(run=change.run)
             raise

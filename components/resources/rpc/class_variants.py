@@ -159,7 +159,6 @@ class ClassVariants:
 
 
 def _unit_changes(variants: Iterable[Variant], names: NodeNames) -> list[str]:
-    """Describe the attributes whose unit depends on the node."""
     nodes_by_unit: dict[str, dict[str, list[int]]] = {}
     for variant in variants:
         for name, unit in units_of(variant.description).items():

@@ -36,7 +36,6 @@ STALE_WARNING = "the list may be stale: {}"
 """The warning about a read without quorum."""
 
 MAX_POLL_SECONDS = 30.0
-"""Long poll duration in seconds."""
 
 SECONDS_PER_ROW = 0.0001
 """Seconds that a node gets for each row of a listing, on top of its timeout."""
@@ -94,7 +93,8 @@ class ClusterQueries:
             if isinstance(response, BadExpression) and isinstance(compiled.get(node), Predicate):
                 older_release.add(node)  # It fits the node's class, so its release lacks the syntax.
             elif isinstance(response, BadExpression):
-                warnings.append(f"node {name} skipped, its {cls} class differs: {_first_line(response)}")
+                first_line = response.message.partition("\n")[0]
+                warnings.append(f"node {name} skipped, its {cls} class differs: {first_line}")
             elif isinstance(response, ResourceNotFound):
                 stored_only.add(node)
             elif isinstance(response, CoveyError):
@@ -323,16 +323,11 @@ def _items_of_undefined_nodes(items: Iterable[RegistryEntry], nodes: Iterable[Re
     return [item for item in items if isinstance(item.value, dict) and str(item.value.get("node")) not in defined]
 
 
-def _first_line(error: CoveyError) -> str:
-    return error.message.partition("\n")[0]
-
-
 def _distinct_reasons(response: Iterable[DynamicValues]) -> list[str]:
     return sorted({text for entry in response for text in (entry.reason, entry.warning) if text})[:MAX_REASONS]
 
 
 def _to_resource_event(event: WatchEvent) -> StoredEvent:
-    """Convert a registry event to a resource event."""
     value = event.value
     cls, _, identity = event.key.removeprefix(PREFIX).partition("/")
     if event.type == "delete" or not isinstance(value, dict):

@@ -30,7 +30,6 @@ Plugins = Sequence[PluginRow]
 """A node's controllers."""
 
 MAX_DELETES_PER_TRANSACTION = 1000
-"""Keys per transaction."""
 
 
 class Orphan(NamedTuple):
