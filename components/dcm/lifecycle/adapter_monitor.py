@@ -20,7 +20,7 @@ SCAN_INTERVALS_SECONDS = (1.0, 5.0)
 
 
 class AdapterMonitor:
-    """Keeps `LocalNode.selection` up to date. `on_change` receives the old and the new value."""
+    """Keeps `LocalHost.selection` up to date. `on_change` receives the old and the new value."""
 
     def __init__(self, local_node: LocalNode, on_change: Callable[[Selection, Selection], None]) -> None:
         self._local_node = local_node
@@ -39,7 +39,7 @@ class AdapterMonitor:
         while not (bound and is_fixed(self._adapters) and not local_node.host.selection.missing):
             await asyncio.sleep(SCAN_INTERVALS_SECONDS[bound and not local_node.host.selection.missing])
             try:
-                selection = await run_detached(local_node.host.scan_adapters)
+                selection = await run_detached(lambda: local_node.host.scan_adapters(local_node.replica))
             except OSError as error:
                 self._warn_once(f"cannot list this host's addresses: {error}")
                 continue
