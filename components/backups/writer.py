@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 import covey
 
 from ...bus import wall_clock
-from ...bus.rpc.wakeups import Signal
+from ...bus.rpc.wakeups import Signal, wait_for_event
 from ...bus.wall_clock import current_timestamp
 from ...errors import BackupDamaged, Busy, CoveyError
 from ..interfaces.registry import call_registry
@@ -65,7 +65,7 @@ class Writer:
         self._started = self._now()
         self._files: list[BackupFile] = []
         self._verified: _Verified | None = None
-        self._generation: int | None = None  # The registry's, until this process has taken a backup.
+        self._generation: int | None = None  # The registry's generation; a restore starts a new one.
         self._error = ""
         self._retry_at = 0.0
         self._blocked_since: float | None = None
@@ -89,11 +89,7 @@ class Writer:
                 self._retry_at = self._now() + retry.take()
                 self._record_failure(error)
             self._listed.notify()
-            timer = asyncio.get_running_loop().call_later(self._seconds_to_next_round(), self._wakeup.set)
-            try:
-                await self._wakeup.wait()
-            finally:
-                timer.cancel()
+            await wait_for_event(self._wakeup, self._seconds_to_next_round())
 
     async def report(self) -> NodeReport:
         """Return what the directory holds now."""
@@ -127,7 +123,8 @@ class Writer:
             try:
                 await self._take_backup(series)
             except (CoveyError, OSError):
-                # The expired files may be what fills the disk. After a restore, though, `keep` may be a wrong file's.
+                # The expired files may be what fills the disk, so they are deleted even now. After a restore they stay,
+                # because `keep` comes from the restored backup, which may have been the wrong one.
                 if not await self._predates_restore():
                     await self._delete_expired()
                 raise
@@ -137,23 +134,23 @@ class Writer:
     async def _delete_expired(self) -> None:
         """The newest file is a verified one, so there is always a good backup that is newer than those deleted."""
         for file in expired_files(self._files, self.schedule.keep):
-            await self._call(Path(file.file).unlink, True)
+            await self._call_file_system(Path(file.file).unlink, True)
             self._files.remove(file)
 
     async def _inspect(self, series: Series) -> None:
         """List the files, and verify the newest intact one unless that has been done."""
         try:
-            await self._call(check_directory, series.directory, Path(self._context.local.state_dir))
-            files = await self._call(series.list_files)
+            await self._call_file_system(check_directory, series.directory, Path(self._context.local.state_dir))
+            files = await self._call_file_system(series.list_files)
             while files and (self._verified is None or self._verified.file != files[0]):
                 try:
-                    await self._call(_verify, files[0])
+                    await self._call_file_system(_verify, files[0])
                     self._verified = _Verified(files[0], None)
                 except BackupDamaged as error:
                     log.warning("backup schedule %s: %s", self._name, error.message)
                     # Under its old name, the file would count towards `keep` and displace an intact one.
                     path = Path(files.pop(0).file)
-                    await self._call(path.rename, path.with_suffix(".corrupt"))
+                    await self._call_file_system(path.rename, path.with_suffix(".corrupt"))
         except (CoveyError, OSError):
             self._files = []
             raise
@@ -178,7 +175,7 @@ class Writer:
         registry = partial(call_registry, self._context.bus, timeout=TRANSFER_TIMEOUT_SECONDS)
         taken, taken_at = self._now(), current_timestamp()
         record = await administration.download_backup(lambda node: registry(node=node), await registry().backup())
-        file = await self._call(series.write, record, taken_at, Path(self._context.local.state_dir))
+        file = await self._call_file_system(series.write, record, taken_at, Path(self._context.local.state_dir))
         self._files, self._verified = [file, *self._files], _Verified(file, taken)
         log.info("backup schedule %s: wrote %s at revision %d", self._name, file.file, file.revision)
 
@@ -203,7 +200,7 @@ class Writer:
         log.log(logging.DEBUG if self._error else logging.WARNING, "backup schedule %s: %s", self._name, reason)
         self._error = reason
 
-    async def _call(self, function: Callable[..., Result], *arguments: object) -> Result:
+    async def _call_file_system(self, function: Callable[..., Result], *arguments: object) -> Result:
         self._blocked_since = self._now()
         try:
             return await call_detached(function, *arguments)

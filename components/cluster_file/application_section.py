@@ -130,6 +130,7 @@ class ApplicationSection(Section):
     name = APPLICATIONS_SECTION
     entry = ApplicationEntry
     prefix = APPLICATIONS_PREFIX
+    omit_if_empty = True  # A node of an older release could not apply a dump that has this section.
     left_to_the_cluster = "the users, and the names that the plugins of the nodes reserve"
 
     def __init__(self, local_node: LocalNode, plugins: PluginList) -> None:
@@ -150,14 +151,18 @@ class ApplicationSection(Section):
             draft.error((), error.message, error.hint)
         _check_patterns(draft, changed, await self._component_names())
         user_warnings = await asyncio.to_thread(self._check_users, changed)
-        for warning in (*user_warnings, *_check_prefixes(changed), *_find_shared(draft.after, changed)):
+        for warning in (
+            *user_warnings,
+            *_warn_of_open_prefixes(changed),
+            *_warn_of_shared_services(draft.after, changed),
+        ):
             draft.warn(warning)
 
     @classmethod
     def check_file(cls, draft: SectionDraft) -> None:
         """Check the patterns against the names of the core components."""
         _check_patterns(draft, draft.entries, ())
-        for warning in _check_prefixes(draft.entries):
+        for warning in _warn_of_open_prefixes(draft.entries):
             draft.warn(warning)
 
     async def _component_names(self) -> set[str]:
@@ -196,14 +201,14 @@ def _check_patterns(draft: SectionDraft, entries: dict[str, ApplicationEntry], c
                     draft.error((name, field, index), message, f"use a narrower pattern, such as '{name}.*'")
 
 
-def _check_prefixes(entries: dict[str, ApplicationEntry]) -> Iterator[str]:
+def _warn_of_open_prefixes(entries: dict[str, ApplicationEntry]) -> Iterator[str]:
     for name, entry in entries.items():
         for prefix in entry.keys:
             if prefix[-1].isalnum():
                 yield f"the prefix {prefix} of the application {name} also covers {prefix}2; did you mean {prefix}/?"
 
 
-def _find_shared(entries: dict[str, Any], changed: Iterable[str]) -> Iterator[str]:
+def _warn_of_shared_services(entries: dict[str, Any], changed: Iterable[str]) -> Iterator[str]:
     """Warn of the services that two applications may serve, because either could receive the other's calls."""
     for name, other in sorted({tuple(sorted(pair)) for pair in itertools.product(changed, entries)}):
         pairs = itertools.product(entries[name].get("services", ()), entries[other].get("services", ()))
@@ -242,7 +247,3 @@ class ApplicationOwner(SectionOwner):
         online, nodes = await _online_nodes(self._local_node), self._local_node.nodes
         results = await asyncio.gather(*(catch_up(number, nodes[number].name) for number in online if number in nodes))
         return list(itertools.chain(*results))
-
-    async def dump(self) -> dict[str, dict[str, Any]]:
-        """Leave an empty section out, so that a node of an older release can apply the dump."""
-        return {name: entries for name, entries in (await super().dump()).items() if entries}

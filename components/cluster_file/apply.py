@@ -1,7 +1,7 @@
 """Applies a cluster file, or an earlier version of the settings.
 
 1. Parse: find the sections that the file has.
-2. Plan: the owner of each section validates it and plans its part. With `plan`, this is the last step. So it is if
+2. Plan: the owner of each section validates it and plans its part. This is the last step with `plan`, or if
    the plan has something that the caller wants to `ask` the user about.
 3. Confirm: check that the caller may make these changes, and that they are those that the user has confirmed.
 4. Commit: write the parts as one transaction, together with a version of the history. The transaction compares what
@@ -154,9 +154,8 @@ class ClusterFileHandlers:
             except NoService:
                 raise not_running_error(owner.sections[0]) from None
         if entries := data.get("resources"):
-            data["resources"] = await call_resources(self._bus, timeout=TIMEOUT_SECONDS).spell_out_units(
-                entries=entries
-            )
+            resources = call_resources(self._bus, timeout=TIMEOUT_SECONDS)
+            data["resources"] = await resources.spell_out_units(entries=entries)
         return data
 
     async def apply(
@@ -218,7 +217,7 @@ class ClusterFileHandlers:
 
     async def _plan_file(self, file: ClusterFile, owners: list[Owner]) -> Plan:
         """Merge the plans of the owners of a file's sections into one transaction. Raises InvalidFile, TooLarge."""
-        present, findings = await self._parse(file, owners, skip="resources")  # That is most of a large file.
+        present, findings = await self._parse(file, owners, skip="resources")  # Most of a large file is resources.
         hidden = self._owners.hidden_sections()
         combined = Plan(findings, warnings=[f"{message}; the plugin must rename it" for message in hidden.values()])
         for owner in owners:
@@ -241,9 +240,9 @@ class ClusterFileHandlers:
         combined.warnings[:0] = [
             f"{finding.file}:{finding.line}:{finding.column}: {finding.message}" for finding in findings
         ]
-        ending = {effect.service for effect in combined.effects if effect.interrupts and effect.certain}
+        interrupted = {effect.service for effect in combined.effects if effect.interrupts and effect.certain}
         combined.effects = [
-            effect for effect in combined.effects if effect.action != "pending_restart" or effect.service not in ending
+            each for each in combined.effects if each.action != "pending_restart" or each.service not in interrupted
         ]
         if combined.changes and await read_hold(self._bus) is not None:
             combined.warnings.append(f"changes of declared resources and failover services wait: {HELD}")
@@ -252,12 +251,6 @@ class ClusterFileHandlers:
             message = f"the changes involve {size} registry keys; one apply is limited to {MAX_KEYS}"
             raise TooLarge(message, "apply the file in parts")
         return combined
-
-    def _confirm(self, request: Request, plan: Plan) -> None:
-        """Raise Denied unless the caller may make the planned changes."""
-        if request.role < plan.role:
-            hint = f"an admin must apply the changes of {', '.join(plan.privileged)}"
-            raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
 
     async def _commit(
         self,
@@ -283,7 +276,7 @@ class ClusterFileHandlers:
             ]
             if not plan.changes:
                 return None, plan
-            self._confirm(request, plan)
+            _require_role(request, plan)
             if conditions.confirmed is not None and conditions.confirmed != _digest(plan):
                 message = "the changes or their effects are no longer those that were confirmed; nothing was changed"
                 raise ChangedMeanwhile(message, "run the command again to see the new ones")
@@ -326,6 +319,12 @@ class ClusterFileHandlers:
                 plan.warnings += await owner.applied(changes) or ()
             except CoveyError as error:
                 plan.warnings.append(f"the changes were committed, but cleaning up after them failed: {error.message}")
+
+
+def _require_role(request: Request, plan: Plan) -> None:
+    if request.role < plan.role:
+        hint = f"an admin must apply the changes of {', '.join(plan.privileged)}"
+        raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
 
 
 def without_duplicates(findings: list[Finding]) -> list[Finding]:

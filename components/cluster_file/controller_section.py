@@ -24,11 +24,11 @@ from ..dcm.plugins.status import PluginList
 from ..dcm.settings import INSPECT_TIMEOUT_SECONDS
 from ..interfaces.cluster_file import Change, Effect
 from ..interfaces.dcm import call_dcm
-from ..registry.client import read_prefix
 from ..resources.rpc.failover_rules import DEFINITIONS_PREFIX
 from ..sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
 from ..sections.service import read_stored, revision_of
 from .controller_settings import SWITCH_WAIT_SECONDS, ControllerSettingsHandlers, NodeTrial, call_trials, digest_of
+from .declared_units import read_planned
 
 T = TypeVar("T")
 
@@ -48,10 +48,8 @@ class ControllerSection:
 
     async def plan(self, file: ClusterFile) -> Plan:
         # Read the guard before the entries, so that comparing it covers them.
-        guard_revision, stored = (
-            await revision_of(self._bus, GUARD_KEY),
-            await read_stored(self._bus, CONTROLLERS_PREFIX),
-        )
+        guard_revision = await revision_of(self._bus, GUARD_KEY)
+        stored = await read_stored(self._bus, CONTROLLERS_PREFIX)
         folder = self._local_node.settings.sections["folder"]
         parsed = await asyncio.to_thread(
             lambda: read_section(file.text, file.name, folder, known_options(PluginManager()), stored.values)
@@ -139,7 +137,7 @@ class ControllerSection:
             try:
                 return [service.name for service in await peer.controllers_dependents(entries=entries)]
             except CoveyError:
-                return []  # The node names them after the apply.
+                return []  # This is only a forecast: after the apply, `controllers_wait` names the services.
 
         note = "it keeps running with the controller settings that it was started with"
         found = await self._call_online_nodes(find)
@@ -148,7 +146,7 @@ class ControllerSection:
     async def _run_trials(
         self, file: ClusterFile, entries: ControllerEntries, plan: Plan
     ) -> dict[str, dict[str, NodeTrial]]:
-        """Return the trials by controller and node. A third-party one costs a process, so it is tried only here."""
+        """Return the trials by controller and node. A third-party controller is tried only here: it costs a process."""
         trials: dict[str, dict[str, NodeTrial]] = {name: {} for name in entries}
         builtin = {name: entry for name, entry in entries.items() if self._plugins.is_shipped(name)}
 
@@ -187,15 +185,8 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
 
     if not plan.classes and not plan.removed_classes:
         return []
-    guard_key = GUARDS + "failover"
-    # The file must not commit if a failover service changes after this check.
-    plan.compare.setdefault(guard_key, await revision_of(bus, guard_key))
-    values = {entry.key: entry.value for entry in await read_prefix(bus, DEFINITIONS_PREFIX)} | plan.put
     problems = []
-    for key, service in values.items():
-        if not key.startswith(DEFINITIONS_PREFIX) or key in plan.delete:
-            continue
-        name = key.removeprefix(DEFINITIONS_PREFIX)
+    for name, service in (await read_planned(bus, plan, DEFINITIONS_PREFIX, GUARDS + "failover")).items():
         for resource in (each for field in ("resources", "checks", "requires") for each in service.get(field, ())):
             cls, planned = resource["class"], plan.classes.get(resource["class"])
             # `has_key` returns None if the keys are unknown, which is no reason to refuse the file.
@@ -260,7 +251,7 @@ def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings:
 
 
 def _add_classes(trials: Mapping[str, NodeTrial], classes: dict[str, PlannedClass]) -> None:
-    """Add the classes of all nodes. A node that lacks an OCF agent has a stand-in, so the fullest variant is taken."""
+    """Add the classes of all nodes. A node that lacks an OCF agent has a placeholder, so the fullest one wins."""
     for node, result in trials.items():
         for description in result.trial.classes:
             known = classes.get(description["name"], PlannedClass(description, keys=()))

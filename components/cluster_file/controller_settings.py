@@ -36,7 +36,7 @@ SWITCH_WAIT_SECONDS = 20.0
 """How long `cluster apply` waits for a node to switch to new settings."""
 
 RETRY_SECONDS = (1.0, 30.0)
-"""The first and the longest delay before a switch is tried again. Actions can start during it."""
+"""The first and the longest delay before a failed switch is tried again. Controllers accept actions meanwhile."""
 
 
 class NodeTrial(msgspec.Struct, frozen=True):
@@ -80,10 +80,11 @@ class ControllerSettingsHandlers:
 
     def __init__(self, rpc: RpcContext, plugins: PluginList, reload: Reloader) -> None:
         self._local_node = rpc.local_node
+        self._settings = rpc.local_node.settings
         self._daemon = rpc.daemon
         self._plugins = plugins
         self._reload = reload
-        self._obstacle = ""
+        self._switch_error = ""
         self._switching = False
         self._last_switched: list[str] = []
         self._restart_warnings: list[str] = []
@@ -99,10 +100,10 @@ class ControllerSettingsHandlers:
                 self._restart_warnings = await self._find_dependent_services()
                 changed = await self._reload.switch_to_cluster_settings()
             except (CoveyError, OSError) as error:
-                self._obstacle = getattr(error, "message", str(error))
-                log.warning("cannot apply the cluster's controller settings, will retry: %s", self._obstacle)
+                self._switch_error = getattr(error, "message", str(error))
+                log.warning("cannot apply the cluster's controller settings, will retry: %s", self._switch_error)
             else:
-                self._obstacle = ""
+                self._switch_error = ""
                 self._last_switched = sorted({setting.split(".")[1] for setting in changed if "." in setting})
                 retry.reset()
                 log.info("applied the cluster's controller settings; changed: %s", ", ".join(changed) or "nothing")
@@ -110,17 +111,17 @@ class ControllerSettingsHandlers:
             finally:
                 self._switching = False
                 self._daemon.wake()
-            if self._obstacle:
+            if self._switch_error:
                 await retry.wait()
 
     @verb()
     def settings_status(self) -> SettingsStatus:
         """Return the cluster's section `controllers` as this node runs it, and how the node departs from it."""
-        entries = self._local_node.settings.cluster_controllers
+        entries = self._settings.cluster_controllers
         return SettingsStatus(
             controllers=entries,
-            pending="" if self._is_current() else self._obstacle or "the node is switching to them",
-            overrides=[".".join(keys) for keys in overrides(self._local_node.settings.config, entries)],
+            pending="" if self._is_current() else self._switch_error or "the node is switching to them",
+            overrides=[".".join(keys) for keys in overrides(self._settings.config, entries)],
             not_installed=sorted(entries.keys() - set(self._plugins.controller_names())),
         )
 
@@ -133,7 +134,7 @@ class ControllerSettingsHandlers:
     @verb(Role.COMPONENT)
     async def controllers_dependents(self, *, entries: ControllerEntries) -> list[Dependent]:
         """Return the failover services that run here with settings that this section `controllers` would change."""
-        changed = await self._reload.changed_controller_settings(self._local_node.settings.config, entries)
+        changed = await self._reload.changed_controller_settings(self._settings.config, entries)
         try:
             return await call_failover(self._local_node.bus).dependents(settings=changed, controllers=[])
         except NoService:
@@ -144,14 +145,12 @@ class ControllerSettingsHandlers:
         """Wait until this node runs a version of the settings. Return warnings about the named controllers."""
         with suppress(TimeoutError):
             async with asyncio.timeout(SWITCH_WAIT_SECONDS):
-                while self._switching or digest_of(self._local_node.settings.cluster_controllers) != digest:
-                    if self._obstacle and not self._is_current():
-                        return [f"the controller settings will be applied later: {self._obstacle}"]
+                while self._switching or digest_of(self._settings.cluster_controllers) != digest:
+                    if self._switch_error and not self._is_current():
+                        return [f"the controller settings will be applied later: {self._switch_error}"]
                     await self._daemon.wait_for_change()
-                configured = self._local_node.settings.cluster_controllers.keys() - set(
-                    self._plugins.controller_names()
-                )
-                missing = [f"the controller {name} is not installed" for name in names if name in configured]
+                not_installed = self._settings.cluster_controllers.keys() - set(self._plugins.controller_names())
+                missing = [f"the controller {name} is not installed" for name in names if name in not_installed]
                 return [*missing, *await self._reload.controller_warnings(names), *self._restart_warnings]
         return ["the controllers do not run with the new settings yet; see `covey cluster drift`"]
 
@@ -166,21 +165,21 @@ class ControllerSettingsHandlers:
     async def controller_is_current(self, *, name: str) -> bool:
         """Return whether this node has finished switching a controller to the settings that the registry has now."""
         entry, _ = await read_value(self._local_node.bus, CONTROLLERS_PREFIX + name)
-        return not self._switching and entry == self._local_node.settings.cluster_controllers.get(name)
+        return not self._switching and entry == self._settings.cluster_controllers.get(name)
 
     async def pending_reason(self) -> str:
         """Return why this node does not run the settings that the registry has now, or ""."""
         stored = (await read_stored(self._local_node.bus, CONTROLLERS_PREFIX)).values
-        if not self._switching and stored == self._local_node.settings.cluster_controllers:
+        if not self._switching and stored == self._settings.cluster_controllers:
             return ""
-        return self._obstacle or "the node is switching to them"
+        return self._switch_error or "the node is switching to them"
 
     async def try_entry(self, name: str, entry: dict[str, Any], file: ClusterFile | None = None) -> NodeTrial:
         """Try a controller's entry of the cluster's section. With `file`, validate it there with the options model."""
         local_node, daemon = self._local_node, self._daemon
-        own_entry = own_entries(local_node.settings.config).get(name, {})
+        own_entry = own_entries(self._settings.config).get(name, {})
         settings = merge_settings(entry, own_entry)
-        runs = settings.get("enabled", True) and name not in local_node.settings.blocked
+        runs = settings.get("enabled", True) and name not in self._settings.blocked
         # This is set only if the cluster wants the controller and this node prevents it from running.
         disabled = bool(entry) and entry.get("enabled", True) and not runs
         row = self._plugins.find_row(name, daemon.crashed, daemon.machine.running)
@@ -192,28 +191,29 @@ class ControllerSettingsHandlers:
         replica = local_node.require_replica()
         node = Node(replica.node.number, replica.node.name, replica.cluster.name, str(local_node.layout.state_dir))
         source = (file.text, file.name) if file and entry else ("", "")
-        request = TrialRequest(name, settings.get("options", {}), local_node.settings.sections["folder"], node, *source)
+        request = TrialRequest(name, settings.get("options", {}), self._settings.sections["folder"], node, *source)
         # Third-party code is kept out of the DCM's process, unless the node runs everything in one.
-        in_process = self._plugins.is_shipped(name) or local_node.settings.config.isolation == "inline"
+        in_process = self._plugins.is_shipped(name) or self._settings.config.isolation == "inline"
         try:
             trial = await (call_on_thread if in_process else call_in_new_process)(try_controller, request)
         except (CoveyError, OSError) as error:
             trial = Trial(problems=[OptionProblem((), str(error))])
         if not runs and not trial.validated:
-            return NodeTrial(trial)  # Nothing may be stored that could hold a secret.
+            return NodeTrial(trial)  # Unvalidated options could hold a secret, so the trial must refuse them.
         if not runs:
             return not_run
         if not (entry or settings.get("options")):  # The entry may be removed even if the controller needs options.
             trial = Trial(classes=trial.classes, keys=trial.keys)
         running, unreadable = row is not None and row.state == "running", {}
         if running and name == "exec":
-            unreadable = await find_unreadable(local_node, request, {each["name"] for each in trial.classes})
+            classes = {each["name"] for each in trial.classes}
+            unreadable = await find_unreadable(local_node.bus, self._settings, request, classes)
         return NodeTrial(trial, running=running, current_classes=current_classes, unreadable=unreadable)
 
     async def _find_dependent_services(self) -> list[str]:
         """Return a warning for each failover service that runs here with settings that are about to change."""
         try:
-            services = await self.controllers_dependents(entries=self._local_node.settings.newest_controllers)
+            services = await self.controllers_dependents(entries=self._settings.newest_controllers)
         except CoveyError as error:
             return [f"it is unknown whether a failover service needs a restart: {error.message}"]
         return [
@@ -223,4 +223,4 @@ class ControllerSettingsHandlers:
         ]
 
     def _is_current(self) -> bool:
-        return self._local_node.settings.cluster_controllers == self._local_node.settings.newest_controllers
+        return self._settings.cluster_controllers == self._settings.newest_controllers

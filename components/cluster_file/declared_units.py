@@ -25,8 +25,8 @@ async def check_declared_units(bus: Client, file: ClusterFile, plan: Plan) -> li
     declared, defined = _written(plan, PREFIX), _written(plan, DEFINITIONS_PREFIX)
     if not any(_declared_units(declared)) and not any(_failover_units(defined)):
         return []
-    services = await _read_planned(bus, plan, DEFINITIONS_PREFIX, GUARDS + "failover")
-    problems = find_unit_problems(await _read_planned(bus, plan, PREFIX, GUARD_KEY), services, declared, defined)
+    services = await read_planned(bus, plan, DEFINITIONS_PREFIX, GUARDS + "failover")
+    problems = find_unit_problems(await read_planned(bus, plan, PREFIX, GUARD_KEY), services, declared, defined)
     if not problems:
         return []
     return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
@@ -55,7 +55,7 @@ def _written(plan: Plan, prefix: str) -> dict[str, Any]:
     return {key.removeprefix(prefix): value for key, value in plan.put.items() if key.startswith(prefix)}
 
 
-async def _read_planned(bus: Client, plan: Plan, prefix: str, guard_key: str) -> dict[str, Any]:
+async def read_planned(bus: Client, plan: Plan, prefix: str, guard_key: str) -> dict[str, Any]:
     """Return the entries of a section as the plan leaves them. The plan then fails if another apply changes one."""
     plan.compare.setdefault(guard_key, await revision_of(bus, guard_key))
     stored, deleted = (await read_stored(bus, prefix)).values, set(plan.delete)

@@ -1,4 +1,4 @@
-"""Reports and ends the hold after a restore."""
+"""Reports and ends the hold: the state after a restore in which no declared resource or service is changed."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class HoldHandlers:
         return result, transaction
 
     async def _plan_removals(self) -> list[NodeChange]:
-        """A removal that was pending in a snapshot of etcd may hit a resource that has been created since."""
+        """List the pending removals. One from a snapshot of etcd may hit a resource that has been created since."""
         removals, _ = await read_removals(self._bus)
         nodes, rows = self._rpc.local_node.nodes, []
         for item in removals.items:

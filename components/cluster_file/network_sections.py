@@ -35,9 +35,7 @@ class NetworkSections:
 
         sections = await asyncio.to_thread(read_networks, file.text, file.name)
         # The guard is read before the table, so that any change after the table was read fails the comparison.
-        guard_value, guard_revision = await read_value(
-            self._local_node.bus, GUARD_KEY, self._local_node.require_replica().cluster.id
-        )
+        guard_value, guard_revision = await read_value(self._local_node.bus, GUARD_KEY, self._local_node.cluster_id)
         current = await self._read_topology()
         services = {*await self._services(), *current.services()}
         draft = await asyncio.to_thread(NetworkDraft, current, sections, file.prune, services, new_id)
@@ -75,5 +73,5 @@ class NetworkSections:
         return table_as_sections((await self._read_topology()).table)
 
     async def _read_topology(self) -> Networks:
-        config = await read_global(self._local_node.bus, self._local_node.require_replica().cluster.id)
+        config = await read_global(self._local_node.bus, self._local_node.cluster_id)
         return Networks(config.networks, config.node_table().nodes)

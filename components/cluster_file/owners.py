@@ -27,7 +27,6 @@ class SectionOwners:
         self, rpc: RpcContext, host: HostedComponents, controllers: Owner, networks: Owner, applications: Owner
     ) -> None:
         self._rpc = rpc
-        self._local_node = rpc.local_node
         self._host = host
         self._controllers = controllers
         self._networks = networks
@@ -51,7 +50,7 @@ class SectionOwners:
         return settings
 
     async def find(self, sections: Sequence[str] | None, text: str = "") -> list[Owner]:
-        """Return the owners. One that is dormant has nothing stored, so it is woken only if `text` has its section."""
+        """Return the owners. One without a process has nothing stored, so it is started only if `text` needs it."""
         from ...config.cluster_file import read_outline
 
         self._rpc.require_online("apply or dump a cluster file")
@@ -79,7 +78,7 @@ class SectionOwners:
         return hidden_sections(self._host.graphs().offered_by)
 
     def _active_owners(self) -> list[Owner]:
-        bus, node = self._local_node.bus, self._local_node.require_replica().node.number
+        bus, node = self._rpc.local_node.bus, self._rpc.local_node.require_replica().node.number
         # The controllers come first, because other sections may use their classes.
         owners: list[Owner] = [
             self._controllers,

@@ -10,24 +10,28 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
+from ...bus.rpc.client import Client
 from ...controllers.runtime.trial import TrialRequest
 from ...errors import CoveyError
-from ..dcm.node.state import LocalNode
+from ..dcm.node.local_settings import LocalSettings
 from ..registry.client import read_prefix
 from ..resources.rpc.failover_rules import DEFINITIONS_PREFIX
 
 READS_TIMEOUT_SECONDS = 10.0
-"""The time for all reads. A resource that takes longer is not judged, since a slow read may well be right."""
+"""The time for all reads. A resource that takes longer counts as readable, since a slow read may still succeed."""
 
 
-async def find_unreadable(local_node: LocalNode, request: TrialRequest, classes: Collection[str]) -> dict[str, str]:
+async def find_unreadable(
+    bus: Client, settings: LocalSettings, request: TrialRequest, classes: Collection[str]
+) -> dict[str, str]:
     """Return, by class, why a resource that can be read now could not be read with the options of the request.
 
-    A read that fails already does not count: a witness may lack the program, and a repair must stay possible.
+    A read that fails already does not count: a node that never runs the service may lack the program, and the
+    settings must remain correctable.
     """
     from ...controllers.runtime.standalone_resources import StandaloneResources
 
-    current = (local_node.settings.sections["controllers"].get(request.controller) or {}).get("options") or {}
+    current = (settings.sections["controllers"].get(request.controller) or {}).get("options") or {}
     resources, node = StandaloneResources(), request.node
     identity = {"node": node.number, "node_name": node.name, "cluster_name": node.cluster, "state_dir": node.state}
     common = {"controller": request.controller, "folder": request.folder, "node": identity, "stored": {}}
@@ -48,7 +52,7 @@ async def find_unreadable(local_node: LocalNode, request: TrialRequest, classes:
     if request.options != current:
         used = {
             (resource["class"], resource["key"])
-            for entry in await read_prefix(local_node.bus, DEFINITIONS_PREFIX)
+            for entry in await read_prefix(bus, DEFINITIONS_PREFIX)
             for field in ("resources", "checks", "requires")
             for resource in entry.value.get(field, ())
         }

@@ -73,6 +73,7 @@ class ReloadHandlers:
     ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
+        self._settings = rpc.local_node.settings
         self._daemon = rpc.daemon
         self._plugins = plugins
         self._host = host
@@ -111,26 +112,24 @@ class ReloadHandlers:
         """Apply the cluster's newest controller settings, and return the names of those that changed. Raises Busy."""
         local_node = self._local_node
         async with self._lock:
-            boot_id, entries = local_node.boot_id, local_node.settings.newest_controllers
-            changes = _Changes(await self.changed_controller_settings(local_node.settings.config, entries), {})
+            boot_id, entries = local_node.boot_id, self._settings.newest_controllers
+            changes = _Changes(await self.changed_controller_settings(self._settings.config, entries), {})
             async with self._controllers.drained(self._stopping_controllers(changes)):
-                # A join reads the settings by itself, possibly those of another cluster.
+                # A join during the wait has read the settings by itself, possibly those of another cluster.
                 if local_node.boot_id == boot_id:
                     await local_node.save_controllers(entries)
-                    await self._apply_or_roll_back(
-                        local_node.settings.config, entries, changes, self._plugins.installed()
-                    )
+                    await self._apply_or_roll_back(self._settings.config, entries, changes, self._plugins.installed())
         return changes.settings
 
     async def changed_controller_settings(self, config: Any, entries: ControllerEntries) -> list[str]:
         """Return the controller settings that would change with this node file and this section of the cluster."""
         effective = with_cluster_controllers(config, entries)
         flat = await asyncio.to_thread(config_file.flatten_settings, effective, "controllers")
-        return config_file.changed_settings(self._local_node.settings.flat_controllers, flat)
+        return config_file.changed_settings(self._settings.flat_controllers, flat)
 
     def _stopping_controllers(self, changes: _Changes) -> list[str]:
         """Return the controllers whose running actions these changes would interrupt."""
-        # The Resource Manager restarts, and every action passes through it.
+        # New polling intervals restart the Resource Manager, through which every controller's actions pass.
         if changes.affects_polling:
             return self._plugins.controller_names()
         return self._controllers.sharing_process(changes.affected(CONTROLLERS))
@@ -150,20 +149,20 @@ class ReloadHandlers:
 
     async def _reread_file(self, *, plan: bool = False, force: bool = False) -> Reload:
         """Apply the changes in the node file and the installed plugins, or with `plan` only report them."""
-        file = getattr(self._local_node.settings.config, "file", None)
+        file = getattr(self._settings.config, "file", None)
         if file is None:
             raise Refused("this node was not started from a file", "there is nothing to reload")
         if file.exists() and not file.is_file():
             # Reading a pipe could block forever.
             raise Refused(f"{file} is no longer a regular file", "restore the file")
         async with self._lock:
-            previous = self._local_node.settings.config
+            previous = self._settings.config
             installed = await asyncio.to_thread(discovery.rescan)
             new, warnings = await asyncio.to_thread(
                 config_file.load_node_file, file, PluginManager(), self._local_node.host.sources
             )
-            names = config_file.changed_settings(self._local_node.settings.flat, config_file.flatten_settings(new))
-            entries = self._local_node.settings.cluster_controllers
+            names = config_file.changed_settings(self._settings.flat, config_file.flatten_settings(new))
+            entries = self._settings.cluster_controllers
             # Controller settings are also compared as they take effect, merged with those of the cluster.
             names = sorted({*names, *await self.changed_controller_settings(new, entries)})
             changes = _Changes(names, _plugin_differences(self._plugins.installed(), installed))
@@ -182,14 +181,14 @@ class ReloadHandlers:
             elif not plan:
                 # The file may now spell out a default, which overrides what the cluster sets later.
                 self._daemon.spawner.configure(new)
-                self._local_node.settings.configure(new)
+                self._settings.configure(new)
         if applied:
             warnings += await self._start_warnings(changes)
         elif actions:
             warnings.append(
                 f"reload waits up to {DRAIN_TIMEOUT_SECONDS:g} s for {describe_actions(actions)}, and is then refused"
             )
-        if self._local_node.settings.config.isolation == "inline":
+        if self._settings.config.isolation == "inline":
             warnings += [
                 f"{name}: {INLINE_CODE_WARNING}" for (_, name), change in changes.plugins.items() if change == "updated"
             ]
@@ -211,12 +210,8 @@ class ReloadHandlers:
         # A plugin that was only installed or updated is left out, since this check is about the file.
         edited = _Changes(changes.settings, {}).affected(COMPONENTS)
         for plugin in installed:
-            if (
-                plugin.group != COMPONENTS
-                or plugin.name not in edited
-                or plugin.shadowed
-                or plugin.name in self._local_node.settings.blocked
-            ):
+            is_edited = plugin.group == COMPONENTS and plugin.name in edited
+            if not is_edited or plugin.shadowed or plugin.name in self._settings.blocked:
                 continue
             section = config.components.get(plugin.name)
             if section is None or section.enabled:
@@ -229,12 +224,7 @@ class ReloadHandlers:
         self, config: Any, entries: ControllerEntries, changes: _Changes, installed: list[Candidate]
     ) -> None:
         """Switch to the new settings. On any failure, even a cancellation, switch the same plugins back."""
-        before = (
-            self._local_node.settings.config,
-            self._local_node.settings.cluster_controllers,
-            changes,
-            self._plugins.installed(),
-        )
+        before = self._settings.config, self._settings.cluster_controllers, changes, self._plugins.installed()
         try:
             await self._switch_to(config, entries, changes, installed)
         except BaseException:
@@ -250,8 +240,8 @@ class ReloadHandlers:
         # Do this first, so that a process that restarts now gets all the new settings.
         self._daemon.spawner.configure(config)
         self._plugins.update(installed)
-        self._local_node.settings.cluster_controllers = entries
-        self._local_node.settings.configure(config)
+        self._settings.cluster_controllers = entries
+        self._settings.configure(config)
         self._rpc.on_reload()
         self._host.configure(restart=changes.affected(COMPONENTS))
         reach_step("f2", self._local_node)
@@ -277,9 +267,8 @@ class ReloadHandlers:
         # Do not wait for a controller that will not start: it has no work, or the node is offline.
         names = [name for name in names if self._plugins.has_work(name) and self._daemon.machine.running]
         warnings = []
-        for name, (state, reason) in zip(
-            names, await asyncio.gather(*map(self._controllers.wait_until_started, names)), strict=True
-        ):
+        states = await asyncio.gather(*map(self._controllers.wait_until_started, names))
+        for name, (state, reason) in zip(names, states, strict=True):
             if state == "failed":
                 warnings.append(f"controller {name} failed: {reason}")
             elif state != "running":

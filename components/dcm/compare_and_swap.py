@@ -19,7 +19,6 @@ from .node.crash_points import reach_step
 from .node.state import LocalNode
 from .node_transactions import Transaction
 
-Data = TypeVar("Data")
 Result = TypeVar("Result")
 Submit = Callable[[Transaction], Awaitable[int | None]]
 
@@ -61,25 +60,11 @@ async def compare_and_swap(
 
 async def modify_definition(
     local_node: LocalNode,
-    read: Callable[[], Awaitable[Data]],
-    decide: Callable[[Data], tuple[Transaction | None, Result]],
+    plan: Callable[[], Awaitable[tuple[Transaction | None, Result]]],
     subject: str,
     submit: Submit | None = None,
-    *,
-    confirm: Callable[[Data, Result], Awaitable[None]] | None = None,
 ) -> Result:
-    """Apply an administrator's change to `subject` by compare-and-swap, passing the crash points c1 to c3.
-
-    `confirm` runs before each write, and raises to prevent it.
-    """
-
-    async def plan() -> tuple[Transaction | None, Result]:
-        data = await read()
-        transaction, result = decide(data)
-        if transaction is not None and confirm:
-            await confirm(data, result)
-        return transaction, result
-
+    """Apply an administrator's change to `subject` by `compare_and_swap`, passing the crash points c1 to c3."""
     conflict_error = Refused(f"too many concurrent changes to {subject}", "try again")
     on_step = partial(reach_step, local_node=local_node)
     result, _ = await compare_and_swap(local_node.bus, plan, conflict_error, on_step=on_step, submit=submit)

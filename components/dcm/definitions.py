@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Mapping
 from typing import Any, Literal
 
 import msgspec
 
-from ...errors import UsageError
+from ...errors import NotFound, UsageError
 from ..interfaces.nodes import ClusterDefinition as ClusterDefinition  # noqa: PLC0414
 from ..interfaces.nodes import NodeDefinition as NodeDefinition  # noqa: PLC0414
 from ..interfaces.nodes import endpoint as endpoint  # noqa: PLC0414
@@ -134,6 +135,10 @@ class Clusters(msgspec.Struct, frozen=True):
     def defined(self) -> dict[str, KnownCluster]:
         return {cluster: known for cluster, known in sorted(self.clusters.items()) if known.state == "defined"}
 
+    def names(self) -> dict[str, str]:
+        """Return the names of the defined clusters by id."""
+        return {cluster: known.name for cluster, known in self.defined().items()}
+
 
 class BlockRecord(msgspec.Struct, frozen=True):
     """Why a controller is blocked, and by which user (None: unknown)."""
@@ -175,6 +180,13 @@ class Replica(msgspec.Struct, frozen=True):
         if not same_definition or self.nodes.revision < old.nodes.revision:
             return old
         return msgspec.structs.replace(self, node=msgspec.structs.replace(self.node, id=old.node.id))
+
+
+def require_node(nodes: Mapping[int, NodeDefinition], number: int) -> NodeDefinition:
+    """Return the node with this number. Raises NotFound."""
+    if number not in nodes:
+        raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
+    return nodes[number]
 
 
 def check_name(text: str, kind: str = "node name") -> str:

@@ -24,6 +24,7 @@ from ...bus.machine import ImpossibleTransition
 from ..interfaces.nodes import Verdict
 from .identity.join_check import DEFINED_SCENARIOS, check_identity
 from .node.lifecycle_events import (
+    IDLE_STATES,
     Announce,
     Announced,
     BeginBoot,
@@ -495,7 +496,8 @@ class NodeMachine:
                 # other nodes are asked.
                 self._status_query_delay = backoff(self._status_query_delay, STATUS_QUERY_BACKOFF_SECONDS[1], 1)
                 self._timers[name] = now + self._status_query_delay
-                # A first read that is only slow will answer that too, and queries would add to the registry's load.
+                # A first read that is merely slow will also show whether this node is still defined. Asking other
+                # nodes meanwhile would only add to the registry's load.
                 if self.verdict is not None or "registry.reads" not in self.ready:
                     effects.append(QueryDefinitionStatus())
             elif name == "replace" and self.verdict is not None and self.verdict.original is not None:
@@ -524,7 +526,6 @@ class NodeMachine:
 
 
 _Handler = Callable[[NodeMachine, float, Any], list[Effect]]
-_IDLE: tuple[State, ...] = ("undefined", "offline", "failed")
 _ACTIVE: tuple[State, ...] = ("checking", "starting", "configuring", "online")
 
 
@@ -538,9 +539,9 @@ def _row(handlers: dict[tuple[State, ...], _Handler], *, ignored_in: tuple[State
 _M = NodeMachine
 _TRANSITIONS: dict[type[Any], dict[State, _Handler]] = {
     Started: _row({("new",): _M._on_started}),
-    Defined: _row({_IDLE: _M._on_online_requested}, ignored_in=(*_ACTIVE, "leaving")),
+    Defined: _row({IDLE_STATES: _M._on_online_requested}, ignored_in=(*_ACTIVE, "leaving")),
     OnlineRequested: _row(
-        {_IDLE: _M._on_online_requested, ("leaving",): _M._on_online_while_leaving}, ignored_in=_ACTIVE
+        {IDLE_STATES: _M._on_online_requested, ("leaving",): _M._on_online_while_leaving}, ignored_in=_ACTIVE
     ),
     OfflineRequested: _row(
         {
@@ -550,27 +551,29 @@ _TRANSITIONS: dict[type[Any], dict[State, _Handler]] = {
         },
         ignored_in=("undefined",),
     ),
-    Switch: _row({(*_IDLE, *_ACTIVE): _M._on_switch, ("leaving",): _M._on_switch_while_leaving}),
-    Undefined: _row({_IDLE: _M._on_undefined}),
-    Removed: _row({("starting", "configuring", "online"): _M._on_removed}, ignored_in=(*_IDLE, "checking", "leaving")),
-    CloneDetected: _row(
-        {("starting", "configuring", "online"): _M._on_clone_detected}, ignored_in=(*_IDLE, "checking", "leaving")
+    Switch: _row({(*IDLE_STATES, *_ACTIVE): _M._on_switch, ("leaving",): _M._on_switch_while_leaving}),
+    Undefined: _row({IDLE_STATES: _M._on_undefined}),
+    Removed: _row(
+        {("starting", "configuring", "online"): _M._on_removed}, ignored_in=(*IDLE_STATES, "checking", "leaving")
     ),
-    ComponentStarted: _row({_ACTIVE: _M._on_component_started}, ignored_in=(*_IDLE, "leaving")),
-    ComponentFailed: _row({_ACTIVE: _M._on_component_exited}, ignored_in=(*_IDLE, "leaving")),
-    ComponentExited: _row({_ACTIVE: _M._on_component_exited}, ignored_in=(*_IDLE, "leaving")),
-    ComponentStopped: _row({("leaving",): _M._on_component_stopped}, ignored_in=(*_IDLE, *_ACTIVE)),
-    FunctionReady: _row({_ACTIVE: _M._on_function_ready}, ignored_in=(*_IDLE, "leaving")),
-    GlobalRead: _row({("checking",): _M._on_global_read}, ignored_in=(*_IDLE, *_ACTIVE, "leaving")),
-    IdentityReplaced: _row({_ACTIVE: _M._on_identity_replaced}, ignored_in=(*_IDLE, "leaving")),
+    CloneDetected: _row(
+        {("starting", "configuring", "online"): _M._on_clone_detected}, ignored_in=(*IDLE_STATES, "checking", "leaving")
+    ),
+    ComponentStarted: _row({_ACTIVE: _M._on_component_started}, ignored_in=(*IDLE_STATES, "leaving")),
+    ComponentFailed: _row({_ACTIVE: _M._on_component_exited}, ignored_in=(*IDLE_STATES, "leaving")),
+    ComponentExited: _row({_ACTIVE: _M._on_component_exited}, ignored_in=(*IDLE_STATES, "leaving")),
+    ComponentStopped: _row({("leaving",): _M._on_component_stopped}, ignored_in=(*IDLE_STATES, *_ACTIVE)),
+    FunctionReady: _row({_ACTIVE: _M._on_function_ready}, ignored_in=(*IDLE_STATES, "leaving")),
+    GlobalRead: _row({("checking",): _M._on_global_read}, ignored_in=(*IDLE_STATES, *_ACTIVE, "leaving")),
+    IdentityReplaced: _row({_ACTIVE: _M._on_identity_replaced}, ignored_in=(*IDLE_STATES, "leaving")),
     ControllersRequested: _row(
         {("starting", "configuring", "online"): _M._on_controllers_requested},
-        ignored_in=(*_IDLE, "checking", "leaving"),
+        ignored_in=(*IDLE_STATES, "checking", "leaving"),
     ),
-    ControllersReady: _row({_ACTIVE: _M._on_controllers_ready}, ignored_in=(*_IDLE, "leaving")),
-    DiscoveryDone: _row({("configuring",): _M._on_discovery_done}, ignored_in=(*_IDLE, *_ACTIVE, "leaving")),
-    Announced: _row({("configuring", "online"): _M._on_announced}, ignored_in=(*_IDLE, *_ACTIVE, "leaving")),
-    Left: _row({("leaving",): _M._on_left}, ignored_in=(*_IDLE, *_ACTIVE)),
-    StopExtended: _row({("leaving",): _M._extend_leave}, ignored_in=(*_IDLE, *_ACTIVE)),
+    ControllersReady: _row({_ACTIVE: _M._on_controllers_ready}, ignored_in=(*IDLE_STATES, "leaving")),
+    DiscoveryDone: _row({("configuring",): _M._on_discovery_done}, ignored_in=(*IDLE_STATES, *_ACTIVE, "leaving")),
+    Announced: _row({("configuring", "online"): _M._on_announced}, ignored_in=(*IDLE_STATES, *_ACTIVE, "leaving")),
+    Left: _row({("leaving",): _M._on_left}, ignored_in=(*IDLE_STATES, *_ACTIVE)),
+    StopExtended: _row({("leaving",): _M._extend_leave}, ignored_in=(*IDLE_STATES, *_ACTIVE)),
     Erased: _row({("leaving",): _M._on_erased}),
 }

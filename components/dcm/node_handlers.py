@@ -96,11 +96,8 @@ class NodeHandlers:
             )
         if last := await asyncio.to_thread(self._daemon.last_verdict):
             return last
-        local = (
-            join_check.stored_identity(local_node.replica.cluster.id, local_node.replica.node)
-            if local_node.replica
-            else None
-        )
+        replica = local_node.replica
+        local = join_check.stored_identity(replica.cluster.id, replica.node) if replica else None
         reason = local_node.host.original_id_problem or "not checked yet: this node has not joined since it started"
         return join_check.check_identity(local_node.host.original_id, local, None, global_known=False, failure=reason)
 
@@ -142,7 +139,7 @@ class NodeHandlers:
         define_request = Wanted(endpoint, number, name, id, join_token, may_replace=replace)
         if if_absent:
             self._rpc.require_online("define a node")
-            config = await read_global(self._local_node.bus, self._local_node.require_replica().cluster.id)
+            config = await read_global(self._local_node.bus, self._local_node.cluster_id)
             if existing := find_existing_definition(define_request, config.node_table().nodes.values()):
                 return DefinedNode(**asdict(existing), findings=(), created=False)
         details = {"address": endpoint, "name": name, "number": number, "token": join_token.id if join_token else None}
@@ -187,7 +184,7 @@ class NodeHandlers:
                 )
             self._require_same_cluster(request)
             self._local_node.require_replica()
-            # Such a request comes from another node's undefine, not from a person.
+            # A request without `operator` comes from another node that is undefining this one.
             if not operator:
                 self._undefiner.check_not_mutual(request.node)
             self._mover.abandon()

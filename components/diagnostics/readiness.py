@@ -34,7 +34,7 @@ MAX_CONCURRENT_NODES = 16
 MAX_DESCRIBED_OBSTACLES = 5
 
 ALL_CONTROLLERS_REPORTED_STEP = 24
-"""A step of the boot log."""
+"""The step of the boot log at which every controller has stored its first discovery."""
 
 
 class Obstacle(NamedTuple):

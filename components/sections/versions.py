@@ -61,7 +61,7 @@ class Restore(msgspec.Struct, frozen=True):
 class Head(msgspec.Struct, frozen=True):
     """The retained versions, oldest first. The next writer deletes the keys in `garbage`.
 
-    It also adds a version for a `restore`, because that runs without the components that can read the settings.
+    That writer also adds the version for a `restore`, which runs without the components that can read the settings.
     """
 
     versions: tuple[Retained, ...] = ()

@@ -18,7 +18,7 @@ MAX_NAMED = 5
 
 
 class Difference(msgspec.Struct, frozen=True):
-    """Something that differs on a node, or could not be checked. `name` tells those of one `kind` apart.
+    """Something that differs on a node, or could not be checked. `name` identifies it within its `kind`.
 
     `is_failure` marks a declared resource that the node has failed to correct.
     """

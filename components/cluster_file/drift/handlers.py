@@ -144,7 +144,7 @@ class DriftHandlers:
         return differences, reports
 
     async def _describe_hold(self, resources: Mapping[int, ResourceCheck]) -> str:
-        """If the registry cannot be read, the check of the declared resources reports that."""
+        """Return "" if the registry cannot be read, because the check of the declared resources reports that."""
         with suppress(CoveyError):
             return await describe_hold(self._local_node.bus) if resources else ""
         return ""

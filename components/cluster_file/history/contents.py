@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -36,7 +35,7 @@ REFERRING_PREFIXES = (PREFIX, CHANGES_KEY)
 """The keys that hold declarations. A reference gets there only in a transaction that rewrites their guard key."""
 
 COLLECTION_SECONDS = 600.0
-"""The time between two searches. A content is deleted if both found it unused, which spares an apply in progress."""
+"""The time between two searches. Both must find a content unused, since an apply stores it before referring to it."""
 
 MAX_DELETIONS = 1000
 """The contents that one search deletes."""
@@ -48,8 +47,10 @@ async def show_contents(bus: Client, changes: list[Change]) -> list[Change]:
     The result is printed, and often ends up in the log of a pipeline, so it has no private keys or fence passwords.
     """
     if _find_references(changes):
-        with suppress(CoveyError):
+        try:
             changes = await call_resources(bus).content_show(changes=changes)
+        except CoveyError as error:
+            log.warning("cannot show the contents of the changed files: %s", error)
     return [
         msgspec.structs.replace(each, before=_hide_secrets(each, each.before), after=_hide_secrets(each, each.after))
         for each in changes
@@ -83,7 +84,7 @@ class ContentCollector:
                 continue
             try:
                 if (await call_registry(self._bus).status()).primary == self._bus.node.number:
-                    await self._collect(self._local_node.require_replica().cluster.id)
+                    await self._collect(self._local_node.cluster_id)
             except CoveyError as error:
                 log.info("cannot collect unused contents: %s", error)
 
@@ -100,18 +101,18 @@ class ContentCollector:
             self._in_history = await self._search_history()
             self._history_identity = (cluster_id, guards[HEAD_KEY])
         before, self._unused = self._unused, {reference: stored[reference] for reference in unused - self._in_history}
-        doomed = [reference for reference, _ in sorted(before.items() & self._unused.items())][:MAX_DELETIONS]
-        if not doomed:
+        deletable = [reference for reference, _ in sorted(before.items() & self._unused.items())][:MAX_DELETIONS]
+        if not deletable:
             return
         deletions = [
-            {"op": "delete", "key": prefix + each} for each in doomed for prefix in (DATA_PREFIX, SIZES_PREFIX)
+            {"op": "delete", "key": prefix + each} for each in deletable for prefix in (DATA_PREFIX, SIZES_PREFIX)
         ]
         transaction = Transaction(
             compare=[{"key": key, "mod_revision": revision} for key, revision in guards.items()],
             then=[*deletions, {"op": "put", "key": COLLECTED_KEY, "value": {}}],
         )
         if await submit_transaction(self._bus, transaction, cluster=cluster_id):
-            log.info("deleted %d contents that nothing refers to", len(doomed))
+            log.info("deleted %d contents that nothing refers to", len(deletable))
 
     async def _search_history(self) -> set[str]:
         references: set[str] = set()

@@ -87,10 +87,10 @@ class SettingsHistory:
         self, transaction: Transaction, changes: Sequence[Change], origin: Origin, if_version: int | None
     ) -> Commit | None:
         """Like `commit`. Raises ChangedMeanwhile if the settings are not at `if_version` when it would be written."""
-        cluster_id, author = self._cluster_id(), await asyncio.to_thread(self._author, origin)
+        cluster_id, author = self._local_node.cluster_id, await asyncio.to_thread(self._author, origin)
         async with self._lock:
             for _ in range(MAX_COMMIT_ATTEMPTS):
-                if last := await self._record_unnoticed(cluster_id, PLUGIN_WAIT_SECONDS[0]):
+                if last := await self._record_bypassing_changes(cluster_id, PLUGIN_WAIT_SECONDS[0]):
                     require_version(last.head.newest, if_version)  # The transaction compares this head.
                     content, effective = versions.with_changes(last.content, changes)
                     steps = [transaction["then"]]
@@ -109,10 +109,10 @@ class SettingsHistory:
 
     async def catch_up(self, plugin_wait: float = PLUGIN_WAIT_SECONDS[0]) -> None:
         """Add a version if the settings differ from the last one."""
-        while not await self._record_unnoticed(self._cluster_id(), plugin_wait):  # noqa: ASYNC110
+        while not await self._record_bypassing_changes(self._local_node.cluster_id, plugin_wait):  # noqa: ASYNC110
             await asyncio.sleep(random.uniform(0, RETRY_DELAY_SECONDS))
 
-    async def _record_unnoticed(self, cluster_id: str, plugin_wait: float) -> _Snapshot | None:
+    async def _record_bypassing_changes(self, cluster_id: str, plugin_wait: float) -> _Snapshot | None:
         """Return the history if it ends with the current settings. Otherwise return None, and the caller repeats this.
 
         If the settings differ from the last version, this tries to add one with an unknown author. Whether it succeeds
@@ -187,12 +187,12 @@ class SettingsHistory:
 
     async def newest(self) -> int:
         """Return the number of the last recorded version, or 0."""
-        head, _ = await self._read_head(self._cluster_id())
+        head, _ = await self._read_head(self._local_node.cluster_id)
         return head.newest
 
     async def summaries(self) -> list[VersionSummary]:
         """Return the retained versions, oldest first."""
-        head, _ = await self._read_head(self._cluster_id())
+        head, _ = await self._read_head(self._local_node.cluster_id)
         # The registry may also hold summaries of versions that are half written, or dropped but not yet deleted.
         retained = {each.version for each in head.versions}
         stored = [entry.value_as(VersionSummary) for entry in await read_prefix(self._bus, SUMMARIES_PREFIX)]
@@ -200,7 +200,7 @@ class SettingsHistory:
 
     async def content(self, version: int) -> Settings:
         """Return the settings of a version. Raises NotFound."""
-        head, _ = await self._read_head(self._cluster_id())
+        head, _ = await self._read_head(self._local_node.cluster_id)
         if (content := await self._read_content(head, version)) is not None:
             return content
         if not head.versions:
@@ -212,7 +212,7 @@ class SettingsHistory:
 
     async def current(self) -> Settings:
         """Return the settings now, without writing. A section that this node cannot read is as last recorded."""
-        head, _ = await self._read_head(self._cluster_id())
+        head, _ = await self._read_head(self._local_node.cluster_id)
         recorded = await self.content(head.versions[-1].version) if head.versions else {}
         return versions.updated(recorded, await self._read_settings(PLUGIN_WAIT_SECONDS[1]))
 
@@ -228,9 +228,6 @@ class SettingsHistory:
         stored = {entry.key: entry.value for entry in await read_prefix(self._bus, f"{CONTENTS_PREFIX}{version}/")}
         keys = retained.registry_keys()[1:]  # The first key is that of the summary.
         return versions.decode_content(stored[key] for key in keys) if stored.keys() >= set(keys) else None
-
-    def _cluster_id(self) -> str:
-        return self._local_node.require_replica().cluster.id
 
 
 def require_version(current: int, expected: int | None) -> None:

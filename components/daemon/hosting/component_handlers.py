@@ -57,7 +57,7 @@ class ComponentHandlers:
     @verb(Role.COMPONENT)
     def step(self, *, number: int, component: str, event: str, how: str = "done") -> None:
         """Write a step of the bootstrap into the boot log."""
-        if component == "resources" and number in (22, 23, 24):
+        if component == "resources" and number in DISCOVERY_STEPS:
             # The Resource Manager reports these steps for the controllers.
             component = "controllers"
         repeated = self._daemon.machine.state == "online" and self._local_node.boot_log.has_completed(number, component)

@@ -42,6 +42,7 @@ class ComponentHost:
     def __init__(self, local_node: LocalNode, daemon: Daemon, plugins: PluginList, core: Sequence[Component]) -> None:
         self.machine = HostMachine(core, debugger.min_deadline())
         self._local_node = local_node
+        self._settings = local_node.settings
         self._daemon = daemon
         self._plugins = plugins
         self._core = core
@@ -74,7 +75,7 @@ class ComponentHost:
 
     def configure(self, restart: Iterable[str] = ()) -> None:
         """Apply the installed plugins, the node file and the blocks, and load the plugins in `restart` again."""
-        listed = self._local_node.settings.sections["components"]
+        listed = self._settings.sections["components"]
         names = [candidate.name for candidate in self._plugins.components()]
         self.machine.configure(
             {name: PluginSettings(self._plugins.component_disabled_reason(name), name in listed) for name in names}
@@ -86,10 +87,10 @@ class ComponentHost:
     async def inspect(self, candidate: Candidate, settings: dict[str, Any] | None) -> Inspection:
         """Load a plugin and validate it with these settings, without starting it."""
         wrappers = () if candidate.shipped else self._plugins.declaration_wrappers()
-        request = InspectionRequest(candidate.name, settings, self._local_node.settings.sections["folder"], wrappers)
+        request = InspectionRequest(candidate.name, settings, self._settings.sections["folder"], wrappers)
         try:
             # covey's own plugins are trusted, and an inline node runs every plugin in this process anyway.
-            if candidate.shipped or self._local_node.settings.config.isolation == "inline":
+            if candidate.shipped or self._settings.config.isolation == "inline":
                 return await self._thread_inspector(request)
             async with self._inspectors:
                 return await inspect_in_new_process(request)
@@ -111,7 +112,7 @@ class ComponentHost:
         return {plugin: hosted.declared for plugin, hosted in self.machine.plugins.items() if hosted.dormant}
 
     def contributions(self) -> list[Contributions]:
-        """Return those of covey's own components, even if they are blocked, and of the plugins that have loaded."""
+        """Return the contributions of covey's own components, even if blocked, and of the plugins that have loaded."""
         by_name = {component.name: contributions_of(component) for component in shipped_components()}
         for hosted in self.machine.plugins.values():
             if declaration := hosted.inspection.declaration:
@@ -160,8 +161,8 @@ class ComponentHost:
     def is_starting(self, plugin: str, is_running: bool) -> bool:
         """Return whether a component is loading, starting or stopping, or is enabled although it does not run."""
         hosted = self.machine.plugins.get(plugin)
-        is_due = hosted is not None and hosted.enabled and not is_running
-        return is_due or self.machine.is_busy(plugin)
+        should_start = hosted is not None and hosted.enabled and not is_running
+        return should_start or self.machine.is_busy(plugin)
 
     def running(self) -> list[str]:
         """Return the components that have a process, in start order."""
@@ -174,9 +175,8 @@ class ComponentHost:
         """Return the declaration and the options of a component that is starting. Raises NotFound."""
         for plugin, hosted in self.machine.plugins.items():
             if hosted is self.machine.active(name):
-                return hosted.declared, (self._local_node.settings.sections["components"].get(plugin) or {}).get(
-                    "options"
-                ) or {}
+                section = self._settings.sections["components"].get(plugin) or {}
+                return hosted.declared, section.get("options") or {}
         raise NotFound(f"the component {name!r} is not started")
 
     def started(self, name: str) -> None:
@@ -206,10 +206,6 @@ class ComponentHost:
     def runs(self, name: str) -> bool:
         """Return whether a process is a plugin component's."""
         return self.machine.active(name) is not None
-
-    def offers(self, function: str) -> bool:
-        """Return whether a plugin component has this function ready."""
-        return function in self.machine.functions
 
     def exited(self, name: str, status: int, reason: str) -> bool:
         """Handle the unexpected exit of a process; return False unless it is a plugin component's."""
@@ -276,7 +272,7 @@ class ComponentHost:
                 candidate = next(
                     (component for component in self._plugins.components() if component.name == plugin), None
                 )
-                settings = self._local_node.settings.sections["components"].get(plugin)
+                settings = self._settings.sections["components"].get(plugin)
                 inspection = await self.inspect(candidate, settings) if candidate else Inspection()
                 self.machine.inspected(self._now(), plugin, inspection)
             case Start(name):

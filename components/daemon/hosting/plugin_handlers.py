@@ -40,7 +40,7 @@ class PluginHandlers:
     ) -> None:
         self.lock = asyncio.Lock()
         self._rpc = rpc
-        self._local_node = rpc.local_node
+        self._settings = rpc.local_node.settings
         self._daemon = rpc.daemon
         self._plugins = plugins
         self._host = host
@@ -68,8 +68,8 @@ class PluginHandlers:
     async def plugin_unblock(self, request: Request, *, name: str, force: bool = False) -> UnblockedPlugin:
         """Unblock a plugin. Returns its entry in `plugins`."""
         async with self._rpc.audited(request, "plugin_unblock", plugin=name):
-            if name not in self._local_node.settings.blocked:
-                names = ", ".join(sorted(self._local_node.settings.blocked))
+            if name not in self._settings.blocked:
+                names = ", ".join(sorted(self._settings.blocked))
                 raise NotFound(
                     f"{name!r} is not blocked", f"blocked on this node: {names}" if names else "nothing is blocked here"
                 )
@@ -80,9 +80,9 @@ class PluginHandlers:
     async def _change_blocked(self, name: str, blocked: BlockRecord | None, force: bool) -> None:
         """Store or remove a block, and restart the processes that it affects."""
         async with self.lock, self._controllers.drained(self._affected_controllers(name), force=force):
-            others = {key: value for key, value in self._local_node.settings.blocked.items() if key != name}
-            await self._local_node.save_blocked(others if blocked is None else {**others, name: blocked})
-            self._plugins.blocked = self._local_node.settings.blocked
+            others = {key: value for key, value in self._settings.blocked.items() if key != name}
+            await self._rpc.local_node.save_blocked(others if blocked is None else {**others, name: blocked})
+            self._plugins.blocked = self._settings.blocked
             self._host.configure()
             if name in self._plugins.controller_names():
                 await self._controllers.restart_process(self._plugins.process_of(name))
@@ -102,7 +102,7 @@ class PluginHandlers:
                 self._require_restartable(name)
                 async with self._controllers.drained(self._affected_controllers(name), force=force):
                     self._host.configure(restart=[name])
-                    if controller := name in self._plugins.controller_names() and self._plugins.has_work(name):
+                    if controller := self._is_enabled_controller(name):
                         await self._controllers.restart_process(self._plugins.process_of(name))
             await self._host.wait_for_restart(PLUGIN_RESTART_WAIT_SECONDS, [name])
             row = self._require_row(name)
@@ -126,14 +126,14 @@ class PluginHandlers:
         if level is None:
             return LogLevel(name, await self._call_log_level(name, None))
         async with self._rpc.audited(request, "plugin_log_level", plugin=name, level=level):
-            self._local_node.settings.log_levels[name] = level
+            self._settings.log_levels[name] = level
             return LogLevel(name, await self._call_log_level(name, level))
 
     async def _call_log_level(self, name: str, level: Level | None) -> str:
         try:
             return await self._controllers.methods_of(name).log_level(level=level)
-        except NoService:  # It gets the level when it starts.
-            return self._local_node.settings.log_levels.get(name, "default")
+        except NoService:  # The controller does not run, and gets the level from the settings when it starts.
+            return self._settings.log_levels.get(name, "default")
 
     async def _wait_for_row(self, name: str, state: str) -> PluginRow:
         """Return a controller's entry once the Resource Manager has reported its new state, or after a timeout."""
@@ -148,19 +148,20 @@ class PluginHandlers:
         self._plugins.require_manageable(name, "restarted")
         if self._daemon.machine.state not in JOINED_STATES:
             raise NotOnline(f"this node is {self._daemon.machine.state}, so no plugin is running")
-        if name in self._local_node.settings.blocked:
+        if name in self._settings.blocked:
             raise Refused(f"{name} is blocked", f"run `covey plugin unblock {name}`")
         hosted = self._host.machine.plugins.get(name)
-        if not (name in self._plugins.controller_names() and self._plugins.has_work(name)) and not (
-            hosted and hosted.enabled
-        ):
+        if not self._is_enabled_controller(name) and not (hosted and hosted.enabled):
             raise Refused(f"{name} is not enabled on this node", "enable it in the node file and run `covey reload`")
+
+    def _is_enabled_controller(self, name: str) -> bool:
+        return name in self._plugins.controller_names() and self._plugins.has_work(name)
 
     def _stale_code_warnings(self, name: str) -> list[str]:
         """Return why a restart cannot have loaded the plugin's new code, if that is so."""
         if self._plugins.is_shipped(name):
             return [f"{name} is part of covey; restart the node to load a new version"]
-        return [INLINE_CODE_WARNING] if self._local_node.settings.config.isolation == "inline" else []
+        return [INLINE_CODE_WARNING] if self._settings.config.isolation == "inline" else []
 
     def _affected_controllers(self, name: str) -> list[str]:
         """Return the controllers that stop with this plugin, because they run in its process."""

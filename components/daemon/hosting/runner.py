@@ -63,7 +63,7 @@ async def run_plugin(base: component_context.ComponentContext) -> None:
             cause = cause.exceptions[0]
         plugin_root = find_plugin_root(declaration.main.partition(":")[0])
         message = format_failure(step, cause, plugin_root)
-        # The process exit reports a reason too.
+        # If this report is lost, the DCM still learns a reason from the exit of the process.
         with suppress(CoveyError):
             detail = format_traceback_tail(cause, plugin_root)
             await _call_host(bus, timeout=2).component_raised(component=name, reason=message, detail=detail)

@@ -91,12 +91,11 @@ async def main(context: DcmContext) -> None:
     order = tuple(name for name in graphs.order if name != "dcm")
     daemon = Daemon(local_node, context.spawner, lifecycle_events.StartPlan(order, dict(graphs.offered_by)))
     definer = DefineDriver(local_node, daemon)
-    plugins = PluginList(
-        context.plugins, local_node.settings.sections["controllers"], local_node.settings.sections["components"]
-    )
-    plugins.blocked = local_node.settings.blocked
-    local_node.settings.on_configured = lambda: plugins.configure(
-        local_node.settings.sections["controllers"], local_node.settings.sections["components"]
+    settings = local_node.settings
+    plugins = PluginList(context.plugins, settings.sections["controllers"], settings.sections["components"])
+    plugins.blocked = settings.blocked
+    settings.on_configured = lambda: plugins.configure(
+        settings.sections["controllers"], settings.sections["components"]
     )
     daemon.hosted = host = ComponentHost(local_node, daemon, plugins, core)
     # Core components are never retired, and `processes` lists only the controllers that may still run.
@@ -118,19 +117,19 @@ async def main(context: DcmContext) -> None:
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
     features = FeatureHandlers(rpc, host)
     drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins))
-    shared = ControllerSettingsHandlers(rpc, plugins, reload)
+    controller_settings = ControllerSettingsHandlers(rpc, plugins, reload)
     applications = ApplicationOwner(local_node, plugins, watcher)
     owners: SectionOwners = SectionOwners(
         rpc,
         host,
-        ControllerSection(local_node, plugins, shared),
+        ControllerSection(local_node, plugins, controller_settings),
         NetworkSections(local_node, watcher, networks.services),
         applications,
     )
     files = ClusterFileHandlers(rpc, owners, history)
     methods = rpc_methods(
         applications,
-        shared,
+        controller_settings,
         drift,
         features,
         status,
@@ -148,7 +147,7 @@ async def main(context: DcmContext) -> None:
         DoctorHandlers(rpc, plugins, status.cluster_status, networks.network_measure, host, drift.findings),
         LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
-        ReadinessHandlers(rpc, plugins, host, enrolment.is_forming, shared.pending_reason),
+        ReadinessHandlers(rpc, plugins, host, enrolment.is_forming, controller_settings.pending_reason),
         ServerHandlers(rpc),
         SponsorHandlers(rpc, enrolment, definer, watcher),
         TrustHandlers(rpc, definer, undefiner, enrolment),
@@ -170,7 +169,7 @@ async def main(context: DcmContext) -> None:
             mover.run(),
             relocator.run(),
             adapters.run(),
-            shared.follow_cluster(),
+            controller_settings.follow_cluster(),
             features.advertise(),
             reload.reload_on_request(context.spawner.reload),
             Enroller(rpc, enrolment, definer).run(),
@@ -206,7 +205,7 @@ async def _leave(daemon: Daemon) -> None:
     daemon.feed(lifecycle_events.OfflineRequested("the daemon is shutting down", operator=False))
     try:
         async with daemon.stop_extensions.timeout(SHUTDOWN_TIMEOUT_SECONDS):
-            await daemon.wait_for_state(("undefined", "offline", "failed"))
+            await daemon.wait_for_state(lifecycle_events.IDLE_STATES)
     except TimeoutError:
         log.error("the node did not leave within %g s", SHUTDOWN_TIMEOUT_SECONDS)
 

@@ -106,7 +106,7 @@ class Boot:
         context = self._context
         await context.step(17, f"read the local configuration of node {context.local.node_name}")
         await context.need("registry.writes")
-        # The identity check precedes that function, and has brought the cluster's controller settings.
+        # `registry.writes` is ready only after the identity check, which fetches the cluster's controller settings.
         settings = settings_from_node_config((await context.refresh()).settings)
         self._feed(IntervalsConfigured(settings.poll_intervals, settings.discovery_intervals))
         self._feed(RegistryOpened())
@@ -125,10 +125,8 @@ class Boot:
         await context.step(19, "; ".join(differences) or "class versions announced, no known differences")
         await context.ready("resources")
         await context.step(20, "ready")
-        if (
-            random.random() * len(context.local.nodes) <= ALWAYS_SWEEP_MAX_NODES
-            or context.local.node in context.local.registry_servers
-        ):
+        is_sampled = random.random() * len(context.local.nodes) <= ALWAYS_SWEEP_MAX_NODES
+        if is_sampled or context.local.node in context.local.registry_servers:
             self._background.start(self._delete_undefined_nodes_resources(), "sweeping")
         async with context.bus.subscribe(CLIENT_TOPIC) as client_events:
             self._background.start(self._follow_blocks(), "watching blocked controllers")
@@ -149,10 +147,9 @@ class Boot:
                 names = self._controllers_by_process.get(event.body.get("party", ""), [])
                 if event.body.get("state") == "gone":
                     reason = event.body.get("reason", "")
+                    message = "its process exited" if reason == GOODBYE else f"its process exited: {reason}"
                     for name in names:
-                        self._feed(
-                            ControllerGone(name, "its process exited" + ("" if reason == GOODBYE else f": {reason}"))
-                        )
+                        self._feed(ControllerGone(name, message))
                 else:
                     self._start_waiting_for(names)
 
@@ -162,7 +159,7 @@ class Boot:
             self._background.start(self._learn_node_names(), "reading the node names")
 
     async def _learn_node_names(self) -> None:
-        with suppress(CoveyError):  # Each listing reads the names too.
+        with suppress(CoveyError):  # A failure is harmless, because each listing of resources reads the names too.
             local = await call_dcm(self._context.bus).local(since=self._named_nodes_version)
             self._cluster.names.learn((local.changed_nodes or local.nodes).values())
             self._named_nodes_version = local.nodes_version or ""

@@ -92,7 +92,7 @@ class LocalState:
         section, local_node = self.section, self._local_node
         if section is None or len(local_node.nodes) >= len(section.servers):
             return False
-        if self.snapshot(section).defined != local_node.require_replica().cluster.id:
+        if self.snapshot(section).defined != local_node.cluster_id:
             return False  # The node has been moved to another cluster.
         return not await read_prefix(local_node.bus, EXCLUDED_PREFIX)
 

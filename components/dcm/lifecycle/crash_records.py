@@ -15,9 +15,9 @@ import msgspec
 
 from ....bus import wall_clock
 from ....bus.capture.capture_file import Segments
+from ....bus.rpc.client import Client
 from ....bus.server.interface import call_broker
 from ....errors import CoveyError
-from ..node.state import LocalNode
 from ..settings import CRASH_RECORDING_SECONDS, MAX_CRASH_RECORDINGS, MAX_CRASH_RECORDS
 from ..storage.store import read_document, write_document
 
@@ -56,9 +56,8 @@ def find_crash_loops(directory: Path) -> tuple[str, ...]:
     )
 
 
-def write_record(local_node: LocalNode, record: dict[str, Any]) -> Path:
+def write_record(directory: Path, record: dict[str, Any]) -> Path:
     """Write a crash record and return its path. Write errors are logged."""
-    directory = local_node.cluster_layout.core
     file = directory / f"{record['at'].replace(':', '')}-{record['name'].replace(':', '-')}.json"
     try:
         write_document(file, "crash", record)
@@ -68,12 +67,12 @@ def write_record(local_node: LocalNode, record: dict[str, Any]) -> Path:
     return file
 
 
-async def save_recording(local_node: LocalNode, file: Path) -> None:
+async def save_recording(bus: Client, file: Path) -> None:
     """Save the last `CRASH_RECORDING_SECONDS` seconds of bus traffic."""
     segments = Segments(file)
     # One place is left for the recording that is about to be written.
     _prune_oldest(file.parent, "*.pcapng", MAX_CRASH_RECORDINGS - 1)
-    broker = call_broker(local_node.bus)
+    broker = call_broker(bus)
     try:
         attached = await broker.tap_attach(payload=True, last=CRASH_RECORDING_SECONDS)
         segments.open({attached.node: await broker.tap_state()})

@@ -156,7 +156,7 @@ class Daemon:
         return self._is_ready(function)
 
     def _is_ready(self, function: str) -> bool:
-        return function in self.open_functions or self.hosted.offers(function)
+        return function in self.open_functions or function in self.hosted.ready_functions()
 
     def function_ready(self, functions: Iterable[str]) -> None:
         """Mark functions as ready."""
@@ -188,7 +188,7 @@ class Daemon:
         await self.local_node.reload()
         local_node, state = self.local_node, self.machine.state
         current = local_node.replica is not None and local_node.replica.cluster.id == cluster_id
-        if current and state in ("undefined", "offline", "failed") and not local_node.clusters.offline:
+        if current and state in lifecycle_events.IDLE_STATES and not local_node.clusters.offline:
             self.feed(lifecycle_events.Defined(local_node.is_server, new_id()))
 
     def last_verdict(self) -> Verdict | None:
@@ -247,9 +247,8 @@ class Daemon:
     async def _restart_if_hung(self, name: str) -> None:
         """Kill a hung process and treat that as a crash, so that it is restarted."""
         # A plugin component may have no service to ping, so its overdue poll is the evidence instead.
-        if debugger.is_enabled() or not await is_hung(
-            self.local_node.bus, name, partial(self.runs.is_overdue, name) if self.hosted.runs(name) else None
-        ):
+        is_overdue = partial(self.runs.is_overdue, name) if self.hosted.runs(name) else None
+        if debugger.is_enabled() or not await is_hung(self.local_node.bus, name, is_overdue):
             return
         log.error("%s is unresponsive; restarting it", name)
         self.runs.forget(name)
@@ -276,7 +275,7 @@ class Daemon:
         body = {"state": effect.state, "reason": effect.reason, "boot_id": self.local_node.boot_id}
         if effect.state in ("leaving", "offline", "failed"):
             await self.local_node.save_postponed()
-        if effect.state in ("offline", "undefined", "failed"):
+        if effect.state in lifecycle_events.IDLE_STATES:
             # Processes that were kept for a move are of no use once no join follows.
             await self.runs.stop_idle(STOP_TIMEOUT_SECONDS)
             self.local_node.boot_id = ""
@@ -316,11 +315,8 @@ class Daemon:
             log.warning("%s; %s", *ignored_name_warning(self.local_node.name, self.local_node.replica.node))
         self._reach_step("j1")
         if self.local_node.replica is None:
-            self.feed(
-                lifecycle_events.OfflineRequested(
-                    self.local_node.problem or "its cluster data is missing", operator=False
-                )
-            )
+            reason = self.local_node.problem or "its cluster data is missing"
+            self.feed(lifecycle_events.OfflineRequested(reason, operator=False))
         elif (refusal := await self._check_for_clone()) is not None:
             # Check before the registry starts, so that a clone's replica cannot vote.
             self.feed(refusal)
@@ -330,7 +326,7 @@ class Daemon:
         self.local_node.boot_log.record(effect.step, "", effect.event, effect.outcome)
 
     async def _start_component(self, effect: lifecycle_events.StartComponent) -> None:
-        # The next effect would only stop it again.
+        # While the node leaves, an effect that stops this component is already queued.
         if self.machine.state == "leaving":
             return
         if self.is_retired(effect.name):
@@ -358,11 +354,8 @@ class Daemon:
         self.open_functions.difference_update(effect.functions)
 
     async def _rejoin(self, _effect: lifecycle_events.Rejoin) -> None:
-        if (
-            self.machine.state == "failed"
-            and self.local_node.replica is not None
-            and not self.local_node.clusters.offline
-        ):
+        may_join = self.local_node.replica is not None and not self.local_node.clusters.offline
+        if self.machine.state == "failed" and may_join:
             log.info("rejoining after failure: %s", self.machine.reason)
             self.feed(lifecycle_events.Defined(self.local_node.is_server, new_id()))
 
@@ -374,7 +367,7 @@ class Daemon:
         self.crashed[effect.name] = effect.reason or f"status {effect.status}"
         log.error("%s crashed: %s", effect.name, self.crashed[effect.name])
         step = START_STEPS.get(effect.name)
-        # The boot is still in progress.
+        # The boot log ends when the node is online, so a later crash does not belong in it.
         if step and self.machine.state != "online":
             self.local_node.boot_log.record(step, "", f"{effect.name} crashed: {self.crashed[effect.name]}", "failed")
         record: dict[str, Any] = {
@@ -391,21 +384,19 @@ class Daemon:
         # Without a cluster there is no directory for the record.
         if self.local_node.replica is None:
             return
-        file = crash_records.write_record(self.local_node, record)
+        file = crash_records.write_record(self.local_node.cluster_layout.core, record)
         # The recorded traffic was in the broker's memory, and is lost when the broker crashes.
         if effect.name != "broker":
-            self._background.start(
-                crash_records.save_recording(self.local_node, file.with_suffix(".pcapng")), "save the crash recording"
-            )
+            saving = crash_records.save_recording(self.local_node.bus, file.with_suffix(".pcapng"))
+            self._background.start(saving, "save the crash recording")
 
     async def _refresh_local(self, _effect: lifecycle_events.RefreshLocal) -> None:
         """Apply the configuration changes that the node missed."""
         if self._global_config is None:
             return
+        parts = await self.local_node.refresh(self._global_config.updated_replica)
         # The node table carries the registry's revision, so it differs at almost every join and is not audited.
-        changed = [
-            name for name in await self.local_node.refresh(self._global_config.updated_replica) if name != "nodes"
-        ]
+        changed = [name for name in parts if name != "nodes"]
         if changed:
             await self.local_node.audit("dcm", "local_refreshed", "done", changed=changed)
         verdict, replica = self.machine.verdict, self.local_node.require_replica()
@@ -468,7 +459,7 @@ class Daemon:
         if self.machine.state == "checking":
             await local_node.adopt_controllers(config.controllers)
         owner = config.node_with_id(original)
-        is_other_node = owner is not None and owner.number != node.number
+        other_owner = f"{owner.name} ({owner.number})" if owner and owner.number != node.number else None
         clone_endpoint = ""
         if entry is not None:
             clone_endpoint = await self._find_clone(entry.definition)
@@ -478,9 +469,7 @@ class Daemon:
             stored_identity(config.cluster.id, entry.definition if entry else None),
             failure=local_node.host.original_id_problem,
             replacement=replacement,
-            evidence=CloneEvidence(
-                clone_endpoint or None, f"{owner.name} ({owner.number})" if is_other_node and owner else None
-            ),
+            evidence=CloneEvidence(clone_endpoint or None, other_owner),
         )
 
     async def _require_tombstone(self, cluster_id: str, definition_id: str) -> None:
@@ -500,8 +489,10 @@ class Daemon:
     ) -> lifecycle_events.Input | None:
         """Ask other nodes whether the registry holds a tombstone for this node's definition."""
         local_node = self.local_node
-        cluster, node = local_node.require_replica().cluster, local_node.require_replica().node
-        candidates = other_join_endpoints(node, local_node.require_replica().servers, NodeTable(local_node.nodes))
+        replica = local_node.require_replica()
+        cluster, node = replica.cluster, replica.node
+        local = stored_identity(cluster.id, node)
+        candidates = other_join_endpoints(node, replica.servers, NodeTable(local_node.nodes))
         # Each attempt goes on where the last one ended, so that all nodes of a large cluster are asked in turn.
         offset = self._endpoints_queried % len(candidates) if candidates else 0
         endpoints = [*candidates[offset:], *candidates[:offset]][:STATUS_QUERY_ENDPOINTS]
@@ -510,14 +501,8 @@ class Daemon:
         status = await query_definition_status(local_node.bus, endpoints, cluster.id, node, problems)
         if status is None and problems:
             failure, code = _explain_no_response(local_node.require_replica(), problems)
-            return lifecycle_events.GlobalRead(
-                local_node.host.original_id,
-                stored_identity(cluster.id, node),
-                None,
-                global_known=False,
-                failure=failure,
-                code=code,
-            )
+            original = local_node.host.original_id
+            return lifecycle_events.GlobalRead(original, local, None, global_known=False, failure=failure, code=code)
         # The node is still defined but cannot reach the registry, so its list of servers may be out of date.
         if status is not None and status.state == "defined":
             await self.fetch_config_from(
@@ -529,14 +514,10 @@ class Daemon:
         original = await asyncio.to_thread(local_node.host.read_original_id)
         if status.state == "gone":
             self._tombstone = status
-            return lifecycle_events.GlobalRead(
-                original, stored_identity(cluster.id, node), None, failure=local_node.host.original_id_problem
-            )
+            return lifecycle_events.GlobalRead(original, local, None, failure=local_node.host.original_id_problem)
         # "unknown" is no proof of an undefine, so the check is made inconclusive and nothing is erased.
         failure = str(NotDefined(*NO_TOMBSTONE))
-        return lifecycle_events.GlobalRead(
-            original, stored_identity(cluster.id, node), None, global_known=False, failure=failure
-        )
+        return lifecycle_events.GlobalRead(original, local, None, global_known=False, failure=failure)
 
     async def fetch_config_from(self, endpoints: list[str]) -> None:
         """Fetch the configuration from another node, in case the registry servers have moved."""
@@ -569,12 +550,9 @@ class Daemon:
         began, subject = loop.time(), (local_node.boot_id, node)
         if self._no_clone_cache and self._no_clone_cache[0] == subject and began < self._no_clone_cache[1]:
             return ""
+        own_endpoints = local_node.host.endpoints()
         endpoint = await find_running_clone(
-            local_node.bus,
-            local_node.require_replica().cluster.id,
-            node,
-            local_node.host.endpoints(),
-            local_node.boot_id,
+            local_node.bus, local_node.cluster_id, node, own_endpoints, local_node.boot_id
         )
         self._no_clone_cache = None if endpoint else (subject, 2 * loop.time() - began)
         return endpoint
@@ -598,7 +576,7 @@ class Daemon:
             if entry is None or entry.definition.definition_id != replica.node.definition_id:
                 raise NotDefined("this node was undefined concurrently")
             owner = config.node_with_id(new)
-            # Another host with this id was faster.
+            # Another node has recorded the same id since the identity check.
             if owner is not None and owner.number != replica.node.number:
                 await asyncio.to_thread(local_node.store.drop_replacement, cluster_id)
                 return lifecycle_events.IdentityReplaced(False, id_taken_reason(f"{owner.name} ({owner.number})"))
@@ -637,9 +615,8 @@ class Daemon:
         if self.machine.state == "configuring":
             await self.hosted.settled(PLUGIN_JOIN_WAIT_SECONDS)
         liveness = call_liveness(self.local_node.bus, timeout=ANNOUNCE_TIMEOUT_SECONDS)
-        return lifecycle_events.Announced(
-            await _attempt(liveness.configured(), "announce that this node is configured")
-        )
+        is_announced = await _attempt(liveness.configured(), "announce that this node is configured")
+        return lifecycle_events.Announced(is_announced)
 
     async def _leave(self, _effect: lifecycle_events.Leave) -> lifecycle_events.Input:
         leaving = asyncio.ensure_future(self._leave_view())
@@ -691,16 +668,12 @@ def _explain_no_response(replica: Replica, problems: dict[str, CoveyError]) -> t
     """Return the reason and error code when no node reports this one's status. `problems` is by join endpoint."""
     silent = f"no registry server of {replica.cluster.name} responds"
     for number, node in sorted(replica.nodes.nodes.items()):
-        refusals = (
-            [problems.get(endpoint) for endpoint in join_endpoints(node)] if number in replica.servers.all else []
-        )
-        if any(isinstance(refusal, WrongCluster) for refusal in refusals):
+        errors = [problems.get(endpoint) for endpoint in join_endpoints(node)]
+        if number in replica.servers.all and any(isinstance(error, WrongCluster) for error in errors):
             return f"{silent}: {node.name} is in another cluster now, not in {replica.cluster.id}", WrongCluster.code
     endpoint, problem = next(iter(problems.items()))
-    return (
-        f"{silent}, and no node can confirm this node's definition: {endpoint.partition('#')[0]}: {problem.message}",
-        "",
-    )
+    detail = f"{endpoint.partition('#')[0]}: {problem.message}"
+    return f"{silent}, and no node can confirm this node's definition: {detail}", ""
 
 
 _InlineHandler = Callable[[Daemon, Any], Awaitable[None]]

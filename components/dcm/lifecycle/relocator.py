@@ -111,9 +111,8 @@ class Relocator:
 
     def host_changed(self, old: Selection, new: Selection) -> None:
         """Handle a change of the host's addresses."""
-        self._appeared |= addresses_to_add(
-            old, new, self._local_node.nodes.values() if self._local_node.replica else ()
-        )
+        nodes = self._local_node.nodes.values() if self._local_node.replica else ()
+        self._appeared |= addresses_to_add(old, new, nodes)
         self._follow_host = True
         self._wakeup.set()
 
@@ -150,15 +149,13 @@ class Relocator:
             self._boot, self._boot_started_at, self._follow_host = boot, now, True
             self._reset_announcements()
         own_location = self._own_location()
-        moved = own_location.apply_to(defined) != defined
+        actual = own_location.apply_to(defined)
+        moved = actual != defined
         # `nodes` includes the location that the previous step recorded, so this is true once for each change.
-        if own_location.apply_to(defined) != local_node.nodes.get(own_location.number, defined):
+        if actual != local_node.nodes.get(own_location.number, defined):
             if moved:
-                log.warning(
-                    "this node is defined at %s but is now at %s",
-                    _format_endpoints(defined),
-                    _format_endpoints(own_location.apply_to(defined)),
-                )
+                old, new = _format_endpoints(defined), _format_endpoints(actual)
+                log.warning("this node is defined at %s but is now at %s", old, new)
                 # Other nodes learn addresses from the registry, which they may not reach if its server has moved.
                 self._uninformed = set(local_node.nodes) - {own_location.number} if local_node.is_server else set()
             self._reset_announcements()
@@ -171,7 +168,7 @@ class Relocator:
             self._announce(now, own_location, to_servers=moved or lost)
         if self._clone_refusals and state in JOINED_STATES:
             self._daemon.feed(lifecycle_events.CloneDetected(min(self._clone_refusals.values())))
-        elif moved and state in JOINED_STATES and self._is_confirmed():
+        elif moved and state in JOINED_STATES and self._was_checked_for_clone():
             self._start_attempt("record", self._record_addresses)
         if state != "offline" and (moved or lost or state != "online"):
             return BUSY_TICK_SECONDS
@@ -187,7 +184,7 @@ class Relocator:
     def _reset_announcements(self) -> None:
         self._announced_until, self._retries, self._hints, self._clone_refusals = {}, {}, {}, {}
 
-    def _is_confirmed(self) -> bool:
+    def _was_checked_for_clone(self) -> bool:
         """Whether another registry server, if there is one, has looked for a clone at the old addresses."""
         replica = self._local_node.require_replica()
         others = set(replica.servers.running) - {replica.node.number}
@@ -208,7 +205,7 @@ class Relocator:
     async def _record_addresses(self) -> bool:
         """Write this node's addresses to the registry. It has passed the identity check."""
         local_node = self._local_node
-        cluster_id, own_location = local_node.require_replica().cluster.id, self._own_location()
+        cluster_id, own_location = local_node.cluster_id, self._own_location()
         config = await read_global(local_node.bus, cluster_id)
         online = await online_members(local_node.bus)
         entry = config.entry(own_location.number)
@@ -221,10 +218,8 @@ class Relocator:
         if transaction is not None:
             result = await run_transaction(local_node.bus, transaction, system=True)
             if result.succeeded:
-                old, new = (
-                    _format_endpoints(entry.definition),
-                    [address for address in own_location.addresses if address not in left_out],
-                )
+                old = _format_endpoints(entry.definition)
+                new = [address for address in own_location.addresses if address not in left_out]
                 log.info("recorded this node's new addresses: %s", ", ".join(new))
                 await local_node.audit("dcm", "address_changed", "done", old=old, addresses=new, port=own_location.port)
         await self._watcher.catch_up()
@@ -239,16 +234,10 @@ class Relocator:
         self._uninformed &= nodes.keys()
         servers = [number for number in replica.servers.running if to_servers and number in nodes]
         # Nodes that are defined with one of this node's addresses must have moved too, and are looked for as well.
-        others = [
-            holder.number
-            for holder in address_holders(own_location.number, own_location.addresses, replica.nodes.nodes.values())
-        ]
-        numbers = dict.fromkeys([*servers, *others, *sorted(self._uninformed)])
-        due = [
-            number
-            for number in numbers
-            if number != own_location.number and now >= self._announced_until.get(number, 0.0)
-        ]
+        holders = address_holders(own_location.number, own_location.addresses, replica.nodes.nodes.values())
+        numbers = dict.fromkeys([*servers, *(holder.number for holder in holders), *sorted(self._uninformed)])
+        numbers.pop(own_location.number, None)
+        due = [number for number in numbers if now >= self._announced_until.get(number, 0.0)]
         if not set(due).isdisjoint(servers):
             for name, port in self._listed_servers:
                 self._start_attempt((name, port), partial(self._try_name, name, port))
@@ -300,11 +289,8 @@ class Relocator:
         if any(target in node.endpoints() for number, node in local_node.nodes.items() if number in reached):
             return True
         for number in likely_nodes(name, target, local_node.nodes.values(), replica.servers.all):
-            if (
-                number != replica.node.number
-                and number not in reached
-                and await self._exchange_locations(number, target)
-            ):
+            is_missing = number != replica.node.number and number not in reached
+            if is_missing and await self._exchange_locations(number, target):
                 return True
         return False
 
@@ -334,17 +320,15 @@ class Relocator:
         # If the addresses changed during the call, the other node has the old ones and must be told again.
         if own_location == self._own_location():
             self._mark_announced(number)
-            self._hints |= (
-                {key: endpoints[:MAX_ADDRESSES] for key, endpoints in located.hints.items()} if located else {}
-            )
+            if located:
+                self._hints |= {key: endpoints[:MAX_ADDRESSES] for key, endpoints in located.hints.items()}
         return True
 
     def _mark_announced(self, number: int) -> None:
         replica = self._local_node.require_replica()
         recorded = self._own_location().apply_to(replica.node) == replica.node
-        self._announced_until[number] = (
-            self._loop.time() + ANNOUNCE_INTERVALS_SECONDS[recorded or self._daemon.machine.state == "offline"]
-        )
+        interval = ANNOUNCE_INTERVALS_SECONDS[recorded or self._daemon.machine.state == "offline"]
+        self._announced_until[number] = self._loop.time() + interval
         self._clone_refusals.pop(number, None)
         # Until the addresses are recorded, the announcement must be repeated.
         if recorded:
@@ -393,10 +377,8 @@ class Relocator:
             return
         skipped = [*location.apply_to(node).endpoints(), *local_node.host.endpoints()]
         timeout = PEER_TIMEOUT_SECONDS if member else OFFLINE_PROBE_TIMEOUT_SECONDS
-        cluster_id = local_node.require_replica().cluster.id
-        if clone_endpoint := await find_running_clone(
-            local_node.bus, cluster_id, node, skipped, location.boot_id, timeout
-        ):
+        bus, cluster_id = local_node.bus, local_node.cluster_id
+        if clone_endpoint := await find_running_clone(bus, cluster_id, node, skipped, location.boot_id, timeout):
             claimed = _format_endpoints(location.apply_to(node))
             message = f"{node.name} is already online at {clone_endpoint}: that host or the one at {claimed} is a clone"
             if self._clones.get(node.number) != location:

@@ -75,9 +75,7 @@ class RpcContext:
 
     def find_cluster(self, name_or_id: str) -> tuple[str, str]:
         """Return the id and name of one of this node's clusters, given either."""
-        return resolve_cluster(
-            name_or_id, {cluster: known.name for cluster, known in self.local_node.clusters.defined().items()}
-        )
+        return resolve_cluster(name_or_id, self.local_node.clusters.names())
 
     def require_online(self, action: str) -> None:
         """Raise NotOnline unless this node is online. `action` names the operation."""

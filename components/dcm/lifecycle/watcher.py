@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from ....bus.messages import TAPPED_TOPIC
 from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.wakeups import wait_for_event
 from ....errors import CoveyError
 from ...groups.messages import VOTED_TOPIC
 from ...registry.watch import RegistryBatch, RegistryWatch
@@ -53,7 +54,7 @@ class Watcher:
         while not self._local_node.bus.closed:
             await self._daemon.wait_for_state(JOINED_STATES)
             try:
-                await self._watch_cluster(self._local_node.require_replica().cluster.id, retry)
+                await self._watch_cluster(self._local_node.cluster_id, retry)
             except CoveyError as error:
                 log.debug("cannot watch the global configuration: %s", error)
                 await retry.wait()
@@ -62,10 +63,7 @@ class Watcher:
         """Apply the changes of one cluster's configuration until the node leaves that cluster."""
 
         def is_joined() -> bool:
-            return (
-                self._daemon.machine.state in JOINED_STATES
-                and self._local_node.require_replica().cluster.id == cluster_id
-            )
+            return self._daemon.machine.state in JOINED_STATES and self._local_node.cluster_id == cluster_id
 
         watch = RegistryWatch(
             self._local_node.bus, GLOBAL_PREFIXES, poll=LONG_POLL_SECONDS, retry=retry, keep_retrying=is_joined
@@ -97,7 +95,7 @@ class Watcher:
     async def reread(self) -> None:
         """Read the whole configuration from the registry and update the local one."""
         async with self._update_lock:
-            self._mirror = await read_mirror(self._local_node.bus, self._local_node.require_replica().cluster.id)
+            self._mirror = await read_mirror(self._local_node.bus, self._local_node.cluster_id)
             await self._apply_config(self._mirror.config())
 
     async def _apply_config(self, config: GlobalConfig) -> None:
@@ -114,7 +112,7 @@ class Watcher:
 
     async def catch_up(self) -> None:
         """Update now, so that a caller who changed the cluster through this node reads its own write."""
-        # The change has been made, so this node will learn it from its watch.
+        # A failed read must not fail a change that is committed. The watch delivers that change later.
         with suppress(CoveyError):
             await self.reread()
 
@@ -129,11 +127,8 @@ class Watcher:
             if event.topic == "liveness.removed" and event.body.get("boot_id") == self._local_node.boot_id:
                 self._daemon.feed(lifecycle_events.Removed(new_id(), self._local_node.is_server))
             elif event.topic == "liveness.refused":
-                self._daemon.feed(
-                    lifecycle_events.CloneDetected(
-                        _clone_reason(self._local_node.require_replica().node.number, self._local_node.name)
-                    )
-                )
+                reason = _clone_reason(self._local_node.require_replica().node.number, self._local_node.name)
+                self._daemon.feed(lifecycle_events.CloneDetected(reason))
 
     # --- the broker -------------------------------------------------------------------------------------------
 
@@ -153,10 +148,8 @@ class Watcher:
                     log.debug("cannot configure the broker: %s", error)
                     delay = BROKER_RETRY_SECONDS
             await self._local_node.save_pending()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(delay):
-                    # This is set whenever the client connects to the broker again.
-                    await bus.welcomed.wait()
+            # `welcomed` is set whenever the client connects to the broker again.
+            await wait_for_event(bus.welcomed, delay)
 
     async def _follow_local_users(self) -> None:
         """Look up the users of applications periodically, because accounts and groups change without an event."""
@@ -170,7 +163,7 @@ class Watcher:
     async def _audit_refused_connections(self) -> None:
         """Audit the connections that the broker refused. It reports each kind at a limited rate, with a count."""
         async for event in self._local_node.bus.subscribe("bus.refused"):
-            if isinstance(event.body, dict) and not getattr(event, "welcome", False):
+            if isinstance(event.body, dict) and not event.welcome:
                 details = {name: event.body.get(name) for name in ("address", "key", "count")}
                 await self._local_node.audit("bus", "refused", str(event.body.get("reason", "")), **details)
 

@@ -43,7 +43,7 @@ class ClusterHandlers:
         With `if_absent`, a cluster of that name in which this node is defined is returned with `created` false.
         """
         check_name_not_id(name, "cluster name")
-        if if_absent and any(known.name == name for known in self._local_node.clusters.defined().values()):
+        if if_absent and name in self._local_node.clusters.names().values():
             cluster_id, _ = self._rpc.find_cluster(name)
             node = await asyncio.to_thread(self._local_node.store.node, cluster_id)
             return DefinedCluster(name, cluster_id, node, created=False)

@@ -13,8 +13,9 @@ import os
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -56,6 +57,7 @@ from ..node.cluster_queries import (
     send_define_message,
 )
 from ..node.crash_points import reach_step
+from ..node.lifecycle_events import IDLE_STATES
 from ..node.state import LocalNode, new_id
 from ..settings import MAX_RESOLVERS
 from . import define_coordinator as coordinator
@@ -79,7 +81,7 @@ class DefineDriver:
     def __init__(self, local_node: LocalNode, daemon: Daemon) -> None:
         self._local_node = local_node
         self._daemon = daemon
-        self.resolver = DefinitionResolver(local_node)
+        self.resolver = DefinitionResolver(local_node.bus)
         self.counters: Counter[str] = Counter()
         self._refusals = Refusals(self.counters)
         self._flushing = False
@@ -169,11 +171,9 @@ class DefineDriver:
                     target = join_endpoint(target, machine.request.token.key)
                 sent_at = time.time()
                 response = await send_define_message(self._local_node.bus, target, effect.message)
-                skew = (
-                    preflight_probes.clock_skew(response.report.clock, sent_at, time.time())
-                    if isinstance(response, Prepared)
-                    else 0.0
-                )
+                skew = 0.0
+                if isinstance(response, Prepared):
+                    skew = preflight_probes.clock_skew(response.report.clock, sent_at, time.time())
                 inputs.put_nowait(coordinator.ResponseReceived(response, skew))
             elif isinstance(effect, coordinator.RecordBegin):
                 inputs.put_nowait(await self._record_begin(machine.transaction, effect))
@@ -203,7 +203,7 @@ class DefineDriver:
         bus, prepared = self._local_node.bus, effect.prepared
         path_probes = preflight_probes.probe_new_node(bus, address, prepared)
         config, report = await asyncio.gather(
-            read_global(bus, self._local_node.require_replica().cluster.id), preflight_probes.node_report(path_probes)
+            read_global(bus, self._local_node.cluster_id), preflight_probes.node_report(path_probes)
         )
         decision, _ = await read_value(bus, node_transactions.decision_key(effect.definition_id))
         online = frozenset(await online_members(bus))
@@ -244,7 +244,7 @@ class DefineDriver:
 
     async def roll_back(self, definition_id: str, token: str = "") -> None:
         """Abort a define or remove its entry. Raises if the registry does not confirm."""
-        bus, cluster_id = self._local_node.bus, self._local_node.require_replica().cluster.id
+        bus, cluster_id = self._local_node.bus, self._local_node.cluster_id
 
         async def plan() -> tuple[node_transactions.Transaction | None, None]:
             _, servers_revision = await read_value(bus, SERVERS_KEY)
@@ -268,9 +268,8 @@ class DefineDriver:
 
     async def run(self) -> None:
         """Resume pending defines, then perform effects until cancelled."""
-        self._feed(
-            define_participant.Restarted(tuple(value for _, value in sorted(self._local_node.clusters.pending.items())))
-        )
+        pending = sorted(self._local_node.clusters.pending.items())
+        self._feed(define_participant.Restarted(tuple(define for _, define in pending)))
         while True:
             effect = await self._effects.get()
             if isinstance(effect, asyncio.Event):
@@ -283,8 +282,7 @@ class DefineDriver:
                 await self._perform_participant_effect(effect)
             except (OSError, CoveyError) as error:
                 log.exception("%s failed", type(effect).__name__)
-                transaction = _transaction_of(effect)
-                self._feed(define_participant.LocalFailed(transaction, str(error)))
+                self._feed(define_participant.LocalFailed(_transaction_of(effect), str(error)))
 
     @contextmanager
     def expect_token(self, token: Token) -> Iterator[None]:
@@ -322,7 +320,7 @@ class DefineDriver:
             raise
         facts = await asyncio.to_thread(self._node_facts, message)
         request_id = next(self._request_ids)
-        future = self._responses[request_id] = asyncio.get_running_loop().create_future()
+        self._responses[request_id] = asyncio.get_running_loop().create_future()
         try:
             # Read the tokens after the last await, so that one consumed by a concurrent define is seen as used.
             tokens = {**self._local_node.clusters.tokens, **self._expected_tokens}
@@ -331,8 +329,7 @@ class DefineDriver:
             self._feed(
                 define_participant.MessageReceived(request_id, message, facts, caller_key, os.urandom(NONCE_BYTES))
             )
-            response: bytes = await future
-            return response
+            return await self._responses[request_id]
         finally:
             del self._responses[request_id]
 
@@ -345,14 +342,13 @@ class DefineDriver:
             local_node.host.read_original_id()
         definition = local_node.definition_in(cluster.id) if cluster else None
         current = cluster is not None and local_node.replica is not None and local_node.replica.cluster.id == cluster.id
-        busy = self._daemon.machine.state not in ("undefined", "offline", "failed")
-        prepared = local_node.prepared_message("")
+        busy = self._daemon.machine.state not in IDLE_STATES
         return define_participant.NodeFacts(
             id=local_node.host.original_id,
-            name=prepared.name,
-            addresses=prepared.addresses,
-            port=prepared.port,
-            key=prepared.key,
+            name=local_node.name,
+            addresses=local_node.host.addresses(),
+            port=local_node.port,
+            key=local_node.key,
             definition=definition,
             online=current and busy,
             id_problem=local_node.host.original_id_problem,
@@ -370,9 +366,7 @@ class DefineDriver:
         elif isinstance(effect, define_participant.Respond):
             self._background.start(self._respond(effect), "answer a member")
         elif isinstance(effect, define_participant.StorePending):
-            local_node.clusters = await asyncio.to_thread(
-                local_node.store.update_clusters, _add_pending(effect.pending)
-            )
+            await local_node.update_clusters(partial(_add_pending, effect.pending))
             self._feed(define_participant.PendingStored(effect.pending.transaction))
         elif isinstance(effect, define_participant.CommitLocal):
             await asyncio.to_thread(self._commit_local, effect)
@@ -434,7 +428,7 @@ class DefineDriver:
 
     def _commit_local(self, effect: define_participant.CommitLocal) -> None:
         store, replica = self._local_node.store, effect.replica
-        # What is there belongs to an older definition or an interrupted commit, and must not be reused.
+        # Existing data of this cluster belongs to an older definition or an interrupted commit, and must not be reused.
         if replica.cluster.id in store.clusters().clusters:
             store.erase_cluster(replica.cluster.id)
         store.make_cluster(replica.cluster)
@@ -449,7 +443,7 @@ class DefineDriver:
         # Only an interrupted commit is erased. A complete cluster belongs to an older definition.
         if cluster_id in clusters.clusters and clusters.clusters[cluster_id].state == "making":
             store.erase_cluster(cluster_id)
-        self._local_node.clusters = store.update_clusters(_remove_pending(transaction))
+        self._local_node.clusters = store.update_clusters(partial(_remove_pending, transaction))
 
     async def _query_outcome(self, pending: PendingDefine) -> None:
         request = Resolve(pending.transaction, pending.cluster.id, pending.definition_id)
@@ -461,37 +455,28 @@ class DefineDriver:
 
 
 def _transaction_of(effect: define_participant.Effect) -> str:
-    return (
-        effect.pending.transaction
-        if isinstance(effect, define_participant.StorePending)
-        else str(getattr(effect, "transaction", ""))
-    )
+    if isinstance(effect, define_participant.StorePending):
+        return effect.pending.transaction
+    return str(getattr(effect, "transaction", ""))
 
 
-def _add_pending(pending: PendingDefine) -> Callable[[Clusters], Clusters]:
-    return lambda clusters: msgspec.structs.replace(
-        clusters, pending={**clusters.pending, pending.transaction: pending}
-    )
+def _add_pending(pending: PendingDefine, clusters: Clusters) -> Clusters:
+    return msgspec.structs.replace(clusters, pending={**clusters.pending, pending.transaction: pending})
 
 
-def _remove_pending(transaction: str) -> Callable[[Clusters], Clusters]:
-    def remove(clusters: Clusters) -> Clusters:
-        remaining = {key: value for key, value in clusters.pending.items() if key != transaction}
-        return msgspec.structs.replace(clusters, pending=remaining)
-
-    return remove
+def _remove_pending(transaction: str, clusters: Clusters) -> Clusters:
+    remaining = {key: value for key, value in clusters.pending.items() if key != transaction}
+    return msgspec.structs.replace(clusters, pending=remaining)
 
 
 def _reword_peer_error(error: CoveyError, address: str) -> CoveyError:
     """Return the error with the new node's address as the user gave it, instead of its join port and key."""
     host = re.escape(address.rpartition(":")[0])
     message = re.sub(rf"dcm@{host}:\d+(#[0-9a-f]*)?", f"the new node at {address}", error.message)
-    # A node does not respond to a client that expects another key.
-    # A "#" in the message shows that the endpoint had a key (HOST:PORT#KEY).
-    maybe_wrong_key = isinstance(error, Unreachable) and "#" in error.message
-    hint = (
-        f"{error.hint}; the token must come from `covey node prepare` on that node" if maybe_wrong_key else error.hint
-    )
+    hint = error.hint
+    # A node does not respond to a client that expects another key, and "#" shows that the endpoint had a key.
+    if isinstance(error, Unreachable) and "#" in error.message:
+        hint += "; the token must come from `covey node prepare` on that node"
     return from_wire(error.code, message, hint, error.details)
 
 

@@ -5,6 +5,7 @@ Only the holder of a definition's key learns its contents. A query about an unkn
 
 from __future__ import annotations
 
+from ....bus.rpc.client import Client
 from ....errors import Busy, Denied
 from ...interfaces.nodes import DefinitionStatus
 from .. import node_transactions
@@ -12,29 +13,28 @@ from ..compare_and_swap import compare_and_swap
 from ..definitions import Replica
 from ..messages import Resolve, Resolved
 from ..node.cluster_queries import read_global, read_value
-from ..node.state import LocalNode
 
 
 class DefinitionResolver:
     """Answers for the cluster. `caller_key` is the caller's authenticated key, empty in mode open."""
 
-    def __init__(self, local_node: LocalNode) -> None:
-        self._local_node = local_node
+    def __init__(self, bus: Client) -> None:
+        self._bus = bus
 
     async def resolve(self, message: Resolve, caller_key: str) -> Resolved:
         """Return a define's outcome, aborting it if it has not committed."""
-        bus, key = self._local_node.bus, node_transactions.decision_key(message.definition_id)
+        key = node_transactions.decision_key(message.definition_id)
         busy = Busy("too many concurrent changes to resolve the define", "try again")
 
         async def plan() -> tuple[node_transactions.Transaction | None, Replica | None]:
-            value, revision = await read_value(bus, key, message.cluster_id)
+            value, revision = await read_value(self._bus, key, message.cluster_id)
             state = node_transactions.definition_state(value)
             if state in ("unknown", "gone"):
                 return None, None
             if state == "begun":
                 _require_key(caller_key, value.get("key", ""))
                 return node_transactions.abort_define(message.definition_id, revision), None
-            config = await read_global(bus, message.cluster_id)
+            config = await read_global(self._bus, message.cluster_id)
             entry = config.entry_for_definition(message.definition_id)
             if entry is None:
                 # The node was undefined between the two reads. Its next query will find the tombstone.
@@ -42,19 +42,18 @@ class DefinitionResolver:
             _require_key(caller_key, entry.definition.key)
             return None, config.replica_for(entry.definition)
 
-        replica, _ = await compare_and_swap(bus, plan, busy)
+        replica, _ = await compare_and_swap(self._bus, plan, busy)
         return Resolved(message.transaction, replica)
 
     async def definition_status(self, cluster_id: str, definition_id: str, caller_key: str) -> DefinitionStatus:
         """Return a definition's status. Read-only."""
-        bus = self._local_node.bus
-        value, revision = await read_value(bus, node_transactions.decision_key(definition_id), cluster_id)
+        value, revision = await read_value(self._bus, node_transactions.decision_key(definition_id), cluster_id)
         state, key = node_transactions.definition_state(value), ""
         if state in ("gone", "begun"):
             key = str(value.get("key", ""))
         else:
             # The first node of an older cluster has no decision key, so look for its entry.
-            config = await read_global(bus, cluster_id)
+            config = await read_global(self._bus, cluster_id)
             entry = config.entry_for_definition(definition_id)
             if entry is None and state == "defined":
                 raise Busy("the definition is being changed", "try again")

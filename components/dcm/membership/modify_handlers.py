@@ -106,18 +106,17 @@ class ModifyHandlers:
         """Fetch the configuration from the calling node at `endpoints`, in case the registry is unreachable."""
         node = self._local_node.require_replica().nodes.nodes.get(request.node)
         if node is not None:
-            await self._daemon.fetch_config_from(
-                [join_endpoint(endpoint, node.key) for endpoint in endpoints[:MAX_ENDPOINTS]]
-            )
+            targets = [join_endpoint(endpoint, node.key) for endpoint in endpoints[:MAX_ENDPOINTS]]
+            await self._daemon.fetch_config_from(targets)
 
     async def _modify_node(self, number: int, changes: dict[str, Any]) -> NodeDefinition:
         local_node = self._local_node
-        return await modify_definition(
-            local_node,
-            lambda: read_global(local_node.bus, local_node.require_replica().cluster.id),
-            lambda config: plan_modification(config, number, changes),
-            f"the definition of node {local_node.require_replica().name_of(number)}",
-        )
+
+        async def plan() -> tuple[Transaction | None, NodeDefinition]:
+            return plan_modification(await read_global(local_node.bus, local_node.cluster_id), number, changes)
+
+        subject = f"the definition of node {local_node.require_replica().name_of(number)}"
+        return await modify_definition(local_node, plan, subject)
 
     @verb(Role.ADMIN)
     async def cluster_modify(self, request: Request, *, name: str) -> ClusterDefinition:
@@ -127,19 +126,14 @@ class ModifyHandlers:
             self._rpc.require_online("rename the cluster")
             cluster = self._local_node.require_replica().cluster
 
-            def decide(read: tuple[Any, int]) -> tuple[Transaction | None, None]:
-                value, revision = read
+            async def plan() -> tuple[Transaction | None, None]:
+                value, revision = await read_value(self._local_node.bus, CLUSTER_DEFINITION_KEY, cluster.id)
                 compare = [{"key": CLUSTER_DEFINITION_KEY, "mod_revision": revision}]
                 then = [{"op": "put", "key": CLUSTER_DEFINITION_KEY, "value": {**value, "name": name}}]
                 unchanged = value["name"] == name
                 return None if unchanged else {"compare": compare, "then": then}, None
 
-            await modify_definition(
-                self._local_node,
-                lambda: read_value(self._local_node.bus, CLUSTER_DEFINITION_KEY, cluster.id),
-                decide,
-                "the cluster's definition",
-            )
+            await modify_definition(self._local_node, plan, "the cluster's definition")
             await self._watcher.catch_up()
             return ClusterDefinition(name, cluster.id)
 

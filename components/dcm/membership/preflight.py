@@ -40,7 +40,7 @@ def compare_versions(node: int | None, subject: str, report: NodeReport, own: No
         )
     elif report.version != own.version:
         hint = "this is expected during a rolling upgrade; upgrade all nodes to the same version"
-        version = "0.1.0 or 0.2.0" if report.version == "0.1.0" else report.version  # Both report the former.
+        version = "0.1.0 or 0.2.0" if report.version == "0.1.0" else report.version  # 0.2.0 calls itself 0.1.0.
         yield Finding("doctor.version", "warning", node, f"{subject} runs covey {version}, not {own.version}", hint)
 
 
@@ -116,9 +116,7 @@ def _check_subnets(facts: PreflightFacts) -> Iterator[Finding]:
         return
     for address in new:
         for other in old:
-            if address.version != other.version or not address.network.overlaps(other.network):
-                continue
-            if address.network != other.network:
+            if _share_subnet(address, other) and address.network != other.network:
                 yield Finding(
                     "doctor.prefix",
                     "warning",
@@ -156,7 +154,6 @@ PREFLIGHT_CHECKS: tuple[Callable[[PreflightFacts], Iterator[Finding]], ...] = (
 
 
 def run_preflight(facts: PreflightFacts) -> tuple[Finding, ...]:
-    """Run the preflight checks of a define."""
     return tuple(finding for check in PREFLIGHT_CHECKS for finding in check(facts))
 
 

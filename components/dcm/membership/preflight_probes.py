@@ -43,9 +43,8 @@ def without_offline_nodes(report: NodeReport, offline: Iterable[NodeDefinition])
     """Return a report without the probes of offline nodes."""
     # A target has the form HOST:PORT#KEY, but a probe's result names it without the key.
     offline_endpoints = {target.partition("#")[0] for node in offline for target in join_endpoints(node)}
-    return msgspec.structs.replace(
-        report, probes=tuple(probe for probe in report.probes if probe.endpoint not in offline_endpoints)
-    )
+    probes = tuple(probe for probe in report.probes if probe.endpoint not in offline_endpoints)
+    return msgspec.structs.replace(report, probes=probes)
 
 
 def clock_skew(clock: float, sent_at: float, received_at: float) -> float:

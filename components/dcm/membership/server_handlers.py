@@ -60,7 +60,7 @@ class ServerHandlers:
             "registry_online",
             number,
             lambda registry: registry.server_online(server=number),
-            before_attempt=self._start_server_on,
+            starts_server=True,
         )
 
     @verb(Role.COMPONENT)
@@ -113,26 +113,24 @@ class ServerHandlers:
         number: int,
         change: Callable[[RegistryMethods], Awaitable[ServersResult]],
         forced: bool = False,
-        before_attempt: Callable[[int], Awaitable[None]] | None = None,
+        starts_server: bool = False,
     ) -> ServersResult:
-        """Have the registry change its servers. With `before_attempt`, retry until there is a quorum."""
-        details = {"number": number, "forced": forced or None}
+        """Have the registry change its servers. With `starts_server`, start it and retry until there is a quorum."""
         timeout = min(request.budget or SERVER_CHANGE_TIMEOUT_SECONDS, SERVER_CHANGE_TIMEOUT_SECONDS)
-        async with self._rpc.audited(request, action, **details):
+        async with self._rpc.audited(request, action, number=number, forced=forced or None):
             self._local_node.require_replica()
             deadline = asyncio.get_running_loop().time() + timeout
             while True:
-                if before_attempt is not None:
-                    await before_attempt(number)
+                if starts_server:
+                    await self._start_server_on(number)
                 remaining = deadline - asyncio.get_running_loop().time()
-                seconds = (
-                    min(max(remaining, RETRY_DELAY_SECONDS), ATTEMPT_TIMEOUT_SECONDS) if before_attempt else timeout
-                )
+                if starts_server:
+                    timeout = min(max(remaining, RETRY_DELAY_SECONDS), ATTEMPT_TIMEOUT_SECONDS)
                 # Every attempt has the same id, so that the registry applies the change only once.
-                registry = call_registry(self._local_node.bus, request_id=request.request_id, timeout=seconds)
+                registry = call_registry(self._local_node.bus, request_id=request.request_id, timeout=timeout)
                 try:
                     return await change(registry)
                 except (NoQuorum, ReadOnly, Timeout):
-                    if before_attempt is None or remaining < 0:
+                    if not starts_server or remaining < 0:
                         raise
                 await asyncio.sleep(RETRY_DELAY_SECONDS)

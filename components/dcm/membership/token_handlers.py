@@ -146,9 +146,7 @@ class TrustHandlers:
         clusters = self._local_node.clusters
         known = {pending.cluster.id: pending.cluster.name for pending in clusters.pending.values()}
         known = self._enrolment.recorded_clusters() | known
-        return resolve_cluster(
-            name_or_id, known | {cluster: record.name for cluster, record in clusters.defined().items()}
-        )
+        return resolve_cluster(name_or_id, known | clusters.names())
 
     async def _query_status(self, cluster_id: str) -> DefinitionStatus | None:
         """Query all nodes of a cluster at once. Return None if none responds or their addresses are unknown."""

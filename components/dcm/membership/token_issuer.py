@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import time
-from collections.abc import Callable
 
 import msgspec
 
@@ -47,7 +45,7 @@ class TokenIssuer:
                 )
             return msgspec.structs.replace(clusters, tokens={**tokens, token.id: issued})
 
-        await self._change(add_token)
+        await self._local_node.update_clusters(add_token)
         return token
 
     async def cancel(self) -> list[str]:
@@ -61,7 +59,7 @@ class TokenIssuer:
             cancelled_ids[:] = spent
             return msgspec.structs.replace(clusters, tokens={**clusters.tokens, **spent})
 
-        await self._change(cancel_unused)
+        await self._local_node.update_clusters(cancel_unused)
         return cancelled_ids
 
     def describe_all(self) -> list[TokenStatus]:
@@ -80,9 +78,6 @@ class TokenIssuer:
                 )
             )
         return rows
-
-    async def _change(self, update: Callable[[Clusters], Clusters]) -> None:
-        self._local_node.clusters = await asyncio.to_thread(self._local_node.store.update_clusters, update)
 
 
 def _evict_oldest(tokens: dict[str, IssuedToken], now: float) -> dict[str, IssuedToken]:

@@ -133,7 +133,7 @@ class Undefiner:
             )
 
     async def read_node(self, number: int) -> tuple[NodeEntry | None, bool, ServerList]:
-        bus, cluster_id = self._local_node.bus, self._local_node.require_replica().cluster.id
+        bus, cluster_id = self._local_node.bus, self._local_node.cluster_id
         config, online = await asyncio.gather(read_global(bus, cluster_id), online_members(bus))
         return config.entry(number), number in online, config.servers
 
@@ -150,9 +150,6 @@ class Undefiner:
 
     async def submit(self, transaction: Transaction) -> int | None:
         return await submit_transaction(self._local_node.bus, transaction)
-
-    async def notify(self, node: NodeDefinition) -> bool:
-        return await self._notify(join_endpoints(node), self._local_node.require_replica().cluster.id)
 
     def reach(self, step: str) -> None:
         reach_step(step, self._local_node)
@@ -226,9 +223,10 @@ class Undefiner:
             name = self._local_node.require_replica().name_of(number)
             raise NodeOnline(f"node {name} did not leave the view", "check it with `covey node show`") from None
 
-    async def _notify(self, endpoints: list[str], cluster_id: str) -> bool:
+    async def notify(self, node: NodeDefinition) -> bool:
         """Notify an undefined node, whichever cluster it is in now. Return whether it erased its data."""
-        for endpoint in endpoints:
+        cluster_id = self._local_node.cluster_id
+        for endpoint in join_endpoints(node):
             dcm = call_dcm(self._local_node.bus, node=endpoint, timeout=5.0)
             try:
                 response = await dcm.definition_gone(cluster_id=cluster_id)
@@ -252,9 +250,8 @@ class Undefiner:
             )
         table = await asyncio.to_thread(local_node.store.nodes, cluster_id)
         servers = await asyncio.to_thread(local_node.store.servers, cluster_id)
-        status = await query_definition_status(
-            local_node.bus, other_join_endpoints(node, servers, table), cluster_id, node
-        )
+        endpoints = other_join_endpoints(node, servers, table)
+        status = await query_definition_status(local_node.bus, endpoints, cluster_id, node)
         if status is None or status.state != "gone":
             return False
         if local_node.clusters.target == cluster_id and self._daemon.machine.state not in IDLE_STATES:
@@ -282,7 +279,7 @@ class Undefiner:
         await local_node.audit("dcm", "local_erased", "done", cluster=cluster_id, reason=reason, proof=proof)
 
     async def _reload_after_erase(self, current: bool) -> None:
-        # The daemon is stopping, or the broker will be configured when it restarts.
+        # Without a broker, either the daemon is stopping, or `Watcher` configures the broker once it has restarted.
         with suppress(ConnectionLost):
             await self._local_node.reload()
         if current and self._local_node.replica is None and self._daemon.machine.state in IDLE_STATES:

@@ -11,9 +11,9 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
-from ....errors import CoveyError, NotFound
+from ....errors import CoveyError
 from ...interfaces.nodes import MoveSummary, NodePlacement, Whereabouts
-from ..definitions import NodeDefinition
+from ..definitions import NodeDefinition, require_node
 from ..lifecycle.rpc_context import RpcContext
 from .driver import Mover
 
@@ -41,7 +41,7 @@ class BalanceHandlers:
         await self._rpc.require_peer(request, cluster_id)
         async with self._rpc.audited(request, "called", to=to, by=request.key[:16] or None, cluster=cluster_id):
             target, _ = self._rpc.find_cluster(to)
-            return await self._mover.move_to(target, False, False)
+            return await self._mover.move_to(target, force=False, wait=False)
 
     def _whereabouts(self) -> Whereabouts:
         local_node, machine = self._local_node, self._daemon.machine
@@ -49,7 +49,7 @@ class BalanceHandlers:
         return Whereabouts(
             cluster=cluster.name if cluster else None,
             cluster_id=cluster.id if cluster else None,
-            clusters=tuple(sorted(known.name for known in local_node.clusters.defined().values())),
+            clusters=tuple(sorted(local_node.clusters.names().values())),
             state=machine.state,
             server=local_node.is_server,
             move=self._mover.progress(),
@@ -61,15 +61,13 @@ class BalanceHandlers:
     async def cluster_places(self, *, numbers: list[int]) -> list[NodePlacement]:
         """Return the current cluster, state and move progress of the given nodes."""
         replica = self._local_node.require_replica()
-        unknown = [number for number in numbers if number not in replica.nodes.nodes]
-        if unknown:
-            raise NotFound(f"no node has the number {unknown[0]}", "`covey node ls` lists the nodes")
-        return list(await asyncio.gather(*(self._query_placement(replica.nodes.nodes[number]) for number in numbers)))
+        nodes = [require_node(replica.nodes.nodes, number) for number in numbers]
+        return await asyncio.gather(*map(self._query_placement, nodes))
 
     async def _query_placement(self, node: NodeDefinition) -> NodePlacement:
         """Query the node itself, even if it is online in this cluster, because only it knows all its clusters."""
         try:
-            cluster_id = self._local_node.require_replica().cluster.id
+            cluster_id = self._local_node.cluster_id
             if self._rpc.is_remote(node.number):
                 response = await self._rpc.call_join_port(node, lambda dcm: dcm.whereabouts(cluster_id=cluster_id))
             else:
@@ -83,9 +81,7 @@ class BalanceHandlers:
         """Start moving a node from its current cluster to another of its clusters."""
         async with self._rpc.audited(request, "node_send", number=number, to=to):
             replica = self._local_node.require_replica()
-            node = replica.nodes.nodes.get(number)
-            if node is None:
-                raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
+            node = require_node(replica.nodes.nodes, number)
             if number == replica.node.number:
-                return await self._mover.move_to(self._rpc.find_cluster(to)[0], False, False)
+                return await self._mover.move_to(self._rpc.find_cluster(to)[0], force=False, wait=False)
             return await self._rpc.call_join_port(node, lambda dcm: dcm.called(cluster_id=replica.cluster.id, to=to))

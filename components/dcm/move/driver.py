@@ -40,7 +40,7 @@ class Mover:
         self._move = Move(self, None, "", offline=False)
         self._move.state = "idle"
         self._requests: asyncio.Queue[bool] = asyncio.Queue()  # the argument `force` of the move that is to run
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._finished: asyncio.Future[MoveSummary] | None = None
         self._departed: asyncio.Future[MoveSummary] | None = None  # resolved when the node starts to leave
         self._started_at = 0.0
@@ -76,7 +76,7 @@ class Mover:
     def abandon(self) -> None:
         """Keep a move in progress from bringing the node online. Call before taking the node offline."""
         self._move.is_abandoned = True
-        self._news.set()
+        self._wakeup.set()
 
     async def run(self) -> None:
         """Run the requested moves until cancelled."""
@@ -97,7 +97,7 @@ class Mover:
 
     def _on_node_state(self, state: lifecycle_events.State, cluster: str) -> None:
         self._move.note_state(Report(state, cluster, self._daemon.machine.reason))
-        self._news.set()
+        self._wakeup.set()
 
     # --- the operations of `MovingNode` -----------------------------------------------------------------------
 
@@ -105,8 +105,8 @@ class Mover:
         return asyncio.get_running_loop().time()
 
     async def wait(self, until: float) -> None:
-        self._news.clear()
-        await wait_for_event(self._news, until=until)
+        self._wakeup.clear()
+        await wait_for_event(self._wakeup, until=until)
 
     def reach(self, step: str) -> None:
         self._steps.append((step, self.now()))
@@ -125,7 +125,7 @@ class Mover:
             return clusters.with_pointers(current, target, offline=clusters.offline and not goes_online)
 
         try:
-            self._local_node.clusters = await asyncio.to_thread(self._local_node.store.update_clusters, update)
+            await self._local_node.update_clusters(update)
         except (CoveyError, OSError) as error:
             log.error("the pointers cannot be written: %s", error)
             return str(error) or type(error).__name__
@@ -177,7 +177,7 @@ class Mover:
         self._finished = self._departed = None
 
     def _summary(self) -> MoveSummary:
-        names = {cluster: known.name for cluster, known in self._local_node.clusters.defined().items()}
+        names = self._local_node.clusters.names()
         times = [self._started_at, *(at for _, at in self._steps)]
         steps = [
             MoveStep(step, round((at - before) * 1000, 1), lifecycle_events.MOVE_STEPS[step])
@@ -208,11 +208,8 @@ class Mover:
             server.number for server in status.servers if server.state in VOTING_STATES and server.number != own_number
         ]
         if len(remaining) <= len(servers) // 2:
-            others = (
-                "none of the others votes"
-                if not remaining
-                else f"only {', '.join(map(replica.name_of, remaining))} of the others vote"
-            )
+            voters = ", ".join(map(replica.name_of, remaining))
+            others = f"only {voters} of the others vote" if remaining else "none of the others votes"
             raise Refused(
                 f"node {replica.node.name} is a registry server of {replica.cluster.name}, "
                 f"which would lose its quorum: {others}",

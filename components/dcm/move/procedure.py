@@ -21,6 +21,8 @@ from ..node.lifecycle_events import State as NodeState
 from ..settings import MOVE_TIMEOUT_SECONDS, POINTER_RETRY_SECONDS
 
 State = Literal["idle", "checking", "pointing", "moving", "following", "reverting", "returning", "ending"]
+"""A move is `pointing` while it writes the target pointer, `moving` while the node joins the target, and `following`
+while it writes the current pointer. After a failure it is `reverting` the pointers, and then `returning` the node."""
 
 
 class MovingNode(Protocol):
@@ -30,7 +32,7 @@ class MovingNode(Protocol):
         """Return the monotonic time."""
 
     async def wait(self, until: float) -> None:
-        """Return at that time, or earlier if the move has been told of something."""
+        """Return at that time, or earlier if the move has received a `Report` or been abandoned."""
 
     async def check_move(self, target: str, force: bool) -> None:
         """Raise CoveyError unless the move is possible."""
@@ -64,7 +66,7 @@ class Move:
         self.current = current
         self.target = target
         self.is_abandoned = False
-        """Whether the node was taken offline during this move. That overrides it."""
+        """Whether the node was taken offline during this move, which must then not bring it online."""
         self._node = node
         self._stays_offline = offline
         self._reached_steps: list[str] = []
@@ -72,7 +74,7 @@ class Move:
         self._deadline = 0.0
 
     def note_state(self, report: Report) -> None:
-        """Take note of a change of the node's state."""
+        """Queue a change of the node's state, if the move is waiting for a join."""
         if self.state in ("moving", "returning"):
             self._reports.append(report)
 
@@ -96,7 +98,7 @@ class Move:
             await self._wait_until_online()
         except MoveFailed as error:
             await self._store_pointers("reverting", self.current)
-            await self._return(error.message)
+            await self._return_to_source(error.message)
             raise
         # The node is online in the target already, so a failed write is retried instead of rolled back.
         await self._store_pointers("following", self.target)
@@ -144,15 +146,14 @@ class Move:
             self._reach("m5")
         return report.state == "online"
 
-    async def _return(self, reason: str) -> None:
+    async def _return_to_source(self, reason: str) -> None:
         """Wait until the node is online in its previous cluster, or has stopped trying."""
         self._begin_join("returning")
-        is_going_offline = False
-        if not (self._stays_offline or self.is_abandoned or self.current is None):
-            await self._node.switch_cluster("this node is returning to its previous cluster")
-        else:
-            is_going_offline = True
+        is_going_offline = self._stays_offline or self.is_abandoned or self.current is None
+        if is_going_offline:
             await self._node.go_offline(reason)
+        else:
+            await self._node.switch_cluster("this node is returning to its previous cluster")
         while self._reports or self._node.now() < self._deadline:
             if self.is_abandoned and not is_going_offline:
                 is_going_offline = True

@@ -13,21 +13,18 @@ from .topology import DEFAULT_NETWORK
 def table_as_sections(table: NetworkTable) -> dict[str, dict[str, Any]]:
     """Return a table as the two sections. The network `default` always exists, so it appears only with priorities."""
     names = {subnet.prefix: subnet.name for subnet in table.subnets.values()}
+    subnets: dict[str, Any] = {}
+    for subnet in sorted(table.subnets.values(), key=lambda subnet: subnet.name):
+        subnets[subnet.name] = {"prefix": subnet.prefix, "network": subnet.network}
+        if subnet.hops:
+            subnets[subnet.name]["hops"] = {names.get(prefix, prefix): count for prefix, count in subnet.hops.items()}
     return {
         "networks": {
             name: {"priorities": dict(sorted(network.priorities.items()))} if network.priorities else {}
             for name, network in sorted(table.networks.items())
             if name != DEFAULT_NETWORK or network.priorities
         },
-        "subnets": {
-            subnet.name: {"prefix": subnet.prefix, "network": subnet.network}
-            | (
-                {"hops": {names.get(prefix, prefix): count for prefix, count in subnet.hops.items()}}
-                if subnet.hops
-                else {}
-            )
-            for subnet in sorted(table.subnets.values(), key=lambda subnet: subnet.name)
-        },
+        "subnets": subnets,
     }
 
 

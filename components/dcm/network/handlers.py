@@ -7,7 +7,7 @@ result has `warnings` if some could not. Queries use the local copy, so they wor
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -36,10 +36,10 @@ from ...interfaces.networks import (
 )
 from ...sections.plan import SERVICE as SECTION_SERVICE
 from ..compare_and_swap import modify_definition
-from ..definitions import NetworkTable, NodeDefinition
+from ..definitions import NetworkTable, NodeDefinition, require_node
 from ..lifecycle.rpc_context import RpcContext
 from ..lifecycle.watcher import Watcher
-from ..node.cluster_queries import GlobalConfig, read_global, read_value
+from ..node.cluster_queries import read_global, read_value
 from ..node.state import new_id
 from ..node_transactions import Transaction, modify
 from ..plugins.dependencies import DependencyGraphs
@@ -76,7 +76,7 @@ class NetworkHandlers:
     @verb()
     def network_ls(self) -> list[NetworkRow]:
         """Return the networks, each with the names of its subnetworks and the priorities that are set."""
-        topology = self._topology()
+        topology = self._local_node.networks
         subnets_by_network: dict[str, list[str]] = {}
         for subnet in topology.subnets():
             subnets_by_network.setdefault(subnet.network, []).append(subnet.name)
@@ -142,12 +142,11 @@ class NetworkHandlers:
         """Return the order in which a node (default: this one) tries a service's addresses, and those it skips."""
         replica = self._local_node.require_replica()
         node = replica.node.number if number is None else number
-        if node not in replica.nodes.nodes:
-            raise NotFound(f"no node has the number {node}", "`covey node ls` lists the nodes")
+        require_node(replica.nodes.nodes, node)
         services = await self.services()
         if service not in services:
             raise NotFound(f"there is no service {service!r}", "services: " + ", ".join(sorted(services)))
-        topology = self._topology()
+        topology = self._local_node.networks
         # Only the servers receive registry traffic; every node runs the other services.
         served = replica.servers.running if service == "registry" else replica.nodes.nodes
         chosen, rejected = topology.rank_addresses(
@@ -194,7 +193,7 @@ class NetworkHandlers:
 
         `hops` is null if nothing replies; `known` is the value currently in use.
         """
-        topology, own_number = self._topology(), self._local_node.require_replica().node.number
+        topology, own_number = self._local_node.networks, self._local_node.require_replica().node.number
         targets: dict[str, str] = {}
         for node, address in topology.all_addresses():
             if node != own_number:
@@ -230,7 +229,7 @@ class NetworkHandlers:
     @verb()
     def subnet_ls(self) -> list[SubnetRow]:
         """Return the subnetworks; `defined` is false for those implied by an address."""
-        topology = self._topology()
+        topology = self._local_node.networks
         address_counts = {subnet.id: 0 for subnet in topology.subnets()}
         for node_address in topology.all_addresses():
             address_counts[topology.subnet_of(node_address.address).id] += 1
@@ -301,7 +300,7 @@ class NetworkHandlers:
     @verb()
     def address_ls(self, *, number: int | None = None) -> list[AddressRow]:
         """Return the addresses of one node or all, each with its subnetwork and network."""
-        topology = self._topology()
+        topology = self._local_node.networks
         numbers = sorted(topology.nodes) if number is None else [number]
         return [_address_row(topology, node, address) for node in numbers for address in topology.addresses(node)]
 
@@ -318,7 +317,7 @@ class NetworkHandlers:
             request,
             "address_define",
             lambda topology: (
-                node := _require_node(topology, number),
+                node := require_node(topology.nodes, number),
                 changes.add_address(topology, node, normalized, subnet),
             ),
             address=normalized,
@@ -360,16 +359,14 @@ class NetworkHandlers:
 
     # --- helpers ----------------------------------------------------------------------------------------------
 
-    def _topology(self) -> Networks:
-        self._local_node.require_replica()
-        return self._local_node.networks
-
     async def services(self) -> frozenset[str]:
         """Return every service that can send traffic: core, component and locally registered services."""
         status = await call_broker(self._local_node.bus, timeout=STATUS_TIMEOUT_SECONDS).status()
         served = {service for client in status.parties for service in client.services}
         served = {service for service in served if not service.startswith(SECTION_SERVICE)}
-        return frozenset({*CORE_SERVICES, *self._graphs().offered_by.values(), *served, *self._topology().services()})
+        return frozenset(
+            {*CORE_SERVICES, *self._graphs().offered_by.values(), *served, *self._local_node.networks.services()}
+        )
 
     async def _change_networks(
         self, request: Request, action: str, update: Callable[[Networks], NetworkTable], **details: Any
@@ -377,38 +374,35 @@ class NetworkHandlers:
         """Replace the network table by the result of `update`. Return it once this node's local copy has it."""
         async with self._rpc.audited(request, action, **details):
             self._rpc.require_online("change the networks")
-            local_node, cluster_id = self._local_node, self._local_node.require_replica().cluster.id
+            local_node, cluster_id = self._local_node, self._local_node.cluster_id
 
             origin, planned = Origin(action.replace("_", " "), request.uid, request.node), list[Change]()
 
-            async def read() -> tuple[Any, int, GlobalConfig]:
+            warnings: list[str] = []
+
+            async def plan() -> tuple[Transaction | None, NetworkTable]:
                 # Read the guard before the tables, so that comparing it covers them.
                 guard_value, guard_revision = await read_value(local_node.bus, GUARD_KEY, cluster_id)
-                return guard_value, guard_revision, await read_global(local_node.bus, cluster_id)
-
-            def decide(state: tuple[Any, int, GlobalConfig]) -> tuple[Transaction | None, NetworkTable]:
-                guard_value, guard_revision, config = state
-                nodes = config.node_table().nodes
-                table = update(Networks(config.networks, nodes))
-                changes.check_topology(Networks(table, nodes))
+                config = await read_global(local_node.bus, cluster_id)
+                before = Networks(config.networks, config.node_table().nodes)
+                table = update(before)
+                after = Networks(table, before.nodes)
+                changes.check_topology(after)
                 if table == config.networks:
                     return None, table
                 # The list is changed in place, because `submit` holds it and records it in the history.
                 planned[:] = table_changes(config.networks, table)
+                await self._confirm_routes(before, after, warnings)
                 return update_table(config.networks, table, guard_revision, guard_value), table
 
-            async def confirm(state: tuple[Any, int, GlobalConfig], table: NetworkTable) -> None:
-                await self._confirm_routes(state[2], Networks(table, state[2].node_table().nodes), warnings)
-
-            warnings: list[str] = []
             submit = partial(self._commit, changes=planned, origin=origin)
-            table = await modify_definition(local_node, read, decide, "the networks", submit, confirm=confirm)
+            table = await modify_definition(local_node, plan, "the networks", submit)
             await self._watcher.catch_up()
             return table, warnings or UNSET
 
-    async def _confirm_routes(self, config: GlobalConfig, new: Networks, warnings: list[str]) -> None:
+    async def _confirm_routes(self, old: Networks, new: Networks, warnings: list[str]) -> None:
         """Raise Refused unless the nodes can reach each other in `new`. Put what is unknown in `warnings`."""
-        old, servers = Networks(config.networks, config.node_table().nodes), self._local_node.require_replica().servers
+        servers = self._local_node.require_replica().servers
         if unknown := await confirm_routes(self._local_node.bus, old, new, servers.servers):
             warnings[:] = unknown
 
@@ -422,37 +416,28 @@ class NetworkHandlers:
         """Replace a node's addresses by the result of `update`. Return the new topology and the node's number."""
         async with self._rpc.audited(request, action, **details):
             self._rpc.require_online("change an address")
-            local_node, cluster_id = self._local_node, self._local_node.require_replica().cluster.id
-
-            def decide(config: GlobalConfig) -> tuple[Transaction | None, tuple[Networks, int]]:
-                nodes: Mapping[int, NodeDefinition] = config.node_table().nodes
-                before = Networks(config.networks, nodes)
-                node, addresses = update(before)
-                new = replace(node, addresses=addresses)
-                after = Networks(config.networks, {**nodes, node.number: new})
-                changes.check_addresses(before, after)
-                changes.check_topology(after)
-                entry = config.entry(node.number)
-                assert entry is not None
-                return None if new == node else modify(entry, addresses=addresses), (after, node.number)
+            local_node, cluster_id = self._local_node, self._local_node.cluster_id
 
             warnings: list[str] = []
-            after, number = await modify_definition(
-                local_node,
-                lambda: read_global(local_node.bus, cluster_id),
-                decide,
-                "the nodes",
-                confirm=lambda config, result: self._confirm_routes(config, result[0], warnings),
-            )
+
+            async def plan() -> tuple[Transaction | None, tuple[Networks, int]]:
+                config = await read_global(local_node.bus, cluster_id)
+                before = Networks(config.networks, config.node_table().nodes)
+                node, addresses = update(before)
+                new = replace(node, addresses=addresses)
+                after = Networks(config.networks, {**before.nodes, node.number: new})
+                changes.check_addresses(before, after)
+                changes.check_topology(after)
+                if new == node:
+                    return None, (after, node.number)
+                await self._confirm_routes(before, after, warnings)
+                entry = config.entry(node.number)
+                assert entry is not None
+                return modify(entry, addresses=addresses), (after, node.number)
+
+            after, number = await modify_definition(local_node, plan, "the nodes")
             await self._watcher.catch_up()
             return after, number, warnings or UNSET
-
-
-def _require_node(topology: Networks, number: int) -> NodeDefinition:
-    node = topology.nodes.get(number)
-    if node is None:
-        raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
-    return node
 
 
 def _require_owner(topology: Networks, host: str) -> NodeDefinition:

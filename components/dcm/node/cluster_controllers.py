@@ -82,7 +82,7 @@ def with_cluster_controllers(config: Any, entries: ControllerEntries) -> Any:
 
 
 def opts_out(own_entry: Mapping[str, Any], cluster_entry: Mapping[str, Any]) -> bool:
-    """Return whether a node file disables a controller that the cluster only configures, as a witness's does."""
+    """Return whether a node file disables a controller that the cluster configures without setting `enabled`."""
     return own_entry.get("enabled") is False and "enabled" not in cluster_entry
 
 
@@ -90,7 +90,7 @@ def overrides(config: Any, entries: Mapping[str, Any]) -> list[Keys]:
     """Return the paths of the settings in which a node file departs from the cluster's section.
 
     A value that the cluster leaves out counts if it belongs to the controller itself, such as `poll`, or to a
-    group of options that the cluster sets, such as one OCF resource. A node that `opts_out` departs from nothing.
+    group of options that the cluster sets, such as one OCF resource. Nothing counts if the node `opts_out`.
     """
     if not entries:
         return []

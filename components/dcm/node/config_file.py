@@ -32,7 +32,7 @@ _NAMES_DATA_FILES = re.compile(
     r"controllers\.(ocf\.options\.agents\."
     r"|exec\.options\.classes\.\w+\.exec\.(discover|get|define|set|undefine|actions\.\w+)$)"
 )
-"""The options of programs that read their files anew for each run. Many of those are state, like /etc/passwd."""
+"""Options whose files are not compared in a reload: each run rereads them, and many hold changing data."""
 
 
 def validation_inputs(plugins: PluginManager, sources: Collection[str] | None = None) -> dict[str, Any]:

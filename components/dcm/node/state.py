@@ -31,7 +31,6 @@ from ..definitions import (
     ServerList,
     to_builtins,
 )
-from ..messages import Prepared
 from ..network.relocation import Location, Locations
 from ..network.routes import Routes, compute_routes, unaffected_peers
 from ..network.topology import Networks, NodeAddress
@@ -87,7 +86,7 @@ class LocalNode:
         self._routes: tuple[Networks, int, Routes] | None = None
         self._refresh_lock = asyncio.Lock()
         self._unsaved: set[str] = set()  # parts of the local copy that could not be written to a full disk
-        self._postponed = False  # whether the node table on disk lacks new nodes
+        self._postponed = False  # whether the write of a node table that only gained nodes was put off
 
     async def adopt_controllers(self, entries: ControllerEntries) -> None:
         """Take the cluster's controller settings at a join, before any controller runs."""
@@ -99,7 +98,7 @@ class LocalNode:
 
     async def save_controllers(self, entries: ControllerEntries) -> None:
         """Update the local copy of the cluster's controller settings."""
-        cluster_id = self.require_replica().cluster.id
+        cluster_id = self.cluster_id
         if entries != await asyncio.to_thread(read_copy, self.layout, cluster_id):
             await asyncio.to_thread(write_copy, self.layout, cluster_id, entries)
 
@@ -134,8 +133,13 @@ class LocalNode:
         return self.replica
 
     @property
+    def cluster_id(self) -> str:
+        """The id of the current cluster. Raises like `require_replica`."""
+        return self.require_replica().cluster.id
+
+    @property
     def cluster_layout(self) -> ClusterLayout:
-        return self.layout.cluster(self.require_replica().cluster.id)
+        return self.layout.cluster(self.cluster_id)
 
     @property
     def nodes(self) -> dict[int, NodeDefinition]:
@@ -165,12 +169,10 @@ class LocalNode:
         # The cache holds (topology, own number, routes). `networks` returns the same object until something changes,
         # and then only the routes to the affected peers are computed again.
         if self._routes is None or self._routes[0] is not networks or self._routes[1] != own_number:
-            cached = self._routes
-            unchanged = (
-                unaffected_peers(cached[2], cached[0], networks, own_number)
-                if cached and cached[1] == own_number
-                else {}
-            )
+            unchanged = {}
+            if self._routes is not None and self._routes[1] == own_number:
+                old_networks, _, old_routes = self._routes
+                unchanged = unaffected_peers(old_routes, old_networks, networks, own_number)
             self._routes = (networks, own_number, compute_routes(networks, own_number, unchanged))
         return self._routes[2]
 
@@ -197,9 +199,8 @@ class LocalNode:
             raise LocalDamaged(f"{directory} lacks the definition of this node", hint, path=str(directory))
         if node.key != self.key:
             raise _key_changed_error(node, cluster, self.curve)
-        store = self.store
-        networks = store.networks(cluster_id)
-        return Replica(cluster, node, store.servers(cluster_id), store.nodes(cluster_id), networks)
+        networks = self.store.networks(cluster_id)
+        return Replica(cluster, node, self.store.servers(cluster_id), self.store.nodes(cluster_id), networks)
 
     def is_server_of(self, cluster_id: str) -> bool:
         """Whether this node runs a registry server of a cluster, by its local files. Blocks."""
@@ -277,10 +278,6 @@ class LocalNode:
         chosen, _ = networks.rank_addresses("registry", replica.node.number, addresses)
         return list(dict.fromkeys(choice.node for choice in chosen))
 
-    def prepared_message(self, transaction: str) -> Prepared:
-        """Return the `Prepared` message that describes this node."""
-        return Prepared(transaction, self.host.original_id or "", self.name, self.host.addresses(), self.port, self.key)
-
     # --- changing ---------------------------------------------------------------------------------------------
 
     async def refresh(self, change: Callable[[Replica], Replica]) -> list[str]:
@@ -311,10 +308,13 @@ class LocalNode:
             await self.configure_broker()
             await self.bus.publish("dcm.local", {"servers": to_builtins(replica.servers)})
 
+    async def update_clusters(self, update: Callable[[Clusters], Clusters]) -> None:
+        """Change `clusters`, on disk and then in memory."""
+        self.clusters = await asyncio.to_thread(self.store.update_clusters, update)
+
     async def persist_offline(self, offline: bool) -> None:
         """Persist whether an operator holds this node offline."""
-        update = partial(msgspec.structs.replace, offline=offline)
-        self.clusters = await asyncio.to_thread(self.store.update_clusters, update)
+        await self.update_clusters(partial(msgspec.structs.replace, offline=offline))
 
     async def save_pending(self) -> None:
         """Write what was postponed or failed on a full disk."""

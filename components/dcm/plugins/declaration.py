@@ -13,7 +13,7 @@ from ...interfaces.cluster_file import Contributions
 COMPONENTS_GROUP = "covey.components"
 
 YIELDING_SECTIONS = {"section.fencing": "failover"}
-"""The sections that shipped components gained when plugins could already have one of that name, which they keep."""
+"""By function, the shipped component that gives up its section if a plugin, which may be older, offers the same."""
 
 
 class Declaration(msgspec.Struct, frozen=True):

@@ -15,9 +15,6 @@ class HostedComponents(Protocol):
     def runs(self, name: str) -> bool:
         """Return whether a process belongs to a plugin component."""
 
-    def offers(self, function: str) -> bool:
-        """Return whether a plugin component has this function ready."""
-
     def exited(self, name: str, status: int, reason: str) -> bool:
         """Handle the unexpected exit of a process. Return False if it is not a plugin component's."""
 

@@ -48,24 +48,21 @@ def inspect_plugin(request: InspectionRequest) -> Inspection:
     try:
         model = load_options_model(declaration)
     except BaseException as error:
-        plugin_root = find_plugin_root(declaration.options.partition(":")[0])
-        return Inspection(
-            declaration, format_failure("options model", error, plugin_root), format_traceback_tail(error, plugin_root)
-        )
+        return Inspection(declaration, *_describe_model_error("options model", error, declaration))
     try:
         parse_options(model, (request.settings or {}).get("options") or {}, request.folder)
     except PluginError as error:
         return Inspection(declaration, error.message, invalid_options=True)
     except BaseException as error:
         # A validator has raised.
-        plugin_root = find_plugin_root(declaration.options.partition(":")[0])
-        return Inspection(
-            declaration,
-            format_failure("invalid options", error, plugin_root),
-            format_traceback_tail(error, plugin_root),
-            invalid_options=True,
-        )
+        problem, detail = _describe_model_error("invalid options", error, declaration)
+        return Inspection(declaration, problem, detail, invalid_options=True)
     return inspection
+
+
+def _describe_model_error(step: str, error: BaseException, declaration: Declaration) -> tuple[str, str]:
+    plugin_root = find_plugin_root(declaration.options.partition(":")[0])
+    return format_failure(step, error, plugin_root), format_traceback_tail(error, plugin_root)
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Tells the nodes that are down from those that left the view on purpose or have yet to join.
+"""Distinguishes the nodes that are down from those that left the view on purpose or have yet to join.
 
 Finding out takes a read of the registry and a request to each missing node. `cluster_status` waits for neither, so the
 monitor does this when a node leaves the view, and keeps the result.
@@ -73,12 +73,12 @@ def assess_absence(
 
 @dataclass
 class _Absence:
-    """One uninterrupted absence from the view. It `is_settled` if time alone does not change its assessment."""
+    """One uninterrupted absence from the view. It `is_final` if time alone does not change its assessment."""
 
     since: float
     assessed_at: float = -math.inf
     is_down: bool = False
-    is_settled: bool = False
+    is_final: bool = False
 
 
 class AbsenceMonitor:
@@ -92,7 +92,7 @@ class AbsenceMonitor:
         self._outdated = asyncio.Event()
         self._boot_id = ""
         self._members: set[int] = set()
-        # These have definition ids, because another node may get the same number.
+        # The next two identify nodes by definition id, because a new node may get the number of an undefined one.
         self._former_members: set[str] = set()
         self._absences: dict[str, _Absence] = {}
 
@@ -103,18 +103,15 @@ class AbsenceMonitor:
             tasks.create_task(self._keep_current())
 
     def mark_down(self, status: ClusterStatus) -> ClusterStatus:
-        """Return the status with the nodes marked that were last found to be down. Renews old results, but later."""
+        """Mark the nodes that were last found to be down. Old assessments are renewed in the background."""
         if not status.quorate:
             return status
         nodes = []
         for node in status.nodes:
-            if node.state != "offline":
-                nodes.append(node)
-                continue
-            absence = self._absence_of(node)
-            if self._clock() - absence.assessed_at >= MAX_AGE_SECONDS:
+            absence = self._absence_of(node) if node.state == "offline" else None
+            if absence and self._clock() - absence.assessed_at >= MAX_AGE_SECONDS:
                 self._outdated.set()
-            nodes.append(replace(node, health="down") if absence.is_down else node)
+            nodes.append(replace(node, health="down") if absence and absence.is_down else node)
         return replace(status, nodes=nodes)
 
     async def assess(self, status: ClusterStatus, maintain: bool = False) -> list[NodeAssessment]:
@@ -147,14 +144,16 @@ class AbsenceMonitor:
             for number, definition_id in defined.items()
             if number not in self._members
         }
-        if view.quorate and not all(absence.is_settled for absence in self._absences.values()):
+        if view.quorate and not all(absence.is_final for absence in self._absences.values()):
             self._outdated.set()
 
     async def _follow_views(self) -> None:
         async with self._bus.subscribe(VIEW_TOPIC) as events:
             async for event in events:
-                with suppress(Malformed):
+                try:
                     self.note_view(models.convert(event.body, ViewChanged, "a view"))
+                except Malformed as error:
+                    log.warning("ignoring a change of the view: %s", error)
 
     async def _keep_current(self) -> None:
         while await self._outdated.wait():
@@ -170,22 +169,22 @@ class AbsenceMonitor:
     async def _refresh(self) -> bool:
         """Renew the results, and return whether this must be repeated even if nothing happens."""
         self._forget_earlier_boot()
-        if all(self._is_awaited(definition_id, absence) for definition_id, absence in self._absences.items()):
+        if all(self._is_in_join_grace(definition_id, absence) for definition_id, absence in self._absences.items()):
             return bool(self._absences)
         status = await self._read_status()
         absent = [node for node in status.nodes if node.state == "offline"]
         if status.quorate:
             try:
-                await self.assess(replace(status, nodes=[node for node in absent if self._is_due(node)]))
+                await self.assess(replace(status, nodes=[node for node in absent if self._needs_assessment(node)]))
             except CoveyError as error:
                 log.debug("cannot tell which nodes are down: %s", error)
-        return status.node_state == "online" and not all(self._absence_of(node).is_settled for node in absent)
+        return status.node_state == "online" and not all(self._absence_of(node).is_final for node in absent)
 
-    def _is_due(self, node: NodeStatus) -> bool:
-        """Return whether a missing node needs a new result. A starting cluster has many such nodes, and many views."""
+    def _needs_assessment(self, node: NodeStatus) -> bool:
+        """Nodes that may still join are skipped, because a starting cluster has many of them, and many views."""
         absence = self._absence_of(node)
         is_old = self._clock() - absence.assessed_at >= MAX_AGE_SECONDS
-        return is_old and not self._is_awaited(node.definition_id, absence)
+        return is_old and not self._is_in_join_grace(node.definition_id, absence)
 
     def _forget_earlier_boot(self) -> None:
         if self._boot_id != self._local_node.boot_id:
@@ -195,13 +194,14 @@ class AbsenceMonitor:
     def _absence_of(self, node: NodeStatus) -> _Absence:
         self._forget_earlier_boot()
         absence = _Absence(self._clock())
-        # The status is older or newer than the last event, so its result must not be kept for a later absence.
+        # The last view event lists this node, so the status is older or newer than that event. The absence is not
+        # stored, because its assessment would be taken for that of a later one.
         if node.number in self._members:
             self._former_members.add(node.definition_id)
             return absence
         return self._absences.setdefault(node.definition_id, absence)
 
-    def _is_awaited(self, definition_id: str, absence: _Absence) -> bool:
+    def _is_in_join_grace(self, definition_id: str, absence: _Absence) -> bool:
         """Return whether a node is still within the time for its first join."""
         return definition_id not in self._former_members and self._clock() - absence.since < JOIN_GRACE_SECONDS
 
@@ -222,22 +222,22 @@ class AbsenceMonitor:
         self, node: NodeStatus, absence: _Absence, departure: Departure | None, maintain: bool
     ) -> NodeAssessment:
         started_at, wall_time = self._clock(), wall_clock.now().timestamp()
-        is_expected = self._is_awaited(node.definition_id, absence)
+        is_expected = self._is_in_join_grace(node.definition_id, absence)
         if assess_absence(node, departure, False, wall_time).state == "down":
             # Its daemon may still run. An older release records no departure, and neither does a node without quorum.
             with suppress(CoveyError):
                 details = await call_dcm(self._bus, node=node.number, timeout=PROBE_TIMEOUT_SECONDS).node_show()
                 is_expected |= details.phase in TRANSITIONAL_PHASES and started_at - absence.since < JOIN_GRACE_SECONDS
                 if details.phase == "offline":
-                    departure = await self._ask_for_departure(node, wall_time, maintain) or departure
+                    departure = await self._query_departure(node, wall_time, maintain) or departure
         assessment = assess_absence(node, departure, is_expected, wall_time)
         if started_at >= absence.assessed_at:  # A later assessment may have finished first.
             absence.assessed_at = started_at
             absence.is_down = assessment.state == "down"
-            absence.is_settled = absence.is_down or (departure is not None and departure.kind != "stopped")
+            absence.is_final = absence.is_down or (departure is not None and departure.kind != "stopped")
         return assessment
 
-    async def _ask_for_departure(self, node: NodeStatus, wall_time: float, maintain: bool) -> Departure | None:
+    async def _query_departure(self, node: NodeStatus, wall_time: float, maintain: bool) -> Departure | None:
         """Return the departure of an offline node if an operator caused it, and keep it for when the host is off."""
         health = await call_dcm(self._bus, node=node.number, timeout=REPORT_TIMEOUT_SECONDS).health()
         if not health.operator:

@@ -25,7 +25,7 @@ from ...interfaces.networks import Distance
 from ...interfaces.registry import find_slow_disks
 
 DISK_USE_LIMITS = (0.9, 0.8)
-"""The used fractions that must also be exceeded, so that a small disk is not reported while it is nearly empty."""
+"""The used fractions for an error and a warning. Free bytes alone would report a small disk that is nearly empty."""
 
 QUOTA_USE_LIMITS = (0.8, 0.99)
 """The used fraction of the registry's quota from which to report a warning and an error."""
@@ -195,7 +195,8 @@ def _describe_lost_quorum(survey: Survey, recovery: str) -> Finding:
         recovery = recovery or "wait for the election, which takes several disk syncs; see `doctor.slow_disk`"
     if any(health.moving for health in survey.health):
         recovery = recovery or f"start the other registry servers; {NEW_ADDRESSES_HINT}"
-    if 2 * sum(health.number in voters and health.state == "online" for health in survey.health) > len(voters):
+    online_voters = sum(health.number in voters and health.state == "online" for health in survey.health)
+    if 2 * online_voters > len(voters):
         recovery = recovery or "most registry servers are online: wait for an election, and check the network paths"
     hint = recovery or (
         "first run `covey cluster status` on the other registry servers: if they have quorum, repair the network, and "

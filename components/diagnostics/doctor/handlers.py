@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 
 import msgspec
@@ -61,11 +61,6 @@ class DoctorHandlers:
         self._drift = drift
 
     @verb(Role.COMPONENT)
-    async def health(self) -> Health:
-        """Return this node's health, including its connectivity to the next nodes by number."""
-        return await self._local_health()
-
-    @verb(Role.COMPONENT)
     async def health_brief(self) -> Health:
         """Return only this node's state and crash loops, for a brief `doctor_report`."""
         local_node, replica = self._local_node, self._local_node.replica
@@ -98,16 +93,8 @@ class DoctorHandlers:
         findings += drift
         findings += [
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
-            for message in hidden_sections(self._host.graphs().offered_by).values()
+            for message in _describe_section_conflicts(self._host.graphs().offered_by)
         ]
-        for function in (FUNCTION + APPLICATIONS_SECTION, *YIELDING_SECTIONS):
-            owner = self._host.graphs().offered_by.get(function)
-            if owner and owner != YIELDING_SECTIONS.get(function):
-                section = function.removeprefix(FUNCTION)
-                message = f"the plugin {owner} has the section '{section}', so covey's own is unavailable"
-                findings.append(
-                    Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
-                )
         errors = [finding for finding in plugin_findings if finding.severity == "error"]
         findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
         findings.sort(key=lambda finding: finding.severity != "error")
@@ -157,7 +144,7 @@ class DoctorHandlers:
         names = {number: node.name for number, node in sorted(replica.nodes.nodes.items())} if replica else {}
         own_number = replica.node.number if replica else 0
         own_health, status, hops, results = await asyncio.gather(
-            self.health_brief() if brief else self._local_health(),
+            self.health_brief() if brief else self.health(),
             self._status(),
             self._measure_hops(brief),
             asyncio.gather(*(self._query_health(number, brief) for number in names if number != own_number)),
@@ -169,7 +156,7 @@ class DoctorHandlers:
         networks, subnets = self._address_topology()
         return await confirm_failures(
             checks.Survey(own_number, names, health, silent, status, elsewhere, networks, subnets, hops),
-            lambda number: self._local_health() if number == own_number else self._query_health(number, brief),
+            lambda number: self.health() if number == own_number else self._query_health(number, brief),
         )
 
     async def _blocked_paths(self, brief: bool) -> set[udp_paths.Path]:
@@ -207,9 +194,8 @@ class DoctorHandlers:
             health = await dcm.health()
         except CoveyError as error:
             return number if await self._rpc.other_cluster(number) else (number, error.message)
-        return msgspec.structs.replace(
-            health, skew=preflight_probes.clock_skew(health.report.clock, sent_at, time.time())
-        )
+        skew = preflight_probes.clock_skew(health.report.clock, sent_at, time.time())
+        return msgspec.structs.replace(health, skew=skew)
 
     def _reached_paths(self, report: NodeReport) -> list[tuple[str, str]]:
         """Return (source, target) for each address that was reached, except where the kernel chooses the source."""
@@ -223,18 +209,16 @@ class DoctorHandlers:
         """Explain each entry of `node.adapters` that matches nothing, and each detected address that has gone."""
         local_node = self._local_node
         absent = dict(local_node.host.selection.missing)
-        if (
-            local_node.replica is not None
-            and not local_node.relocating
-            and not is_fixed(local_node.settings.config.node.adapters)
-        ):
+        detects_addresses = not is_fixed(local_node.settings.config.node.adapters)
+        if local_node.replica is not None and not local_node.relocating and detects_addresses:
             hosts = {address.partition("/")[0] for address in local_node.host.selection.declared}
             gone = [address for address in local_node.replica.node.addresses if address.partition("/")[0] not in hosts]
             absent |= {address: f"its defined address {address} is not available on this host" for address in gone}
         return absent
 
-    async def _local_health(self) -> Health:
-        """Collect this node's facts for `covey doctor`, and probe the paths to the next nodes by number."""
+    @verb(Role.COMPONENT)
+    async def health(self) -> Health:
+        """Return this node's health, including its connectivity to the next nodes by number."""
         local_node, machine = self._local_node, self._daemon.machine
         replica = local_node.replica
         path_probes = []
@@ -261,7 +245,6 @@ class DoctorHandlers:
         return msgspec.structs.replace(
             health,
             report=report,
-            state=machine.state,
             reason=machine.reason,
             operator=local_node.clusters.offline,
             problem=local_node.problem,
@@ -284,3 +267,12 @@ class DoctorHandlers:
             crashed=dict(self._daemon.crashed),
             plugins=tuple((row.name, row.reason) for row in plugins if row.state == "failed"),
         )
+
+
+def _describe_section_conflicts(offered_by: Mapping[str, str]) -> Iterator[str]:
+    yield from hidden_sections(offered_by).values()
+    for function in (FUNCTION + APPLICATIONS_SECTION, *YIELDING_SECTIONS):
+        owner = offered_by.get(function)
+        if owner and owner != YIELDING_SECTIONS.get(function):
+            section = function.removeprefix(FUNCTION)
+            yield f"the plugin {owner} has the section '{section}', so covey's own is unavailable"

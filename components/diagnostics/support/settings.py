@@ -19,9 +19,9 @@ from .redactor import Redactor
 Path = tuple[str, ...]
 
 
-def _paths(words: Iterable[str]) -> tuple[Path, ...]:
+def _paths(texts: Iterable[str]) -> tuple[Path, ...]:
     """Parse paths such as `a.*.b,c`, which stands for `a.*.b` and `a.*.c`."""
-    split = (word.split(".") for word in words)
+    split = (text.split(".") for text in texts)
     return tuple((*keys[:-1], last) for keys in split for last in keys[-1].split(","))
 
 

@@ -189,7 +189,7 @@ class CommitsTooEarly(Move):
 
 
 class NeverReturns(Move):
-    async def _return(self, reason: str) -> None:
+    async def _return_to_source(self, reason: str) -> None:
         pass
 
 

@@ -197,8 +197,8 @@ def test_a_changed_key_or_mode_is_reported(tmp_path: Path) -> None:
 # --- the resolver ---------------------------------------------------------------------------------------------
 
 
-def make_resolver(directory: Path, registry: Registry) -> DefinitionResolver:
-    return DefinitionResolver(make_local_node(directory, Bus(registry)))
+def make_resolver(registry: Registry) -> DefinitionResolver:
+    return DefinitionResolver(Bus(registry))  # type: ignore[arg-type]
 
 
 def registry_with_tombstone(number: int, key: str) -> Registry:
@@ -208,11 +208,11 @@ def registry_with_tombstone(number: int, key: str) -> Registry:
     return registry
 
 
-async def test_a_tombstone_is_disclosed_only_to_its_own_key(tmp_path: Path) -> None:
+async def test_a_tombstone_is_disclosed_only_to_its_own_key() -> None:
     registry = registry_with_tombstone(2, KEY_2)
     registry.data["/cluster/definition"] = (msgspec.to_builtins(CLUSTER), 1)
     registry.data["/cluster/servers"] = ({"servers": [1], "primary": 1}, 1)
-    resolver = make_resolver(tmp_path, registry)
+    resolver = make_resolver(registry)
     gone = node(2).definition_id
 
     before = dict(registry.data)
@@ -233,10 +233,10 @@ async def test_a_tombstone_is_disclosed_only_to_its_own_key(tmp_path: Path) -> N
     assert registry.data == before
 
 
-async def test_only_the_new_node_can_abort_its_pending_define(tmp_path: Path) -> None:
+async def test_only_the_new_node_can_abort_its_pending_define() -> None:
     registry = Registry(node(1, KEY_1))
     registry.txn(node_transactions.begin_define("d" * 32, KEY_2))
-    resolver = make_resolver(tmp_path, registry)
+    resolver = make_resolver(registry)
     request = Resolve("t", CLUSTER.id, "d" * 32)
 
     before = dict(registry.data)
@@ -253,11 +253,11 @@ async def test_only_the_new_node_can_abort_its_pending_define(tmp_path: Path) ->
     )[0]
 
 
-async def test_a_committed_define_is_disclosed_only_to_its_own_node(tmp_path: Path) -> None:
+async def test_a_committed_define_is_disclosed_only_to_its_own_node() -> None:
     registry = Registry(node(1, KEY_1), node(2, KEY_2))
     registry.data["/cluster/definition"] = (msgspec.to_builtins(CLUSTER), 1)
     registry.data["/cluster/servers"] = ({"servers": [1], "primary": 1}, 1)
-    resolver = make_resolver(tmp_path, registry)
+    resolver = make_resolver(registry)
     request = Resolve("t", CLUSTER.id, node(2).definition_id)
 
     with pytest.raises(Denied):
